@@ -1,6 +1,7 @@
 """JSON that preserves the digits of numbers: 1.10 does not become 1.1, and 12345e6 does not become 12345000000.0.
 
-`value_of` parses and `text_of` serializes. A number that Python would format differently is represented as a `Number`.
+`parse_json` parses and `dump_json` serializes. A number that Python would format differently is represented as a
+`NumberLiteral`.
 """
 
 from __future__ import annotations
@@ -13,58 +14,58 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class Number:
+class NumberLiteral:
     """A number as it was typed."""
 
     text: str
 
 
-class NoJsonError(ValueError):
+class NonFiniteNumberError(ValueError):
     """NaN or Infinity: Python accepts them, JSON does not."""
 
 
-def real(text: str) -> Any:
+def parse_real(text: str) -> Any:
     """Parse a number that has a decimal point or an exponent."""
     value = float(text)
-    return value if repr(value) == text else Number(text)
+    return value if repr(value) == text else NumberLiteral(text)
 
 
-def _integer(text: str) -> Any:
-    return Number(text) if text == "-0" else int(text)
+def _parse_integer(text: str) -> Any:
+    return NumberLiteral(text) if text == "-0" else int(text)
 
 
-def _refuse_constant(name: str) -> Any:
-    raise NoJsonError(f"JSON does not allow {name}")
+def _reject_constant(name: str) -> Any:
+    raise NonFiniteNumberError(f"JSON does not allow {name}")
 
 
 @cache  # creating a decoder takes longer than decoding a small value
-def _decoder(read_real: Callable[[str], Any]) -> json.JSONDecoder:
-    return json.JSONDecoder(parse_float=read_real, parse_int=_integer, parse_constant=_refuse_constant)
+def _decoder(parse_float: Callable[[str], Any]) -> json.JSONDecoder:
+    return json.JSONDecoder(parse_float=parse_float, parse_int=_parse_integer, parse_constant=_reject_constant)
 
 
-def value_of(text: str | bytes, read_real: Callable[[str], Any] = real) -> Any:
+def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_real) -> Any:
     """Parse JSON. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
     if isinstance(text, bytes):
         text = text.decode(json.detect_encoding(text))
-    return _decoder(read_real).decode(text)
+    return _decoder(parse_float).decode(text)
 
 
-def text_of(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) -> str:
+def dump_json(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) -> str:
     """Serialize a value as JSON without whitespace."""
     encode = json.JSONEncoder(sort_keys=sort_keys, ensure_ascii=ensure_ascii, separators=(",", ":")).encode
 
-    def text(value: Any) -> str:
-        if isinstance(value, Number):
+    def dump(value: Any) -> str:
+        if isinstance(value, NumberLiteral):
             return value.text
         # Loops, since a comprehension or `map` would halve the depth that Python allows.
         parts = []
         if isinstance(value, dict):
             for name in sorted(value) if sort_keys else value:
-                parts.append(f"{encode(name)}:{text(value[name])}")  # noqa: PERF401
+                parts.append(f"{encode(name)}:{dump(value[name])}")  # noqa: PERF401
             return "{" + ",".join(parts) + "}"
         if isinstance(value, list | tuple):
             for item in value:
-                parts.append(text(item))  # noqa: PERF401
+                parts.append(dump(item))  # noqa: PERF401
             return "[" + ",".join(parts) + "]"
         return encode(value)
 
@@ -72,4 +73,4 @@ def text_of(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) 
         return encode(value)
     except TypeError:
         # The value contains a Number.
-        return text(value)
+        return dump(value)

@@ -44,22 +44,22 @@ from .exit_codes import FAILED, FINE, INTERRUPTED, USAGE, exit_code
 from .migrate.command import import_
 from .options import (
     EndpointsOption,
-    Given,
+    GlobalOptions,
     KeyFileOption,
     OutputOption,
     TimeoutOption,
-    help_without_command,
-    hide_variables,
+    hide_env_variables,
+    require_subcommand,
 )
-from .output import accept_any_text, printable
+from .output import configure_stdout_encoding, escape_controls
 from .restore.command import restore
-from .suggestions import OPTIONS, Commands
+from .suggestions import OPTION_SUGGESTIONS, SuggestingGroup
 
 NAME = "danube-raft"
 
-CONTEXT: dict[str, Any] = {"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "DANUBE_RAFT"}
+CONTEXT_SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "DANUBE_RAFT"}
 
-COMPLETE = "_DANUBE_RAFT_COMPLETE"
+COMPLETION_VARIABLE = "_DANUBE_RAFT_COMPLETE"
 """The environment variable with which a shell requests completions."""
 
 # UsageError, the base class of all usage errors. Some versions of typer import it from click and others vendor click,
@@ -68,13 +68,13 @@ _USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(
     name=NAME,
-    cls=Commands,
+    cls=SuggestingGroup,
     epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and DANUBE_RAFT_TIMEOUT "
     "set the global options. For an option of one command, include the command name, as in DANUBE_RAFT_GET_LIMIT. Every "
     "node setting also has a variable, such as DANUBE_RAFT_DATA_DIR. DANUBE_RAFT_PROGRESS=off disables progress output.\n\n"
     "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 no connection, no leader or authentication failure, "
     "5 uncertain (the write may have been applied).",
-    context_settings=CONTEXT,
+    context_settings=CONTEXT_SETTINGS,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
 )
@@ -94,18 +94,18 @@ for _group in (
     role.app,
     role.auth,
 ):
-    app.add_typer(_group, cls=Commands)
+    app.add_typer(_group, cls=SuggestingGroup)
 
 
-def _version(given: bool) -> None:
-    if given:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         from danube_raft import __version__
 
         print(f"danube-raft {__version__}")
         raise typer.Exit
 
 
-def _variable(name: str) -> str | None:
+def _read_variable(name: str) -> str | None:
     """Return an environment variable without the quotes that `docker --env-file` keeps, or None if it is empty."""
     return os.environ.get(name, "").strip(" '\"") or None
 
@@ -121,7 +121,7 @@ def root(
         bool,
         typer.Option(
             "--version",
-            callback=_version,
+            callback=_print_version,
             is_eager=True,
             allow_from_autoenv=False,  # images often set DANUBE_RAFT_VERSION
             help="Print the version and exit.",
@@ -140,39 +140,39 @@ def root(
       danube-raft COMMAND --help
     """
     del version  # its callback has printed it
-    ctx.obj = Given(
-        endpoints or _variable("DANUBE_RAFT_ENDPOINTS"),
-        output or _variable("DANUBE_RAFT_OUTPUT"),
-        timeout or _variable("DANUBE_RAFT_TIMEOUT"),
+    ctx.obj = GlobalOptions(
+        endpoints or _read_variable("DANUBE_RAFT_ENDPOINTS"),
+        output or _read_variable("DANUBE_RAFT_OUTPUT"),
+        timeout or _read_variable("DANUBE_RAFT_TIMEOUT"),
         key_file,
     )
-    help_without_command(ctx)
+    require_subcommand(ctx)
 
 
-def complain(text: str) -> None:
+def print_error(text: str) -> None:
     """Print an error as one line on stderr, unless that is closed."""
     if sys.stderr is not None:
         with contextlib.suppress(OSError):
-            print("error: " + printable(" ".join(text.split())), file=sys.stderr, flush=True)
+            print("error: " + escape_controls(" ".join(text.split())), file=sys.stderr, flush=True)
 
 
-_CLEARER = {
+_MESSAGE_REPLACEMENTS = {
     "Input should be a valid integer, unable to parse string as an integer": "expected a whole number",
     "Input should be greater than or equal to": "expected at least",
 }
 """Clearer replacements for pydantic's messages about numbers."""
 
 
-def _explain(error: Any) -> str:
+def _format_usage_error(error: Any) -> str:
     """Format a usage error, with a pointer to the relevant help."""
     # typer validates values with pydantic, which adds this prefix to the message for an invalid choice.
     error.message = error.message.removeprefix("Value error, ")
     text = error.format_message().removeprefix("Invalid value: ")
-    for said, clearer in _CLEARER.items():
-        text = text.replace(said, clearer)
+    for original, replacement in _MESSAGE_REPLACEMENTS.items():
+        text = text.replace(original, replacement)
     option = getattr(error, "option_name", "")
-    if option in OPTIONS:
-        text += f": use `{OPTIONS[option]}`"
+    if option in OPTION_SUGGESTIONS:
+        text += f": use `{OPTION_SUGGESTIONS[option]}`"
     elif option.startswith("-") and not option.startswith("--"):
         text += f" (if {option} is a value, write `--` before the arguments)"
     if text.startswith("Got unexpected extra argument"):
@@ -185,32 +185,32 @@ def _run(arguments: list[str]) -> int:
     from danube_raft.errors import DanubeRaftError, NoConnection
 
     if sys.stdout is None:
-        complain("standard output is closed")
+        print_error("standard output is closed")
         return FAILED
-    command = hide_variables(get_command(app))
-    if COMPLETE in os.environ:
+    command = hide_env_variables(get_command(app))
+    if COMPLETION_VARIABLE in os.environ:
         command.main(arguments, NAME)  # prints the completions and exits
     try:
         with command.make_context(NAME, arguments) as context:
             context.command.invoke(context)
         sys.stdout.flush()
-    except typer.Exit as end:
-        return end.exit_code
+    except typer.Exit as exit_request:
+        return exit_request.exit_code
     except _USAGE_ERROR as error:
-        complain(_explain(error))
+        print_error(_format_usage_error(error))
         return USAGE
     except DanubeRaftError as error:
         text = f"{type(error).__name__}: {error.message}" if error.message else type(error).__name__
         if isinstance(error, NoConnection):
             text += "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS"
-        complain(text)
+        print_error(text)
         return exit_code(error)
     except KeyboardInterrupt:
         return INTERRUPTED
     return FINE
 
 
-def _finish(code: int) -> int:
+def _flush_stdout(code: int) -> int:
     """Flush stdout and return `code`. A broken stdout is replaced, so that Python does not report it at exit."""
     try:
         if sys.stdout is not None:
@@ -222,13 +222,13 @@ def _finish(code: int) -> int:
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line and exit."""
-    accept_any_text()
+    configure_stdout_encoding()
     reset_inherited_state()
     try:
         code = _run(sys.argv[1:] if arguments is None else arguments)
     except BrokenPipeError:
         code = FINE  # the reader of the pipe has read enough, as `head` does
     except OSError as error:
-        complain(": ".join(str(part) for part in (error.filename, error.strerror) if part) or str(error))
+        print_error(": ".join(str(part) for part in (error.filename, error.strerror) if part) or str(error))
         code = FAILED
-    raise SystemExit(_finish(code))
+    raise SystemExit(_flush_stdout(code))

@@ -33,49 +33,51 @@ if TYPE_CHECKING:
 
 CLIENT_PORT = 7750
 """The default client port of a node, which the first node of `cluster start` also uses."""
-ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
-TIMEOUT = "5s"
-ALIKE = 0.8
+DEFAULT_ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
+DEFAULT_TIMEOUT = "5s"
+TYPO_SIMILARITY = 0.8
 """Minimum similarity (0 to 1) to a known name at which an unrecognized environment variable counts as a typo."""
 
 
-def plain_option(metavar: str | None, what: str, *flags: str, **facts: Any) -> Any:
+def option_without_env(metavar: str | None, help_text: str, *flags: str, **kwargs: Any) -> Any:
     """An option without an environment variable."""
-    return typer.Option(*flags, metavar=metavar, allow_from_autoenv=False, help=what, **facts)
+    return typer.Option(*flags, metavar=metavar, allow_from_autoenv=False, help=help_text, **kwargs)
 
 
-def count_option(what: str) -> Any:
+def count_option(help_text: str) -> Any:
     """An option for a positive integer."""
-    return typer.Option(metavar="N", min=1, help=what)
+    return typer.Option(metavar="N", min=1, help=help_text)
 
 
-def time_option(what: str) -> Any:
-    """An option for a duration, to be parsed with `duration_ms`."""
-    return typer.Option(metavar="TIME", help=what)
+def time_option(help_text: str) -> Any:
+    """An option for a duration, to be parsed with `parse_duration_ms`."""
+    return typer.Option(metavar="TIME", help=help_text)
 
 
-def file_argument(what: str) -> Any:
+def file_argument(help_text: str) -> Any:
     """An argument that names a file, which must exist."""
-    return typer.Argument(metavar="FILE", exists=True, dir_okay=False, help=what)
+    return typer.Argument(metavar="FILE", exists=True, dir_okay=False, help=help_text)
 
 
 def timeout_option(default: str) -> Any:
     """The option `--timeout` with this default."""
-    return plain_option("TIME", f"Time to wait for a response, such as 500ms, 5s or 1m. [default: {default}]")
+    return option_without_env("TIME", f"Time to wait for a response, such as 500ms, 5s or 1m. [default: {default}]")
 
 
 EndpointsOption = Annotated[
-    str | None, plain_option("HOST:PORT,...", f"Client addresses of the nodes. [default: {ENDPOINTS}]")
+    str | None, option_without_env("HOST:PORT,...", f"Client addresses of the nodes. [default: {DEFAULT_ENDPOINTS}]")
 ]
 KeyFileOption = Annotated[
     str | None,
-    plain_option("FILE", "File that contains your access key, or '' to use none. [default: ~/.config/danube-raft/key]"),
+    option_without_env(
+        "FILE", "File that contains your access key, or '' to use none. [default: ~/.config/danube-raft/key]"
+    ),
 ]
-OutputOption = Annotated[str | None, plain_option("simple|table|json", "Output format.", "--output", "-o")]
-TimeoutOption = Annotated[str | None, timeout_option(TIMEOUT)]
+OutputOption = Annotated[str | None, option_without_env("simple|table|json", "Output format.", "--output", "-o")]
+TimeoutOption = Annotated[str | None, timeout_option(DEFAULT_TIMEOUT)]
 
 
-def unicode_of(argument: str) -> str:
+def parse_text_argument(argument: str) -> str:
     """Decode an argument that is a name or a value in the store, as UTF-8 if possible.
 
     Python decodes arguments with the locale's encoding, but the output of this tool and most other text is UTF-8.
@@ -86,9 +88,9 @@ def unicode_of(argument: str) -> str:
         return argument
 
 
-def key_of(argument: str) -> str | bytes:
+def parse_key_argument(argument: str) -> str | bytes:
     """Convert an argument to a key: text if it is valid UTF-8, and bytes otherwise."""
-    text = unicode_of(argument)
+    text = parse_text_argument(argument)
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -96,7 +98,7 @@ def key_of(argument: str) -> str | bytes:
     return text
 
 
-def variable_of(key: str | bytes) -> str:
+def key_to_env_value(key: str | bytes) -> str:
     """Convert a key to the value of an environment variable, so that the child process receives the key's bytes.
 
     Python encodes the environment with the locale's encoding. NUL bytes are escaped, because no variable can hold them.
@@ -106,9 +108,9 @@ def variable_of(key: str | bytes) -> str:
 
 
 KeyOrPrefix = Annotated[
-    str, typer.Argument(metavar="KEY", help="The key, or the prefix if --prefix is given.", parser=key_of)
+    str, typer.Argument(metavar="KEY", help="The key, or the prefix if --prefix is given.", parser=parse_key_argument)
 ]
-KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.", parser=key_of)]
+KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.", parser=parse_key_argument)]
 PrefixOption = Annotated[bool, typer.Option("--prefix", help="Match every key that starts with KEY.")]
 
 KeysOnlyOption = Annotated[bool, typer.Option("--keys-only", help="Print the keys without their values.")]
@@ -135,7 +137,7 @@ ConsistencyOption = Annotated[
 
 
 ADDRESS = "HOST:PORT"
-SETTINGS = {
+SETTING_FLAGS = {
     "data_dir": ("DIR", "Directory that holds all data of the node."),
     "raft_listen": (ADDRESS, "Address on which to listen for other nodes."),
     "client_listen": (ADDRESS, "Address on which to listen for clients."),
@@ -154,53 +156,53 @@ SETTINGS = {
 }  # fmt: skip
 """The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help."""
 
-ConfigOption = Annotated[list[str] | None, plain_option("FILE", "YAML configuration file of the node.")]
+ConfigOption = Annotated[list[str] | None, option_without_env("FILE", "YAML configuration file of the node.")]
 SetOption = Annotated[
     list[str] | None,
-    plain_option("NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"),
+    option_without_env("NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"),
 ]
 
 _SECRET = re.compile(r"danube-(cluster|user):[\w-]{20}")
 """Matches the content of a key file, but not a host that has such a name."""
 
 
-def assigned_settings(assignments: Sequence[str] | None, flags: Collection[str]) -> dict[str, str]:
+def parse_assignments(assignments: Sequence[str] | None, flags: Collection[str]) -> dict[str, str]:
     """Split the arguments of `--set` into setting names and values. `load` validates both.
 
     `flags` are the settings that were given with their dedicated flags. Raises typer.BadParameter, which never quotes
     anything but a name, because a malformed argument may be a secret.
     """
-    from danube_raft.config.file import setting_name
+    from danube_raft.config.file import normalize_setting_name
 
-    found: dict[str, str] = {}
+    settings: dict[str, str] = {}
     for text in assignments or ():
         if _SECRET.search(text):
             raise typer.BadParameter(
                 "--set does not accept a cluster key or an access key: pass the path of its file instead"
             )
-        written, equals, value = text.partition("=")
-        name = setting_name(written)
+        raw_name, equals, value = text.partition("=")
+        name = normalize_setting_name(raw_name)
         if not equals or not name.isidentifier():
             raise typer.BadParameter("--set expects NAME=VALUE, such as slow_request_ms=2s")
         if name in flags:
             raise typer.BadParameter(f"--set {name} conflicts with --{name.replace('_', '-')}: use only one")
-        if name in found:
+        if name in settings:
             raise typer.BadParameter(f"--set {name} is given more than once")
-        found[name] = value
-    return found
+        settings[name] = value
+    return settings
 
 
 def setting_option(name: str) -> Any:
     """The dedicated flag of a node setting. Its environment variable is read by `load`, as for every setting."""
-    metavar, what = SETTINGS[name]
-    return plain_option(metavar, what, f"--{name.replace('_', '-')}")
+    metavar, help_text = SETTING_FLAGS[name]
+    return option_without_env(metavar, help_text, f"--{name.replace('_', '-')}")
 
 
 UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 """`ms` must precede `s`, because units are matched as suffixes in this order."""
 
 
-class Given(NamedTuple):
+class GlobalOptions(NamedTuple):
     """The shared options that were specified: before the command, in the environment, or after the command."""
 
     endpoints: str | None = None
@@ -242,7 +244,7 @@ class Settings:
         return AsyncMetadataStore(self.endpoints, timeout_ms=self.timeout_ms, raw=True, key_file=self.key_file)
 
 
-def with_settings(*names: str, timeout: str = TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def with_settings(*names: str, timeout: str = DEFAULT_TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add the shared options `names` (by default all) to a command, which receives them merged as its first argument.
 
     `timeout` is the default of --timeout. The callback of a command group can be decorated too. If a subcommand is
@@ -260,10 +262,12 @@ def with_settings(*names: str, timeout: str = TIMEOUT) -> Callable[[Callable[...
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
             root = ctx.find_root()
-            after = {name: options.pop(name) for name in names}
-            root.obj = root.obj._replace(**{name: value for name, value in after.items() if value is not None})
+            command_options = {name: options.pop(name) for name in names}
+            root.obj = root.obj._replace(
+                **{name: value for name, value in command_options.items() if value is not None}
+            )
             if ctx.invoked_subcommand is None:
-                command(_checked(root.obj, timeout), **options)
+                command(_resolve_settings(root.obj, timeout), **options)
 
         return _with_options(run, command, {name: shared[name] for name in names})
 
@@ -272,79 +276,88 @@ def with_settings(*names: str, timeout: str = TIMEOUT) -> Callable[[Callable[...
 
 def with_node_settings(*names: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add `--config`, `--set` and the flags of the settings `names` to a command, which receives them by name."""
-    added = {"config": ConfigOption, **{name: _setting(name) for name in names}, "set": SetOption}
+    extra_options = {"config": ConfigOption, **{name: _setting_annotation(name) for name in names}, "set": SetOption}
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
             del ctx
-            command({name: options.pop(name) for name in added}, **options)
+            command({name: options.pop(name) for name in extra_options}, **options)
 
-        return _with_options(run, command, added)
+        return _with_options(run, command, extra_options)
 
     return decorate
 
 
-def _setting(name: str) -> Any:
+def _setting_annotation(name: str) -> Any:
     """Return the annotated type that declares the flag of a setting."""
-    metavar = SETTINGS[name][0]
-    kind: Any = bool if metavar is None else list[str] if "," in metavar else str
-    return Annotated[kind | None, setting_option(name)]
+    metavar = SETTING_FLAGS[name][0]
+    annotation: Any = bool if metavar is None else list[str] if "," in metavar else str
+    return Annotated[annotation | None, setting_option(name)]
 
 
-def _with_options(run: Callable[..., None], command: Callable[..., None], added: dict[str, Any]) -> Callable[..., None]:
-    """Set the signature of `run`: the context, the arguments of `command` except the first, and the `added` options."""
+def _with_options(
+    run: Callable[..., None], command: Callable[..., None], extra_options: dict[str, Any]
+) -> Callable[..., None]:
+    """Set the signature of `run`: the context, the arguments of `command` except the first, and the `extra_options` options."""
     # Typer reads the options of a command from its signature.
-    declared = signature(command, eval_str=True)
-    first, *own = declared.parameters.values()
+    command_signature = signature(command, eval_str=True)
+    first, *own_parameters = command_signature.parameters.values()
     parameters = [
         first.replace(name="ctx", annotation=typer.Context),
-        *own,
-        *(Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=kind) for name, kind in added.items()),
+        *own_parameters,
+        *(
+            Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+            for name, annotation in extra_options.items()
+        ),
     ]
-    run.__signature__ = declared.replace(parameters=parameters)  # type: ignore[attr-defined]
+    run.__signature__ = command_signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     # Typer reads `__annotations__` first. String annotations would be compiled twice more at every start.
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return run
 
 
-def _checked(given: Given, default_timeout: str) -> Settings:
+def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     """Validate the shared options and apply their defaults. Raises typer.BadParameter."""
-    output = given.output and given.output.strip().lower()
+    output = options.output and options.output.strip().lower()
     if output is not None and output not in FORMATS:
-        raise typer.BadParameter(f"--output {given.output!r}: expected simple, table or json")
+        raise typer.BadParameter(f"--output {options.output!r}: expected simple, table or json")
     from danube_raft.client.core.call import TIMEOUT_MAX_MS
 
-    timeout = given.timeout or default_timeout
-    timeout_ms = duration_ms("--timeout", timeout)
+    timeout = options.timeout or default_timeout
+    timeout_ms = parse_duration_ms("--timeout", timeout)
     if timeout_ms > TIMEOUT_MAX_MS:
         raise typer.BadParameter(f"--timeout {timeout!r} is longer than {TIMEOUT_MAX_MS} ms")
-    _warn_of_misspelt_variables()
+    _warn_about_misspelled_variables()
     return Settings(
-        given.endpoints or ENDPOINTS,
+        options.endpoints or DEFAULT_ENDPOINTS,
         None if output is None else FORMATS[output],
         timeout_ms,
-        given.key_file,
+        options.key_file,
     )
 
 
-def _warn_of_misspelt_variables() -> None:
+def _warn_about_misspelled_variables() -> None:
     """Warn of likely typos: with a misspelled `DANUBE_RAFT_ENDPOINTS`, a command would use a node on this host.
 
     Dissimilar names are not reported, because other software may define variables with the same prefix.
     """
-    usual = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
-    others = {
-        name: value for name, value in os.environ.items() if name.startswith("DANUBE_RAFT_") and name not in usual
+    common_variables = {
+        f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
     }
-    if others:
-        from danube_raft.config import unread_variables
+    other_variables = {
+        name: value
+        for name, value in os.environ.items()
+        if name.startswith("DANUBE_RAFT_") and name not in common_variables
+    }
+    if other_variables:
+        from danube_raft.config import unknown_variable_warnings
 
-        for text in unread_variables(others, ALIKE):
+        for text in unknown_variable_warnings(other_variables, TYPO_SIMILARITY):
             warn(text)
 
 
-def duration_ms(name: str, text: str) -> int:
+def parse_duration_ms(name: str, text: str) -> int:
     """Parse `500ms`, `32s`, `5m`, `1h`, `7d` or a number of seconds into milliseconds. Raises typer.BadParameter."""
     number = text.strip().lower()
     unit = next((unit for unit in UNITS_MS if number.endswith(unit)), "")
@@ -357,31 +370,31 @@ def duration_ms(name: str, text: str) -> int:
     return value
 
 
-def help_without_command(ctx: typer.Context) -> None:
+def require_subcommand(ctx: typer.Context) -> None:
     """If no subcommand was given, print the help to stderr and exit with the code of a usage error."""
     if ctx.invoked_subcommand is None:
         print(ctx.get_help(), file=sys.stderr)
         raise typer.Exit(USAGE)
 
 
-def command_group(name: str, what: str) -> typer.Typer:
-    """Create a command group that requires a subcommand. `what` is its help text."""
+def command_group(name: str, help_text: str) -> typer.Typer:
+    """Create a command group that requires a subcommand. `help_text` is its help text."""
     return typer.Typer(
         name=name,
-        help=what,
-        callback=help_without_command,
+        help=help_text,
+        callback=require_subcommand,
         invoke_without_command=True,
         rich_markup_mode=None,
     )
 
 
-def hide_variables(command: Any) -> Any:
+def hide_env_variables(command: Any) -> Any:
     """Omit the environment variables of options from the help of a command and its subcommands.
 
     The epilog of `danube-raft --help` explains the naming scheme instead.
     """
     for parameter in command.params:
         parameter.show_envvar = False
-    for each in getattr(command, "commands", {}).values():
-        hide_variables(each)
+    for subcommand in getattr(command, "commands", {}).values():
+        hide_env_variables(subcommand)
     return command

@@ -1,4 +1,4 @@
-"""Prints results in the three output formats: `simple` for people and pipes, `table` for people, `json` for scripts.
+"""Prints results in the three output formats: `simple_text` for people and pipes, `table` for people, `json` for scripts.
 
 JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON,
 as a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 
-from .json_text import text_of, value_of
+from .json_text import dump_json, parse_json
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Event, Record
@@ -41,19 +41,19 @@ _ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _ESCAPES} | dict.fromkeys(map(ord, "\n\r\t"), " ")
 _PLAIN_BYTES = frozenset(range(0x20, 0x7F)) - set(b"'\\")
 
-_AS_JSON = "danube_raft.as_json"
+_ERROR_HANDLER_NAME = "danube_raft.as_json"
 
 
-def _as_json(error: UnicodeError) -> tuple[str, int]:
+def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
     """Replace the characters that an encoding lacks with JSON escapes such as \\u20ac."""
     assert isinstance(error, UnicodeEncodeError), "only for output"
-    return text_of(error.object[error.start : error.end], ensure_ascii=True)[1:-1], error.end
+    return dump_json(error.object[error.start : error.end], ensure_ascii=True)[1:-1], error.end
 
 
-codecs.register_error(_AS_JSON, _as_json)
+codecs.register_error(_ERROR_HANDLER_NAME, _escape_unencodable)
 
 
-def accept_any_text() -> None:
+def configure_stdout_encoding() -> None:
     """Configure stdout to accept any text, regardless of the locale.
 
     Pipes and files get UTF-8, like stored values, so that `put KEY -` and other JSON parsers can read the output. A
@@ -61,33 +61,33 @@ def accept_any_text() -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         encoding = sys.stdout.encoding if sys.stdout.isatty() else "utf-8"
-        sys.stdout.reconfigure(encoding=encoding, errors=_AS_JSON)
+        sys.stdout.reconfigure(encoding=encoding, errors=_ERROR_HANDLER_NAME)
 
 
-def printable(text: str) -> str:
+def escape_controls(text: str) -> str:
     """The text with its control characters escaped, so that it stays on one line and in one column."""
     return text.translate(_ESCAPES)
 
 
-def shown_key(key: str | bytes) -> str:
-    """Format a key as `printable` text. Bytes that are not valid UTF-8 are also escaped."""
-    return printable(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
+def format_key(key: str | bytes) -> str:
+    """Format a key as `escape_controls` text. Bytes that are not valid UTF-8 are also escaped."""
+    return escape_controls(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
 
 
-def shell_word(key: str | bytes) -> str:
+def shell_quote(key: str | bytes) -> str:
     """A key as one shell argument. Control characters and invalid UTF-8 need the `$'...'` quoting of bash and zsh."""
-    if isinstance(key, str) and printable(key) == key:
+    if isinstance(key, str) and escape_controls(key) == key:
         return shlex.quote(key)
     data = key.encode() if isinstance(key, str) else key
     return "$'" + "".join(chr(byte) if byte in _PLAIN_BYTES else f"\\x{byte:02x}" for byte in data) + "'"
 
 
-def plain_key(key: str | bytes) -> Any:
+def key_to_json(key: str | bytes) -> Any:
     """A key as a JSON value."""
     return key if isinstance(key, str) else {"base64": base64.b64encode(key).decode()}
 
 
-def shown_bytes(size: float) -> str:
+def format_bytes(size: float) -> str:
     """A size with two or three digits."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size < 1_000 or unit == "GiB":
@@ -96,20 +96,20 @@ def shown_bytes(size: float) -> str:
     return f"{size:,.{0 if size >= 10 or unit == 'B' else 1}f} {unit}"
 
 
-def shown_time(ms: float) -> str:
+def format_duration(ms: float) -> str:
     """A duration with two or three digits."""
-    for unit, step, limit in (
+    for unit, unit_ms, limit in (
         ("ms", 1, 1_000),
         ("s", 1_000, 120),
         ("min", 60_000, 120),
         ("h", 3_600_000, 48),
     ):
-        if ms / step < limit:
-            return f"{f'{ms / step:.{0 if ms / step >= 10 else 1}f}'.removesuffix('.0')} {unit}"
+        if ms / unit_ms < limit:
+            return f"{f'{ms / unit_ms:.{0 if ms / unit_ms >= 10 else 1}f}'.removesuffix('.0')} {unit}"
     return f"{ms / 86_400_000:,.0f} days"
 
 
-def line(text: str) -> None:
+def print_line(text: str) -> None:
     """Print a line and flush it: a reader at the other end of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
@@ -117,11 +117,11 @@ def line(text: str) -> None:
 
 def warn(text: str) -> None:
     """Print a warning as one line on stderr."""
-    print(f"warning: {printable(text)}", file=sys.stderr, flush=True)
+    print(f"warning: {escape_controls(text)}", file=sys.stderr, flush=True)
 
 
 @contextmanager
-def resumable(command: str) -> Iterator[None]:
+def warn_if_incomplete(command: str) -> Iterator[None]:
     """Warn if an error or Ctrl-C stops a command that writes many keys and can be run again."""
     from danube_raft.errors import DanubeRaftError
 
@@ -144,66 +144,69 @@ def fail(text: str, code: int) -> NoReturn:
 
 def show_json(value: Any) -> None:
     """Print a value as one line of JSON."""
-    line(json_text(value))
+    print_line(compact_json(value))
 
 
-def json_text(value: Any) -> str:
+def compact_json(value: Any) -> str:
     """A value as compact JSON."""
-    text = text_of(value)
+    text = dump_json(value)
     try:
         text.encode()
     except UnicodeEncodeError:
         # A stored string has half of a surrogate pair, which has no UTF-8: escape everything.
-        return text_of(value, ensure_ascii=True)
+        return dump_json(value, ensure_ascii=True)
     return text
 
 
-def show(how: Format, value: Any, header: Sequence[str], rows: Sequence[Sequence[Any]], lines: Iterable[str]) -> None:
+def show(
+    output_format: Format, value: Any, header: Sequence[str], rows: Sequence[Sequence[Any]], lines: Iterable[str]
+) -> None:
     """Print a result in the chosen format: `value` as JSON, `rows` as a table, or plain `lines`."""
-    if how is Format.JSON:
+    if output_format is Format.JSON:
         show_json(value)
     else:
-        for text in table_lines(header, rows) if how is Format.TABLE else lines:
-            line(text)
+        for text in format_table(header, rows) if output_format is Format.TABLE else lines:
+            print_line(text)
 
 
-def show_result(how: Format, fields: dict[str, Any], simple: str) -> None:
+def show_result(output_format: Format, fields: dict[str, Any], simple_text: str) -> None:
     """Print a result with a few fields, which are the columns of a table. Simple output is this text."""
-    show(how, fields, heading(fields), [list(fields.values())], [simple])
+    show(output_format, fields, column_headers(fields), [list(fields.values())], [simple_text])
 
 
-def heading(names: Iterable[str]) -> list[str]:
+def column_headers(names: Iterable[str]) -> list[str]:
     """Convert field names to table headers."""
     return [name.upper().replace("_", " ") for name in names]
 
 
-def show_fields(fields: dict[str, Any], how: Format) -> None:
+def show_fields(fields: dict[str, Any], output_format: Format) -> None:
     """Print names with their values: as one object, as a table of two columns, or one per line."""
     rows = [(name, ",".join(value) if isinstance(value, list) else str(value)) for name, value in fields.items()]
-    show(how, fields, ("FIELD", "VALUE"), rows, (f"{name}: {printable(value)}" for name, value in rows))
+    show(output_format, fields, ("FIELD", "VALUE"), rows, (f"{name}: {escape_controls(value)}" for name, value in rows))
 
 
-def cut_to(width: int, text: str) -> str:
+def truncate(width: int, text: str) -> str:
     """Truncate text to `width` characters, ending in three dots if it was cut."""
     return text if len(text) <= width else f"{text[: max(0, width - 3)]}..."
 
 
-def table_lines(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
+def format_table(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
     """Format a table as lines. The last cell of a row that is shorter than the header does not widen its column."""
-    cells = [[printable(str(cell)) if cell is not None else "" for cell in row] for row in rows]
+    cells = [[escape_controls(str(cell)) if cell is not None else "" for cell in row] for row in rows]
     rows = [list(header), *cells]
     widths = [
-        max(len(row[at]) for row in rows if at < len(row) - 1 or len(row) == len(header)) for at in range(len(header))
+        max(len(row[column]) for row in rows if column < len(row) - 1 or len(row) == len(header))
+        for column in range(len(header))
     ]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
-def plain_value(raw: bytes | None) -> Any:
+def value_to_json(raw: bytes | None) -> Any:
     """The stored bytes as a JSON value."""
     if raw is None:
         return None
     try:
-        return value_of(raw)
+        return parse_json(raw)
     except (ValueError, RecursionError):
         pass
     try:
@@ -212,7 +215,7 @@ def plain_value(raw: bytes | None) -> Any:
         return {"base64": base64.b64encode(raw).decode()}
 
 
-def text_value(raw: bytes | None) -> str:
+def format_value(raw: bytes | None) -> str:
     """Format stored bytes as text without control characters. Valid JSON remains JSON with the same value."""
     if raw is None:
         return ""
@@ -220,21 +223,21 @@ def text_value(raw: bytes | None) -> str:
         text = raw.decode()
     except UnicodeDecodeError:
         return "base64:" + base64.b64encode(raw).decode()
-    shown = printable(text)
-    if shown != text:
+    escaped = escape_controls(text)
+    if escaped != text:
         with suppress(ValueError, RecursionError):
-            value_of(text)
+            parse_json(text)
             return text.translate(_JSON_ESCAPES).strip()
-    return shown
+    return escaped
 
 
-def plain_record(record: Record) -> dict[str, Any]:
+def record_to_json(record: Record) -> dict[str, Any]:
     """Convert a record to a JSON object, which has no `value` if the record was read without its value."""
-    shown = {"key": plain_key(record.key)}
+    fields = {"key": key_to_json(record.key)}
     if record.raw is not None:
-        shown["value"] = plain_value(record.raw)
+        fields["value"] = value_to_json(record.raw)
     return {
-        **shown,
+        **fields,
         "create_revision": record.create_revision,
         "mod_revision": record.mod_revision,
         "version": record.version,
@@ -243,32 +246,32 @@ def plain_record(record: Record) -> dict[str, Any]:
     }
 
 
-def plain_event(event: Event) -> dict[str, Any]:
+def event_to_json(event: Event) -> dict[str, Any]:
     """An event as a JSON object."""
-    shown: dict[str, Any] = {"event": event.kind, **plain_record(event.record)}
+    fields: dict[str, Any] = {"event": event.kind, **record_to_json(event.record)}
     if event.previous is not None:
-        shown["previous"] = plain_record(event.previous)
-    return shown
+        fields["previous"] = record_to_json(event.previous)
+    return fields
 
 
-def show_records(records: Iterable[Record], how: Format) -> None:
+def show_records(records: Iterable[Record], output_format: Format) -> None:
     """Print records as they arrive. Only the table format buffers them, to compute its column widths."""
-    if how is Format.JSON:
-        show_json_list(map(plain_record, records))
-    elif how is Format.TABLE:
-        rows = [(shown_key(r.key), text_value(r.raw), r.version, r.mod_revision, r.lease or "") for r in records]
-        for text in table_lines(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows):
-            line(text)
+    if output_format is Format.JSON:
+        show_json_list(map(record_to_json, records))
+    elif output_format is Format.TABLE:
+        rows = [(format_key(r.key), format_value(r.raw), r.version, r.mod_revision, r.lease or "") for r in records]
+        for text in format_table(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows):
+            print_line(text)
     else:
         for record in records:
-            key = shown_key(record.key)
-            line(key if record.raw is None else f"{key}\t{text_value(record.raw)}")
+            key = format_key(record.key)
+            print_line(key if record.raw is None else f"{key}\t{format_value(record.raw)}")
 
 
 def show_json_list(values: Iterable[Any]) -> None:
     """Print a list as one line of JSON, writing each value as it arrives."""
-    before = "["
+    separator = "["
     for value in values:
-        sys.stdout.write(before + json_text(value))
-        before = ","
-    line("[]" if before == "[" else "]")
+        sys.stdout.write(separator + compact_json(value))
+        separator = ","
+    print_line("[]" if separator == "[" else "]")

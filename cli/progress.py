@@ -13,17 +13,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
-from .output import cut_to, printable
+from .output import escape_controls, truncate
 
-QUIET_S = 1.0
+INITIAL_DELAY_S = 1.0
 """No progress is shown for work that finishes within this time."""
-BAR_S = 0.2
-LINE_S = 5.0
+BAR_INTERVAL_S = 0.2
+LINE_INTERVAL_S = 5.0
 BAR_CELLS = 16
-CLEAR = "\r\x1b[K"
+CLEAR_LINE = "\r\x1b[K"
 
 
-def is_wanted() -> bool:
+def is_progress_enabled() -> bool:
     """Whether progress output is enabled. It can be disabled for cron jobs, whose output triggers mail."""
     return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(" '\"").lower() not in (
         "off",
@@ -34,65 +34,65 @@ def is_wanted() -> bool:
 
 
 class ProgressBar:
-    """Shows `doing`, and `done` of `total`, while its block runs. The block may update all three.
+    """Shows `label`, and `done` of `total`, while its block runs. The block may update all three.
 
     A total of 0 means unknown. For work that cannot update `done` itself, the thread polls `count`, and ignores any
     DanubeRaftError that it raises.
     """
 
-    def __init__(self, doing: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None) -> None:
-        self.doing, self.total, self.unit = doing, total, unit
+    def __init__(self, label: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None) -> None:
+        self.label, self.total, self.unit = label, total, unit
         self.done = 0
         self._count = count
-        self._ended = threading.Event()
-        self._writing = threading.Lock()
+        self._stopped = threading.Event()
+        self._write_lock = threading.Lock()
         self._has_bar = False
 
-    def begin(self, doing: str, total: int = 0, unit: str = "") -> None:
+    def start_phase(self, label: str, total: int = 0, unit: str = "") -> None:
         """Start the next phase of the work."""
-        self.doing, self.total, self.unit, self.done = doing, total, unit, 0
+        self.label, self.total, self.unit, self.done = label, total, unit, 0
 
-    def reach(self, done: int) -> None:
+    def set_done(self, done: int) -> None:
         """Set `done`. For use as a callback."""
         self.done = done
 
     def __enter__(self) -> Self:
-        if is_wanted():
-            threading.Thread(target=self._show, args=(time.monotonic(),), daemon=True).start()
+        if is_progress_enabled():
+            threading.Thread(target=self._draw_loop, args=(time.monotonic(),), daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
         # The thread may be blocked on a request, so it is not joined. It writes nothing after this point.
-        with self._writing:
-            self._ended.set()
+        with self._write_lock:
+            self._stopped.set()
             if self._has_bar:
-                _write(CLEAR)
+                _write(CLEAR_LINE)
 
-    def _show(self, began: float) -> None:
+    def _draw_loop(self, started_at: float) -> None:
         from danube_raft.errors import DanubeRaftError
 
         is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-        pause_s = QUIET_S
-        while not self._ended.wait(pause_s):
-            pause_s = BAR_S if is_terminal else LINE_S
+        pause_s = INITIAL_DELAY_S
+        while not self._stopped.wait(pause_s):
+            pause_s = BAR_INTERVAL_S if is_terminal else LINE_INTERVAL_S
             if self._count is not None:
                 with suppress(DanubeRaftError):
                     self.done = self._count()
-            text = self.text(time.monotonic() - began, is_terminal)
-            with self._writing:
-                if not self._ended.is_set():
+            text = self.format_line(time.monotonic() - started_at, is_terminal)
+            with self._write_lock:
+                if not self._stopped.is_set():
                     self._has_bar = is_terminal
-                    _write(CLEAR + cut_to(_columns() - 1, text) if is_terminal else f"{text}\n")
+                    _write(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
 
-    def text(self, seconds: float, with_bar: bool) -> str:
+    def format_line(self, seconds: float, with_bar: bool) -> str:
         """Format the progress as one line."""
-        parts = [f"{printable(self.doing)}:"]
+        parts = [f"{escape_controls(self.label)}:"]
         done, total = self.done, self.total
         if total:
-            share = min(max(done / total, 0), 1)
+            fraction = min(max(done / total, 0), 1)
             if with_bar:
-                parts.append(f"[{'#' * int(share * BAR_CELLS):-<{BAR_CELLS}}]")
-            parts.append(f"{int(100 * share)} %,")
+                parts.append(f"[{'#' * int(fraction * BAR_CELLS):-<{BAR_CELLS}}]")
+            parts.append(f"{int(100 * fraction)} %,")
         if self.unit and (done or total):
             amounts = [
                 f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in (done, total)
@@ -101,7 +101,7 @@ class ProgressBar:
         return " ".join([*parts, f"{seconds:.0f} s"])
 
 
-def _columns() -> int:
+def _terminal_width() -> int:
     """Return the terminal width of stderr, because stdout may be a pipe."""
     with suppress(OSError, ValueError):
         return os.get_terminal_size(sys.stderr.fileno()).columns or 80

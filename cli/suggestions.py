@@ -6,10 +6,10 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-LONGEST = 3
+MAX_COMMAND_WORDS = 3
 """Maximum number of words in a command of another tool."""
 
-_TYPED = {
+_FOREIGN_COMMANDS = {
     "--help": "help",
     "--version": "version",
     "bench": "benchmark, check perf",
@@ -63,10 +63,12 @@ _TYPED = {
 }
 """The commands of other tools, by the equivalent `danube-raft` command."""
 
-HABITS = {typed: meant for meant, habits in _TYPED.items() for typed in habits.split(", ")}
+COMMAND_SUGGESTIONS = {
+    alias: suggestion for suggestion, aliases in _FOREIGN_COMMANDS.items() for alias in aliases.split(", ")
+}
 """Suggestions by the words that follow `danube-raft`. The longest match wins."""
 
-OPTIONS = {
+OPTION_SUGGESTIONS = {
     "--command-timeout": "--timeout",
     "--server": "--endpoints",
     "--write-out": "--output",
@@ -75,15 +77,15 @@ OPTIONS = {
 """Options of other tools, and the equivalent global options."""
 
 
-class Commands(TyperGroup):
+class SuggestingGroup(TyperGroup):
     """A command group that suggests the equivalent when the user types a command of another tool."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Override click's lookup. Raises a usage error if the command does not exist."""
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             _, *group = ctx.command_path.split()
-            words = [word.lower() for word in [*group, *args[:LONGEST]]]
-            for length in range(LONGEST, len(group), -1):
-                if meant := HABITS.get(" ".join(words[:length])):
-                    ctx.fail(f"No such command '{args[0]}': use `danube-raft {meant}`")
+            words = [word.lower() for word in [*group, *args[:MAX_COMMAND_WORDS]]]
+            for length in range(MAX_COMMAND_WORDS, len(group), -1):
+                if suggestion := COMMAND_SUGGESTIONS.get(" ".join(words[:length])):
+                    ctx.fail(f"No such command '{args[0]}': use `danube-raft {suggestion}`")
         return super().resolve_command(ctx, args)

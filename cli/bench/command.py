@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
     from danube_raft.client.sync.store import MetadataStore
 
-    from .cpu_time import ProcessorTime
-    from .load import Load, Measured
+    from .cpu_time import CpuMeter
+    from .load import LoadGenerator, RunResult
 
-WATCHERS = 100
+DEFAULT_WATCHERS = 100
 WATCH_SILENCE_S = 10.0
 """If no event arrives for this long, the missing events are counted as lost."""
 
@@ -34,7 +34,7 @@ class Mode(StrEnum):
     WATCH = "watch"
 
 
-class At(StrEnum):
+class TargetNodes(StrEnum):
     """Which nodes get the load."""
 
     ALL = "all"
@@ -42,8 +42,8 @@ class At(StrEnum):
     FOLLOWER = "follower"
 
 
-def _number(what: str) -> Any:
-    return typer.Option(metavar="N", min=1, help=what)
+def _count_option(help_text: str) -> Any:
+    return typer.Option(metavar="N", min=1, help=help_text)
 
 
 @with_settings()
@@ -56,17 +56,17 @@ def bench(
             help="put, get, or watch (puts while watchers receive the events).",
         ),
     ],
-    clients: Annotated[int, _number("Number of clients; each has one request in flight.")] = 1,
-    connections: Annotated[int, _number("Number of connections, spread over the endpoints.")] = 1,
-    total: Annotated[int, _number("Requests, rounded down to a multiple of --clients.")] = 10_000,
+    clients: Annotated[int, _count_option("Number of clients; each has one request in flight.")] = 1,
+    connections: Annotated[int, _count_option("Number of connections, spread over the endpoints.")] = 1,
+    total: Annotated[int, _count_option("Requests, rounded down to a multiple of --clients.")] = 10_000,
     value_size: Annotated[int, typer.Option(metavar="BYTES", min=0, help="Size of each value.")] = 256,
-    keys: Annotated[int, _number("Number of keys.")] = 1_000,
-    watchers: Annotated[int | None, _number(f"Watchers in watch mode. [default: {WATCHERS}]")] = None,
+    keys: Annotated[int, _count_option("Number of keys.")] = 1_000,
+    watchers: Annotated[int | None, _count_option(f"Watchers in watch mode. [default: {DEFAULT_WATCHERS}]")] = None,
     consistency: ConsistencyOption = None,
     at: Annotated[
-        At,
+        TargetNodes,
         typer.Option(help="Which nodes receive the load. This affects the result with a single connection."),
-    ] = At.ALL,
+    ] = TargetNodes.ALL,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the keys. The next run with --keep overwrites them.")
     ] = False,
@@ -88,37 +88,43 @@ def bench(
         raise typer.BadParameter(f"--watchers works only with watch, not with {mode.value}")
     if total < clients:
         raise typer.BadParameter(f"--total {total}: each of the {clients} clients needs at least one request")
-    from .cpu_time import ANSWER_MS, ProcessorTime, node_processes
-    from .keyspace import KEPT, deleted_at_the_end, new_path
+    from .cpu_time import STATUS_TIMEOUT_MS, CpuMeter, node_processes
+    from .keyspace import KEEP_PREFIX, delete_keys_on_exit, new_run_prefix
     from .load import key_name
 
-    path = KEPT if keep else new_path()
+    path = KEEP_PREFIX if keep else new_run_prefix()
     _check_size(value_size, key_name(path, keys), settings.timeout_ms, -(-clients // connections))
 
-    read_at = consistency or Consistency.SESSION
-    shown: dict[str, Any] = {
+    read_consistency = consistency or Consistency.SESSION
+    figures: dict[str, Any] = {
         "system": "danube-raft",
-        "mode": f"get-{read_at}" if mode is Mode.GET else mode.value,
+        "mode": f"get-{read_consistency}" if mode is Mode.GET else mode.value,
         "clients": clients,
         "connections": connections,
     }
-    with replace(settings, timeout_ms=ANSWER_MS).store() as store:
+    with replace(settings, timeout_ms=STATUS_TIMEOUT_MS).store() as store:
         processes = node_processes(store)
-        endpoints, shown["leader"] = _places(store, settings.endpoints, at)
-    shown["at"] = at.value
-    with contextlib.closing(_load(settings, endpoints, connections)) as load:
-        cost = ProcessorTime(processes)
+        endpoints, figures["leader"] = _select_endpoints(store, settings.endpoints, at)
+    figures["at"] = at.value
+    with contextlib.closing(_connect(settings, endpoints, connections)) as load:
+        cpu_meter = CpuMeter(processes)
         benchmark = Benchmark(
-            load, cost, _draws(clients, total, keys), path, keys, _value(value_size), settings.timeout_ms
+            load,
+            cpu_meter,
+            _random_key_indexes(clients, total, keys),
+            path,
+            keys,
+            _make_value(value_size),
+            settings.timeout_ms,
         )
-        with contextlib.nullcontext() if keep else deleted_at_the_end(settings, load, path):
-            measured, events = benchmark.run(mode, read_at, watchers or WATCHERS)
-    shown |= events | summary(measured, cost) | {"measures": "server-capacity"}
-    _show(shown, settings.format())
-    _judge(shown, measured)
+        with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load, path):
+            result, events = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
+    figures |= events | summarize(result, cpu_meter) | {"measures": "server-capacity"}
+    _print_figures(figures, settings.format())
+    _raise_on_failures(figures, result)
 
 
-def _places(store: MetadataStore, given: str, at: At) -> tuple[Sequence[str], str | None]:
+def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes) -> tuple[Sequence[str], str | None]:
     """Return the target endpoints and the leader's endpoint (None if unknown).
 
     Raises NoLeader if no node has a leader.
@@ -126,31 +132,31 @@ def _places(store: MetadataStore, given: str, at: At) -> tuple[Sequence[str], st
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import DanubeRaftError, NoLeader
 
-    from ..commands.node import ask_all
+    from ..commands.node import query_statuses
 
-    names = Endpoints.parse(given).names
-    if at is not At.ALL:
+    names = Endpoints.parse(endpoints).names
+    if target is not TargetNodes.ALL:
         names = tuple(dict.fromkeys([*names, *(member["client_addr"] for member in store.members())]))
-    *_, answers = ask_all(store, names)
-    if all(answer.get("leader_id") == 0 for answer in answers):
+    *_, statuses = query_statuses(store, names)
+    if all(status.get("leader_id") == 0 for status in statuses):
         raise NoLeader(f"{', '.join(names)} has no leader")
-    roles = {answer["endpoint"]: answer.get("role") for answer in answers}
+    roles = {status["endpoint"]: status.get("role") for status in statuses}
     leader = next((name for name in names if roles[name] == "leader"), None)
-    found = names if at is At.ALL else [name for name in names if roles[name] == at]
-    if not found:
-        raise DanubeRaftError(f"none of {', '.join(names)} is a {at}")
-    return found, leader
+    selected = names if target is TargetNodes.ALL else [name for name in names if roles[name] == target]
+    if not selected:
+        raise DanubeRaftError(f"none of {', '.join(names)} is a {target}")
+    return selected, leader
 
 
-def _load(settings: Settings, names: Sequence[str], connections: int) -> Load:
+def _connect(settings: Settings, names: Sequence[str], connections: int) -> LoadGenerator:
     from danube_raft.client.core.keyring import Keyring
 
-    from .load import Load
+    from .load import LoadGenerator
 
-    return Load(names, connections, settings.timeout_ms, Keyring(key_file=settings.key_file))
+    return LoadGenerator(names, connections, settings.timeout_ms, Keyring(key_file=settings.key_file))
 
 
-def _draws(clients: int, total: int, keys: int) -> list[list[int]]:
+def _random_key_indexes(clients: int, total: int, keys: int) -> list[list[int]]:
     """The random keys of each client. Each client has its own seed, so runs are repeatable."""
     return [
         random.Random(seed).choices(range(keys), k=total // clients)  # noqa: S311 -- repeatable, not secret
@@ -158,7 +164,7 @@ def _draws(clients: int, total: int, keys: int) -> list[list[int]]:
     ]
 
 
-def _value(size: int) -> bytes:
+def _make_value(size: int) -> bytes:
     """A value of `size` bytes.
 
     It is JSON unless it is empty, because other clients may read or watch all keys during the run.
@@ -166,34 +172,34 @@ def _value(size: int) -> bytes:
     return b'"%b"' % (b"v" * (size - 2)) if size >= 2 else b"0" * size
 
 
-def _check_size(value_size: int, key: str, timeout_ms: int, per_connection: int) -> None:
+def _check_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
     """Raise typer.BadParameter if a put exceeds the request limit, or the puts of a connection exceed the frame limit."""
     from danube_raft.wire.limits import FRAME_BYTES, REQUEST_BYTES
 
-    from .load import Run, puts
+    from .load import ClientGroup, put_templates
 
     value = bytes(min(value_size, REQUEST_BYTES))
-    longest = len(Run(puts(1, [key], value, timeout_ms), [[0]], 1).begin([0], 0.0))
-    if longest > REQUEST_BYTES:
+    request_bytes = len(ClientGroup(put_templates(1, [key], value, timeout_ms), [[0]], 1).first_requests([0], 0.0))
+    if request_bytes > REQUEST_BYTES:
         raise typer.BadParameter(
             f"--value-size {value_size}: a request with its key may have at most {REQUEST_BYTES} bytes"
         )
     # A node closes the connection that sends a larger frame.
-    if longest * per_connection > FRAME_BYTES:
+    if request_bytes * clients_per_connection > FRAME_BYTES:
         raise typer.BadParameter(
-            f"--value-size {value_size}: the puts of {per_connection} clients may share a frame, which may have at most "
+            f"--value-size {value_size}: the puts of {clients_per_connection} clients may share a frame, which may have at most "
             f"{FRAME_BYTES} bytes; use more --connections"
         )
 
 
 class Benchmark:
-    """The three benchmark modes. `cost` measures the CPU time of the run itself, excluding setup."""
+    """The three benchmark modes. `cpu_meter` measures the CPU time of the run itself, excluding setup."""
 
     def __init__(
         self,
-        load: Load,
-        cost: ProcessorTime,
-        draws: list[list[int]],
+        load: LoadGenerator,
+        cpu_meter: CpuMeter,
+        key_indexes: list[list[int]],
         path: str,
         keys: int,
         value: bytes,
@@ -202,99 +208,99 @@ class Benchmark:
         from .load import key_name
 
         self._load = load
-        self._cost = cost
-        self._draws = draws
+        self._cpu_meter = cpu_meter
+        self._key_indexes = key_indexes
         self._path = path
         self._keys = [key_name(path, number) for number in range(keys)]
         self._value = value
         self._timeout_ms = timeout_ms
 
-    def run(self, mode: Mode, consistency: str, watchers: int) -> tuple[Measured, dict[str, Any]]:
+    def run(self, mode: Mode, consistency: str, watchers: int) -> tuple[RunResult, dict[str, Any]]:
         """Run one mode; returns what it measured, and the figures about events."""
         if mode is Mode.WATCH:
             return self.watch(watchers)
         return self.get(consistency) if mode is Mode.GET else self.put(), {}
 
-    def put(self) -> Measured:
+    def put(self) -> RunResult:
         """Puts of random keys."""
-        with self._cost:
-            return self._put(self._draws)
+        with self._cpu_meter:
+            return self._put(self._key_indexes)
 
-    def _put(self, draws: list[list[int]]) -> Measured:
-        from .load import puts
+    def _put(self, key_indexes: list[list[int]]) -> RunResult:
+        from .load import put_templates
 
-        return self._load.run(puts(len(draws), self._keys, self._value, self._timeout_ms), draws)
+        return self._load.run(put_templates(len(key_indexes), self._keys, self._value, self._timeout_ms), key_indexes)
 
-    def get(self, consistency: str) -> Measured:
+    def get(self, consistency: str) -> RunResult:
         """Gets of random keys. Writes all keys first, and raises the first error of these puts."""
         from danube_raft.wire import client as wire
 
-        from .load import gets
+        from .load import get_templates
 
         writers = min(len(self._keys), 8 * len(self._load.sockets))
-        written = self._put([list(range(writer, len(self._keys), writers)) for writer in range(writers)])
-        if written.first_error is not None:
-            raise written.first_error
-        seen = self._load.ask("get", self._path)
-        token = (seen[wire.R_CLUSTER_ID], seen[wire.R_REVISION])
-        work = gets(len(self._draws), self._keys, consistency, token, self._timeout_ms)
-        with self._cost:
-            return self._load.run(work, self._draws)
+        preload = self._put([list(range(writer, len(self._keys), writers)) for writer in range(writers)])
+        if preload.first_error is not None:
+            raise preload.first_error
+        reply = self._load.request("get", self._path)
+        token = (reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
+        templates = get_templates(len(self._key_indexes), self._keys, consistency, token, self._timeout_ms)
+        with self._cpu_meter:
+            return self._load.run(templates, self._key_indexes)
 
-    def watch(self, count: int) -> tuple[Measured, dict[str, Any]]:
+    def watch(self, count: int) -> tuple[RunResult, dict[str, Any]]:
         """Put random keys and count the events that reach the watchers."""
         import time
 
         watchers = self._load.watch([self._path] * count)
-        begin = time.perf_counter()
-        with self._cost:
-            measured = self._put(self._draws)
-            wanted = len(measured.latencies) * count
-            self._load.collect(lambda: sum(watchers.events) >= wanted, WATCH_SILENCE_S)
+        started_at = time.perf_counter()
+        with self._cpu_meter:
+            result = self._put(self._key_indexes)
+            expected_events = len(result.latencies) * count
+            self._load.receive_events(lambda: sum(watchers.events) >= expected_events, WATCH_SILENCE_S)
         events = sum(watchers.events)
-        took = max(watchers.last_at - begin, 1e-9)
-        return measured, {"events": events, "events_wanted": wanted, "events_per_s": events / took}
+        elapsed_s = max(watchers.last_event_at - started_at, 1e-9)
+        return result, {"events": events, "events_wanted": expected_events, "events_per_s": events / elapsed_s}
 
 
-def summary(measured: Measured, cost: ProcessorTime) -> dict[str, Any]:
+def summarize(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
     """Return throughput, latencies, error count and CPU time per operation. Unknown figures are None."""
-    ordered = sorted(measured.latencies)
-    number = len(ordered)
+    latencies = sorted(result.latencies)
+    op_count = len(latencies)
 
     def ms(seconds: float) -> float:
         return round(seconds * 1000, 3)
 
     def us_per_op(seconds: float | None) -> float | None:
-        return round(seconds / number * 1e6, 1) if number and seconds is not None else None
+        return round(seconds / op_count * 1e6, 1) if op_count and seconds is not None else None
 
     return {
-        "ops": number,
-        "ops_per_s": number / measured.elapsed,
-        "p50_ms": ms(ordered[number // 2]) if number else None,
-        "p99_ms": ms(ordered[number * 99 // 100]) if number else None,
-        "max_ms": ms(ordered[-1]) if number else None,
-        "errors": measured.errors,
-        "nodes_cpu_us_per_op": us_per_op(cost.nodes_s),
-        "generator_cpu_us_per_op": us_per_op(cost.generator_s),
+        "ops": op_count,
+        "ops_per_s": op_count / result.elapsed_s,
+        "p50_ms": ms(latencies[op_count // 2]) if op_count else None,
+        "p99_ms": ms(latencies[op_count * 99 // 100]) if op_count else None,
+        "max_ms": ms(latencies[-1]) if op_count else None,
+        "errors": result.errors,
+        "nodes_cpu_us_per_op": us_per_op(cpu_meter.nodes_s),
+        "generator_cpu_us_per_op": us_per_op(cpu_meter.generator_s),
     }
 
 
-def _show(shown: dict[str, Any], how: Format) -> None:
+def _print_figures(figures: dict[str, Any], output_format: Format) -> None:
     cells = {
         name: "not known" if value is None else f"{value:.1f}" if name.endswith("_per_s") else value
-        for name, value in shown.items()
+        for name, value in figures.items()
     }
     lines = (f"{name}: {value}" for name, value in cells.items())
-    show(how, shown, [name.upper() for name in cells], [list(cells.values())], lines)
+    show(output_format, figures, [name.upper() for name in cells], [list(cells.values())], lines)
 
 
-def _judge(shown: dict[str, Any], measured: Measured) -> None:
+def _raise_on_failures(figures: dict[str, Any], result: RunResult) -> None:
     from danube_raft.errors import DanubeRaftError
 
-    if measured.first_error is not None:
-        error = measured.first_error
+    if result.first_error is not None:
+        error = result.first_error
         raise DanubeRaftError(
-            f"{measured.errors} requests failed, the first with {type(error).__name__}: {error.message}"
+            f"{result.errors} requests failed, the first with {type(error).__name__}: {error.message}"
         )
-    if shown.get("events") != shown.get("events_wanted"):
-        raise DanubeRaftError(f"watchers received only {shown['events']} of {shown['events_wanted']} events")
+    if figures.get("events") != figures.get("events_wanted"):
+        raise DanubeRaftError(f"watchers received only {figures['events']} of {figures['events_wanted']} events")

@@ -20,13 +20,13 @@ import psutil
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, Unauthenticated
 
-from ..commands.node import ask_all
+from ..commands.node import query_statuses
 
-ANSWER_MS = 2_000
+STATUS_TIMEOUT_MS = 2_000
 """How long to wait for the pids of the nodes."""
 
 
-class ProcessorTime:
+class CpuMeter:
     """A context manager that measures CPU time in seconds.
 
     `nodes` are the processes of the nodes. If `nodes` is None, `nodes_s` is None too.
@@ -67,27 +67,27 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
         raise
     except DanubeRaftError:
         return None
-    if not all(map(_is_here, addresses)):
+    if not all(map(_is_local_address, addresses)):
         return None
-    *_, answers = ask_all(store, addresses)
-    if any("error" in answer for answer in answers):
+    *_, statuses = query_statuses(store, addresses)
+    if any("error" in status for status in statuses):
         return None
     try:
-        found = [(name, psutil.Process(pid)) for answer in answers for name, pid in answer["pids"].items()]
+        processes = [(name, psutil.Process(pid)) for status in statuses for name, pid in status["pids"].items()]
         # The pids of a node in a container belong to other processes here.
-        same = all(process.name() == f"dr-{name}" for name, process in found)
+        are_node_processes = all(process.name() == f"dr-{name}" for name, process in processes)
     except psutil.Error:
         return None
-    return [process for _, process in found] if same else None
+    return [process for _, process in processes] if are_node_processes else None
 
 
-def _is_here(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     """Whether `host:port` is a local address, which is the case if a socket can be bound to the host."""
     host = address.rpartition(":")[0].strip("[]")
     try:
-        family, kind, protocol, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        family, kind, protocol, _, bind_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
-            probe.bind(place)
+            probe.bind(bind_address)
     except OSError:
         return False
     return True

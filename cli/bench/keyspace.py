@@ -19,40 +19,42 @@ from danube_raft.errors import DanubeRaftError
 
 from ..options import Settings
 from ..output import warn
-from .load import Load
+from .load import LoadGenerator
 
-ALL_RUNS = "/danube-raft-bench/"
-HURRY_MS = 1_000
+BENCH_PREFIX = "/danube-raft-bench/"
+INTERRUPTED_CLEANUP_MS = 1_000
 """Timeout of each cleanup step after an interrupted run. It is short because the user is waiting."""
-KEPT = ALL_RUNS + "kept/"
+KEEP_PREFIX = BENCH_PREFIX + "kept/"
 
 
-def new_path() -> str:
+def new_run_prefix() -> str:
     """The path of a new run."""
-    return f"{ALL_RUNS}{secrets.token_hex(4)}/"
+    return f"{BENCH_PREFIX}{secrets.token_hex(4)}/"
 
 
 @contextmanager
-def deleted_at_the_end(settings: Settings, load: Load, path: str) -> Iterator[None]:
+def delete_keys_on_exit(settings: Settings, load: LoadGenerator, path: str) -> Iterator[None]:
     """Delete what was written below the path, however the run ends. SIGTERM and SIGHUP interrupt it like Ctrl-C."""
     # Windows has no SIGHUP.
-    known = {signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)}
-    ended_by = [each for each in known if signal.getsignal(each) is signal.SIG_DFL]
-    for each in ended_by:
-        signal.signal(each, signal.default_int_handler)
-    timeout_ms = min(settings.timeout_ms, HURRY_MS)
+    stop_signals = {signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)}
+    caught_signals = [
+        signal_number for signal_number in stop_signals if signal.getsignal(signal_number) is signal.SIG_DFL
+    ]
+    for signal_number in caught_signals:
+        signal.signal(signal_number, signal.default_int_handler)
+    timeout_ms = min(settings.timeout_ms, INTERRUPTED_CLEANUP_MS)
     try:
         yield
         timeout_ms = settings.timeout_ms
     finally:
         _delete(settings, load, path, timeout_ms)
-        for each in ended_by:
-            signal.signal(each, signal.SIG_DFL)
+        for signal_number in caught_signals:
+            signal.signal(signal_number, signal.SIG_DFL)
 
 
-def _delete(settings: Settings, load: Load, path: str, timeout_ms: int) -> None:
+def _delete(settings: Settings, load: LoadGenerator, path: str, timeout_ms: int) -> None:
     try:
-        load.settle(path, timeout_ms)
+        load.drain_writes(path, timeout_ms)
         with replace(settings, timeout_ms=timeout_ms).store() as store:
             store.delete_prefix(path)
     except DanubeRaftError as error:

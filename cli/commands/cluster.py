@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..exit_codes import FAILED, FINE
-from ..options import CLIENT_PORT, SetOption, assigned_settings, command_group, plain_option, setting_option
-from ..output import line
+from ..options import CLIENT_PORT, SetOption, command_group, option_without_env, parse_assignments, setting_option
+from ..output import print_line
 
 if TYPE_CHECKING:
     from danube_raft.node.embed.local_cluster import LocalNode
 
 app = command_group("cluster", "Run a local cluster for development and testing.")
 
-NODES = 3
+DEFAULT_NODES = 3
 NODES_MAX = 7
 DATA_DIR = "./danube-cluster"
-PER_NODE = frozenset(
+PER_NODE_SETTINGS = frozenset(
     ("data_dir", "seed_nodes", "raft_listen", "client_listen", "health_listen", "etcd_listen", "raft_advertise",
      "client_advertise", "etcd_advertise")
 )  # fmt: skip
@@ -34,12 +34,14 @@ PER_NODE = frozenset(
 def start(
     nodes: Annotated[
         int | None,
-        plain_option("N", f"Number of nodes. [default: {NODES}]", min=1, max=NODES_MAX),
+        option_without_env("N", f"Number of nodes. [default: {DEFAULT_NODES}]", min=1, max=NODES_MAX),
     ] = None,
-    data_dir: Annotated[str, plain_option("DIR", "Directory for the data and the log files of all nodes.")] = DATA_DIR,
+    data_dir: Annotated[
+        str, option_without_env("DIR", "Directory for the data and the log files of all nodes.")
+    ] = DATA_DIR,
     base_port: Annotated[
         int | None,
-        plain_option(
+        option_without_env(
             "PORT",
             f"First port of the cluster. Each node uses 3 ports, or 4 with --etcd. [default: {CLIENT_PORT}]",
             min=1,
@@ -57,7 +59,7 @@ def start(
 
     --set applies to every node. It cannot change addresses, seed nodes or data directories.
     """
-    from danube_raft.config import named_path
+    from danube_raft.config import parse_path
     from danube_raft.errors import PortInUse
     from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
@@ -65,8 +67,8 @@ def start(
     settings = _shared_settings(assignments, cluster_key_file)
     cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
     stop = StopRequest()
-    directory = named_path("--data-dir", data_dir)
-    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(NODES, CLIENT_PORT))
+    directory = parse_path("--data-dir", data_dir)
+    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODES, CLIENT_PORT))
     keeps_ports = has_data(directory)
     try:
         with (
@@ -76,78 +78,78 @@ def start(
             selector.register(stop.descriptor, selectors.EVENT_READ)
             for node in members:
                 selector.register(node.stdout, selectors.EVENT_READ, node)
-            raise typer.Exit(_attend(selector, members, data_dir) or stop.exit_code)
+            raise typer.Exit(_supervise(selector, members, data_dir) or stop.exit_code)
     except PortInUse as error:
-        way_out = "choose other ports with `cluster start --base-port PORT`"
+        advice = "choose other ports with `cluster start --base-port PORT`"
         if keeps_ports:
-            way_out = "stop the process that uses the port, because an existing cluster keeps its ports"
-        raise PortInUse(f"{error.message}; {way_out}") from None
+            advice = "stop the process that uses the port, because an existing cluster keeps its ports"
+        raise PortInUse(f"{error.message}; {advice}") from None
 
 
 def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None) -> dict[str, str]:
     """Return the settings of `--set`, which apply to all nodes. Raises typer.BadParameter or ConfigInvalid."""
-    from danube_raft.config import documentation, load
+    from danube_raft.config import load, setting_descriptions
 
-    settings = assigned_settings(assignments, () if cluster_key_file is None else ("cluster_key_file",))
-    if fixed := sorted(PER_NODE & settings.keys()):
+    settings = parse_assignments(assignments, () if cluster_key_file is None else ("cluster_key_file",))
+    if per_node := sorted(PER_NODE_SETTINGS & settings.keys()):
         raise typer.BadParameter(
-            f"--set {fixed[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and --etcd"
+            f"--set {per_node[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and --etcd"
         )
-    if not settings.keys() <= documentation().keys():
+    if not settings.keys() <= setting_descriptions().keys():
         # Reject an unknown setting now, because its name could match an argument of `running`.
         load(flags=settings)
     return settings
 
 
-def _attend(selector: selectors.BaseSelector, members: list[LocalNode], data_dir: str) -> int:
+def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_dir: str) -> int:
     """Wait for a signal or until all nodes have exited, and return the exit code."""
-    missing, alive = {member.number for member in members}, len(members)
-    while alive:
+    starting_nodes, running_count = {member.number for member in members}, len(members)
+    while running_count:
         for key, _ in selector.select():
             node: LocalNode | None = key.data
             if node is None:
                 return FINE
-            if node.number in missing:
-                doing = node.news()
-                if doing:
-                    print(f"node {node.number}: {doing}", file=sys.stderr, flush=True)
+            if node.number in starting_nodes:
+                progress_text = node.news()
+                if progress_text:
+                    print(f"node {node.number}: {progress_text}", file=sys.stderr, flush=True)
                     continue
-                missing.discard(node.number)
-                if not missing:
+                starting_nodes.discard(node.number)
+                if not starting_nodes:
                     endpoints = ",".join(member.config.client_address for member in members)
-                    line(f"ready endpoints={endpoints} data_dir={data_dir}")
-                    print(f"In another terminal: {_first_step(members[0])}", file=sys.stderr, flush=True)
+                    print_line(f"ready endpoints={endpoints} data_dir={data_dir}")
+                    print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr, flush=True)
                     if members[0].config.etcd_listen:
                         ports = ",".join(member.config.etcd_listen for member in members)
                         print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={ports}", file=sys.stderr, flush=True)
             else:
                 selector.unregister(key.fileobj)
-                alive -= 1
-                _report_end(node)
+                running_count -= 1
+                _report_exit(node)
     return FAILED
 
 
-def _program() -> list[str]:
+def _cli_command() -> list[str]:
     """Return the command that runs `danube-raft` in this environment."""
-    found = shutil.which("danube-raft")
-    here = found is not None and Path(found).resolve() == Path(sys.argv[0]).resolve()
+    executable = shutil.which("danube-raft")
+    is_on_path = executable is not None and Path(executable).resolve() == Path(sys.argv[0]).resolve()
     if sys.argv[0].endswith("__main__.py"):
         return [sys.executable, "-m", "danube_raft"]
-    return ["danube-raft"] if here else [sys.argv[0]]
+    return ["danube-raft"] if is_on_path else [sys.argv[0]]
 
 
-def _first_step(node: LocalNode) -> str:
+def _example_command(node: LocalNode) -> str:
     """Return an example command for this cluster that the user can paste."""
-    words = _program()
+    words = _cli_command()
     if node.config.client_address != f"127.0.0.1:{CLIENT_PORT}":
         words += ["--endpoints", node.config.client_address]
     return shlex.join([*words, "put", "/topics/orders", '{"partitions": 3}'])
 
 
-def _report_end(node: LocalNode) -> None:
-    again = shlex.join([*_program(), "node", "start", "--config", str(node.config_path)])
+def _report_exit(node: LocalNode) -> None:
+    restart_command = shlex.join([*_cli_command(), "node", "start", "--config", str(node.config_path)])
     print(
-        f"node {node.number} has exited: see {node.log_path}. To restart it: {again}",
+        f"node {node.number} has exited: see {node.log_path}. To restart it: {restart_command}",
         file=sys.stderr,
         flush=True,
     )

@@ -11,7 +11,7 @@ from ..options import Settings, with_settings
 from ..output import show_result
 from ..progress import ProgressBar
 
-AT_ONCE = 5_000
+BATCH_REVISIONS = 5_000
 """Revisions per request. A node serves no clients while it compacts, so automatic compaction uses the same step."""
 
 
@@ -34,15 +34,15 @@ def compact(
     from danube_raft.errors import Compacted
 
     with settings.store() as store:
-        present = store.revision(consistency="linearizable")
-        revision = revision or present
-        if revision > present:
-            raise typer.BadParameter(f"REVISION {revision}: the store is at revision {present}")
-        oldest = store.status()["compaction_revision"]
-        with ProgressBar("compacting", max(0, revision - oldest), "revisions") as progress:
-            for step in range(oldest + AT_ONCE, revision, AT_ONCE):
+        current_revision = store.revision(consistency="linearizable")
+        revision = revision or current_revision
+        if revision > current_revision:
+            raise typer.BadParameter(f"REVISION {revision}: the store is at revision {current_revision}")
+        compacted_before = store.status()["compaction_revision"]
+        with ProgressBar("compacting", max(0, revision - compacted_before), "revisions") as progress:
+            for step in range(compacted_before + BATCH_REVISIONS, revision, BATCH_REVISIONS):
                 with suppress(Compacted):  # automatic compaction may run concurrently
                     store.compact(step)
-                progress.done = step - oldest
+                progress.done = step - compacted_before
             compacted = store.compact(revision)
     show_result(settings.format(), {"compaction_revision": compacted}, f"compacted to revision {compacted}")

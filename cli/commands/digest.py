@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED
-from ..options import Settings, duration_ms, time_option, with_settings
+from ..options import Settings, parse_duration_ms, time_option, with_settings
 from ..output import show
 from ..progress import ProgressBar
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     Members = dict[int, MemberStatus]
 
-ASK_AGAIN_S = 0.1
+POLL_INTERVAL_S = 0.1
 """Interval at which the reports are polled."""
 RETRY_S = 1.0
 """Another digest is requested after this time without a new report. The time doubles with each new digest."""
@@ -44,18 +44,18 @@ def digest(
 
     Exit code 1 if a node has diverged or does not report its hash.
     """
-    deadline = time.monotonic() + duration_ms("--wait", wait) / 1000
+    deadline = time.monotonic() + parse_duration_ms("--wait", wait) / 1000
     with settings.store() as store:
         members = {row["node_id"]: row for row in store.members()}
         digests = collect_reports(store, members, deadline)
-    index = _most_informative(digests, members)
-    rows, agree = _judged(members, digests[index])
+    index = _select_digest(digests, members)
+    rows, all_agree = _compare_reports(members, digests[index])
     cells = [list(row.values()) for row in rows]
     lines = [" ".join(str(value) for value in row if value) for row in cells]
-    lines.append(f"index {index}: " + ("all states agree" if agree else "states differ, or hashes are missing"))
+    lines.append(f"index {index}: " + ("all states agree" if all_agree else "states differ, or hashes are missing"))
     header = ("NODE ID", "CLIENT ADDR", "SHA256", "VERDICT")
-    show(settings.format(), {"index": index, "agree": agree, "nodes": rows}, header, cells, lines)
-    if not agree:
+    show(settings.format(), {"index": index, "agree": all_agree, "nodes": rows}, header, cells, lines)
+    if not all_agree:
         raise typer.Exit(FAILED)
 
 
@@ -69,29 +69,29 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
     from danube_raft.kv.digests import Report
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:
-        digests: dict[int, dict[int, Report]] = {_start(store, deadline): {}}
-        seen, quiet_since = 0, time.monotonic()
+        digests: dict[int, dict[int, Report]] = {_request_digest(store, deadline): {}}
+        known_reports, quiet_since = 0, time.monotonic()
         while True:
-            for index, found in digests.items():
+            for index, reports in digests.items():
                 rows = store.digest_reports(index)[1]
-                found.update({row.node_id: Report(row.format, row.sha256) for row in rows})
-            progress.done = max(len(found.keys() & members.keys()) for found in digests.values())
-            now, total = time.monotonic(), sum(map(len, digests.values()))
+                reports.update({row.node_id: Report(row.format, row.sha256) for row in rows})
+            progress.done = max(len(reports.keys() & members.keys()) for reports in digests.values())
+            now, report_count = time.monotonic(), sum(map(len, digests.values()))
             if progress.done == len(members) or now >= deadline:
                 return digests
-            if total > seen:
-                seen, quiet_since = total, now
+            if report_count > known_reports:
+                known_reports, quiet_since = report_count, now
             elif now - quiet_since >= RETRY_S * 2 ** (len(digests) - 1):
                 with suppress(*RETRYABLE):
                     # Another digest cannot help a member that is down.
-                    up = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
-                    if not any(found.keys() >= up for found in digests.values()):
+                    reachable_ids = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
+                    if not any(reports.keys() >= reachable_ids for reports in digests.values()):
                         digests.setdefault(store.digest(), {})
                 quiet_since = time.monotonic()
-            time.sleep(ASK_AGAIN_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _start(store: MetadataStore, deadline: float) -> int:
+def _request_digest(store: MetadataStore, deadline: float) -> int:
     """Request a digest and return its index.
 
     Nodes of release 0.2.0 and older reject the request while they are hashing.
@@ -104,10 +104,10 @@ def _start(store: MetadataStore, deadline: float) -> int:
         except Overloaded:
             if time.monotonic() >= deadline:
                 raise
-            time.sleep(ASK_AGAIN_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _most_informative(digests: dict[int, dict[int, Report]], members: Members) -> int:
+def _select_digest(digests: dict[int, dict[int, Report]], members: Members) -> int:
     """The index to show: a digest with a difference if there is one, and otherwise the digest with the most reports.
 
     A diverged node repairs itself, so a later digest could hide the difference.
@@ -117,7 +117,7 @@ def _most_informative(digests: dict[int, dict[int, Report]], members: Members) -
     return max(digests, key=lambda index: (judge(digests[index], members).differ, len(digests[index]), index))
 
 
-def _judged(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
+def _compare_reports(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
     """Return a row for each member, and whether all states agree."""
     from danube_raft.kv.digests import judge
 
@@ -126,11 +126,13 @@ def _judged(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str
     for node_id, member in sorted(members.items()):
         report = reports.get(node_id)
         if report is None:
-            judged = "no hash"
+            verdict_text = "no hash"
         elif node_id in verdict.diverged:
-            judged = "DIFFERS from the majority"
+            verdict_text = "DIFFERS from the majority"
         else:
-            judged = "agrees" if verdict.settled else "no majority"
+            verdict_text = "agrees" if verdict.settled else "no majority"
         sha256 = None if report is None else report.sha256.hex()
-        rows.append({"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": judged})
+        rows.append(
+            {"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": verdict_text}
+        )
     return rows, verdict.settled and not verdict.differ and reports.keys() >= members.keys()

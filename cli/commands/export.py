@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..options import Settings, key_of, with_settings
-from ..output import json_text, line
+from ..options import Settings, parse_key_argument, with_settings
+from ..output import compact_json, print_line
 from ..progress import ProgressBar
-from ..restore.past_state import Backup, BackupOption, RevisionOption, explained_revision
+from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_revision_errors
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
-COUNTED_FROM = 10_000
+PROGRESS_MIN_KEYS = 10_000
 """An export of fewer keys is too quick for a progress bar."""
 
 
@@ -27,7 +27,7 @@ COUNTED_FROM = 10_000
 def export(
     settings: Settings,
     prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.", parser=key_of)
+        str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.", parser=parse_key_argument)
     ] = "",
     revision: RevisionOption = None,
     backup: BackupOption = None,
@@ -45,28 +45,28 @@ def export(
     save`.
     """
     if backup is not None:
-        _print(Backup(backup, revision).records(prefix), lambda: 0)
+        _print_dump(Backup(backup, revision).records(prefix), lambda: 0)
         return
-    with settings.store() as store, explained_revision(revision):
+    with settings.store() as store, explain_revision_errors(revision):
         pages = store.pages(prefix, revision=revision, consistency="linearizable")
-        _print(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix))
+        _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix))
 
 
-def _print(records: Iterator[Record], total: Callable[[], int]) -> None:
+def _print_dump(records: Iterator[Record], count_keys: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
     count, opening = 0, '{"kvs":['
     progress = ProgressBar("exporting", unit="keys")
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
         for record in records:
-            sys.stdout.write(("," if count else opening) + json_text(_exported(record)))
+            sys.stdout.write(("," if count else opening) + compact_json(_to_etcdctl_json(record)))
             progress.done = count = count + 1
-            if count == COUNTED_FROM:
-                progress.total = total()
-    line(f'{"" if count else opening}],"count":{count}}}')
+            if count == PROGRESS_MIN_KEYS:
+                progress.total = count_keys()
+    print_line(f'{"" if count else opening}],"count":{count}}}')
 
 
-def _exported(record: Record) -> dict[str, Any]:
+def _to_etcdctl_json(record: Record) -> dict[str, Any]:
     from danube_raft.wire.byte_key import key_bytes
 
     fields = {

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from ..options import KeyOrPrefix, KeysOnlyOption, PrefixOption, Settings, count_option, with_settings
-from ..output import Format, heading, line, plain_key, show_json, shown_key, table_lines
-from .key_history import changes
-from .watch import show, show_header
+from ..output import Format, column_headers, format_key, format_table, key_to_json, print_line, show_json
+from .key_history import retained_changes
+from .watch import print_event, print_event_header
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Event
@@ -53,54 +53,54 @@ def history(
     Changes are listed oldest first, including deletes. To undo the change at revision N, run `danube-raft restore` with
     revision N-1.
     """
-    how = settings.format()
+    output_format = settings.format()
     compacted: list[int] = []
     with settings.store() as store:
         if from_revision and from_revision > (current := store.revision(consistency="linearizable")) + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current}")
-        events = changes(
+        events = retained_changes(
             store,
             key,
             prefix=prefix,
-            since=from_revision or 0,
+            from_revision=from_revision or 0,
             keys_only=keys_only or summary,
             puts=not deletes,
             on_compacted=compacted.append,
         )
         if summary:
-            printed = _show_summaries(list(deque(_summaries(events), limit)), how)
+            printed_count = _show_summaries(list(deque(_summarize_revisions(events), limit)), output_format)
         else:
-            printed = _show_events(deque(events, limit) if limit else events, how)
-        may_be_prefix = not printed and not prefix and store.get(key) is None
-    if not printed:
+            printed_count = _show_events(deque(events, limit) if limit else events, output_format)
+        may_be_prefix = not printed_count and not prefix and store.get(key) is None
+    if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if may_be_prefix else ""
-        print(f"no retained changes match {shown_key(key)}{hint}", file=sys.stderr)
+        print(f"no retained changes match {format_key(key)}{hint}", file=sys.stderr)
     if compacted:
         print(f"changes up to revision {compacted[0]} are compacted and not listed", file=sys.stderr)
 
 
-def _summaries(events: Iterable[Event]) -> Iterator[RevisionSummary]:
+def _summarize_revisions(events: Iterable[Event]) -> Iterator[RevisionSummary]:
     for revision, group in groupby(events, attrgetter("revision")):
-        together = list(group)
-        puts = sum(event.kind == "put" for event in together)
-        yield RevisionSummary(revision, puts, len(together) - puts, together[0].key)
+        revision_events = list(group)
+        puts = sum(event.kind == "put" for event in revision_events)
+        yield RevisionSummary(revision, puts, len(revision_events) - puts, revision_events[0].key)
 
 
-def _show_summaries(summaries: list[RevisionSummary], how: Format) -> int:
-    if how is Format.JSON:
-        for each in summaries:
-            show_json(each._asdict() | {"first_key": plain_key(each.first_key)})
+def _show_summaries(summaries: list[RevisionSummary], output_format: Format) -> int:
+    if output_format is Format.JSON:
+        for summary in summaries:
+            show_json(summary._asdict() | {"first_key": key_to_json(summary.first_key)})
     elif summaries:
-        rows = [(*each[:3], shown_key(each.first_key)) for each in summaries]
-        for text in table_lines(heading(RevisionSummary._fields), rows):
-            line(text)
+        rows = [(*summary[:3], format_key(summary.first_key)) for summary in summaries]
+        for text in format_table(column_headers(RevisionSummary._fields), rows):
+            print_line(text)
     return len(summaries)
 
 
-def _show_events(events: Iterable[Event], how: Format) -> int:
+def _show_events(events: Iterable[Event], output_format: Format) -> int:
     count = 0
-    show_header(how)
+    print_event_header(output_format)
     for event in events:
-        show(event, how)
+        print_event(event, output_format)
         count += 1
     return count

@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..options import Settings, command_group, file_argument, with_settings
-from ..output import line, show_fields
+from ..output import print_line, show_fields
 
 if TYPE_CHECKING:
     from danube_raft.wire.credentials import ClusterKey, UserKey
@@ -25,7 +25,7 @@ app = command_group("key", "Generate, inspect and rotate cluster and access keys
 
 CLUSTER_FILE = "cluster.key"
 ADMIN_FILE = "admin.key"
-RESTART = (
+RESTART_ADVICE = (
     "Copy it to every host and restart the nodes one at a time, waiting for each node to reappear in "
     "`danube-raft node status`"
 )
@@ -43,12 +43,12 @@ def new() -> None:
     from danube_raft.wire.credentials import ClusterKey
 
     secret = secrets.token_bytes(32)
-    cluster = ClusterKey(secrets.token_bytes(32), _public(secret))
-    write_new({CLUSTER_FILE: [cluster], ADMIN_FILE: [_users(cluster, secret)]})
-    line(
+    cluster = ClusterKey(secrets.token_bytes(32), _public_key(secret))
+    create_key_files({CLUSTER_FILE: [cluster], ADMIN_FILE: [_make_access_key(cluster, secret)]})
+    print_line(
         f"{CLUSTER_FILE} contains the cluster key: copy it to every host, and start each node with --cluster-key-file {CLUSTER_FILE}"
     )
-    _explain_admin()
+    _print_admin_key_advice()
 
 
 @app.command()
@@ -66,40 +66,40 @@ def show(
     No secret is printed unless --zmq is given.
     """
     if file is not None and not zmq and "danube-cluster:" in file.read_text(errors="replace"):
-        shown = _of_nodes(file)
+        fields = _describe_cluster_key(file)
     else:
-        shown = _of_user(settings.key_file if file is None else file, zmq)
-    show_fields(shown, settings.format())
+        fields = _describe_access_key(settings.key_file if file is None else file, zmq)
+    show_fields(fields, settings.format())
 
 
-def _of_nodes(file: Path) -> dict[str, Any]:
+def _describe_cluster_key(file: Path) -> dict[str, Any]:
     from danube_raft.wire import credentials
 
-    held = credentials.read_file(file, credentials.ClusterKey)
+    keys = credentials.read_file(file, credentials.ClusterKey)
     return {
         "file": str(file),
         "for": "the nodes of a cluster",
         "client_port": [
             credentials.public_key(credentials.derive_secret(each.secret, credentials.CLIENT_PORT_LABEL))
-            for each in held
+            for each in keys
         ],
-        "admin": [_z85(each.admin) for each in held],
+        "admin": [_z85(each.admin) for each in keys],
     }
 
 
-def _of_user(file: str | Path | None, zmq: bool) -> dict[str, Any]:
+def _describe_access_key(file: str | Path | None, zmq: bool) -> dict[str, Any]:
     from danube_raft.client.core.keyring import find
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import public_key
 
-    held, source = find(None, file)
-    if not held:
+    keys, source = find(None, file)
+    if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
-    port, secret = held[0]
+    port, secret = keys[0]
     if zmq:
         names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
         return dict(zip(names, (_z85(port), public_key(secret), _z85(secret)), strict=True))
-    ports = [_z85(each.port) for each in held]
+    ports = [_z85(each.port) for each in keys]
     return {"file": source, "for": "a user", "client_port": ports, "public_key": public_key(secret)}
 
 
@@ -113,11 +113,13 @@ def add_next(file: ClusterFile) -> None:
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
-    held = read_file(file, ClusterKey)
-    if len(held) > 1:
+    keys = read_file(file, ClusterKey)
+    if len(keys) > 1:
         raise ConfigInvalid(f"{file} already contains a new cluster key: continue with `danube-raft key switch`")
-    rewrite(file, [*held, ClusterKey(secrets.token_bytes(32), held[0].admin)])
-    line(f"added a new cluster key to {file}. {RESTART}. Then run `danube-raft key refresh` on every access key file")
+    rewrite_key_file(file, [*keys, ClusterKey(secrets.token_bytes(32), keys[0].admin)])
+    print_line(
+        f"added a new cluster key to {file}. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key file"
+    )
 
 
 @app.command()
@@ -129,12 +131,12 @@ def switch(file: ClusterFile) -> None:
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
-    held = read_file(file, ClusterKey)
-    if len(held) == 1:
+    keys = read_file(file, ClusterKey)
+    if len(keys) == 1:
         raise ConfigInvalid(f"{file} contains only one cluster key: run `danube-raft key next` first")
-    rewrite(file, held[::-1])
-    line(
-        f"{file} now lists the new cluster key first. {RESTART}. Then delete the last line (the old cluster key), "
+    rewrite_key_file(file, keys[::-1])
+    print_line(
+        f"{file} now lists the new cluster key first. {RESTART_ADVICE}. Then delete the last line (the old cluster key), "
         "restart the nodes again, and rerun `danube-raft key refresh`"
     )
 
@@ -150,19 +152,19 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
 
     from danube_raft.wire.credentials import UserKey, read_file
 
-    held = read_file(file, UserKey)
+    keys = read_file(file, UserKey)
     with replace(settings, key_file=str(file)).store() as store:
         ports = store.whoami()["client_port"]
-    current = tuple(UserKey(z85.decode(port), held[0].secret) for port in ports)
-    if current != held:
-        rewrite(file, current)
-    elif len(current) == 1:
-        line(
+    current_keys = tuple(UserKey(z85.decode(port), keys[0].secret) for port in ports)
+    if current_keys != keys:
+        rewrite_key_file(file, current_keys)
+    elif len(current_keys) == 1:
+        print_line(
             f"{file} is unchanged because the node has no new cluster key. To rotate the cluster key, first restart the "
             "nodes with the new key"
         )
         return
-    line(f"{file} is valid for the {'current' if len(current) == 1 else 'old and the new'} cluster key")
+    print_line(f"{file} is valid for the {'current' if len(current_keys) == 1 else 'old and the new'} cluster key")
 
 
 @app.command()
@@ -171,17 +173,17 @@ def admin(file: ClusterFile) -> None:
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     secret = secrets.token_bytes(32)
-    held = [ClusterKey(each.secret, _public(secret)) for each in read_file(file, ClusterKey)]
-    write_new({ADMIN_FILE: [_users(each, secret) for each in held]})
-    rewrite(file, held)
-    line(
-        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART}. The new {ADMIN_FILE} is then accepted, and the old one is rejected"
+    keys = [ClusterKey(each.secret, _public_key(secret)) for each in read_file(file, ClusterKey)]
+    create_key_files({ADMIN_FILE: [_make_access_key(each, secret) for each in keys]})
+    rewrite_key_file(file, keys)
+    print_line(
+        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART_ADVICE}. The new {ADMIN_FILE} is then accepted, and the old one is rejected"
     )
-    _explain_admin()
+    _print_admin_key_advice()
 
 
-def _explain_admin() -> None:
-    line(
+def _print_admin_key_advice() -> None:
+    print_line(
         f"{ADMIN_FILE} contains your access key, which has all permissions: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, or move it to "
         "~/.config/danube-raft/key"
     )
@@ -193,7 +195,7 @@ def _z85(key: bytes) -> str:
     return z85.encode(key).decode()
 
 
-def _public(secret: bytes) -> bytes:
+def _public_key(secret: bytes) -> bytes:
     from zmq.utils import z85
 
     from danube_raft.wire.credentials import public_key
@@ -201,14 +203,14 @@ def _public(secret: bytes) -> bytes:
     return z85.decode(public_key(secret))
 
 
-def _users(cluster: ClusterKey, secret: bytes) -> UserKey:
+def _make_access_key(cluster: ClusterKey, secret: bytes) -> UserKey:
     """Build the access key with this secret for the client ports of a cluster."""
     from danube_raft.wire.credentials import CLIENT_PORT_LABEL, UserKey, derive_secret
 
-    return UserKey(_public(derive_secret(cluster.secret, CLIENT_PORT_LABEL)), secret)
+    return UserKey(_public_key(derive_secret(cluster.secret, CLIENT_PORT_LABEL)), secret)
 
 
-def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
+def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
     """Write new key files that only their owner can read. Writes nothing if any of the files exists."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
@@ -217,16 +219,16 @@ def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
     for name in files:
         if os.path.lexists(name):
             raise ConfigInvalid(f"{name} already exists and may be the only copy of a secret: move it away first")
-    for name, held in files.items():
+    for name, keys in files.items():
         path = Path(name)
         path.touch(0o600, exist_ok=False)
         with path.open("w") as file:
-            file.write("".join(f"{to_line(each)}\n" for each in held))
-            _sync(file)
+            file.write("".join(f"{to_line(each)}\n" for each in keys))
+            _fsync(file)
         sync_directory(path.parent)
 
 
-def rewrite(path: Path, held: Sequence[ClusterKey | UserKey]) -> None:
+def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey]) -> None:
     """Replace the keys in a file, and keep its comments, owner and mode."""
     from danube_raft.wire.credentials import to_line
 
@@ -234,12 +236,12 @@ def rewrite(path: Path, held: Sequence[ClusterKey | UserKey]) -> None:
         comments = [text for text in file.read().splitlines() if text.startswith("#")]
         file.seek(0)
         # A single write keeps readers from seeing partial content.
-        file.write("\n".join([*comments, *map(to_line, held), ""]))
+        file.write("\n".join([*comments, *map(to_line, keys), ""]))
         file.truncate()
-        _sync(file)
+        _fsync(file)
 
 
-def _sync(file: IO[str]) -> None:
+def _fsync(file: IO[str]) -> None:
     """Fsync a key file before it is used, because it may be the only copy of the secret."""
     file.flush()
     os.fsync(file.fileno())

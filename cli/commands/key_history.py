@@ -22,17 +22,17 @@ def compaction_revision(store: MetadataStore) -> int:
     return int(store.status().get("compaction_revision", 0))
 
 
-def changes(
+def retained_changes(
     store: MetadataStore,
     key: str | bytes,
     *,
     prefix: bool = False,
-    since: int = 0,
+    from_revision: int = 0,
     keys_only: bool = False,
     puts: bool = True,
     on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
-    """Yield the retained changes of `key` from revision `since` on, oldest first, including deletes.
+    """Yield the retained changes of `key` from revision `from_revision` on, oldest first, including deletes.
 
     With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes
     the read after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the
@@ -40,23 +40,25 @@ def changes(
     """
     from danube_raft.errors import Compacted, Timeout
 
-    last = store.revision(consistency="linearizable")
-    first, has_started = max(since, compaction_revision(store) + 1), False
-    while first <= last:
+    last_revision = store.revision(consistency="linearizable")
+    first_revision, has_started = max(from_revision, compaction_revision(store) + 1), False
+    while first_revision <= last_revision:
         try:
-            with store.watch(key, from_revision=first, keys_only=keys_only, puts=puts, exact=not prefix) as watch:
-                while (reached := watch.revision) < last:
-                    for event in watch.changes(STALLED_MS, up_to=last):
-                        if event.revision <= last:
+            with store.watch(
+                key, from_revision=first_revision, keys_only=keys_only, puts=puts, exact=not prefix
+            ) as watch:
+                while (previous_revision := watch.revision) < last_revision:
+                    for event in watch.changes(STALLED_MS, up_to=last_revision):
+                        if event.revision <= last_revision:
                             has_started = True
                             yield event
-                    if watch.revision == reached:
-                        raise Timeout(f"reading the history stalled at revision {reached} of {last}")
+                    if watch.revision == previous_revision:
+                        raise Timeout(f"reading the history stalled at revision {previous_revision} of {last_revision}")
         except Compacted as error:
             if has_started:
                 raise
-            first = max(first, error.details) + 1
+            first_revision = max(first_revision, error.details) + 1
         else:
             break
-    if first > max(since, 1):
-        on_compacted(first - 1)
+    if first_revision > max(from_revision, 1):
+        on_compacted(first_revision - 1)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..json_text import NoJsonError, real, text_of, value_of
+from ..json_text import NonFiniteNumberError, dump_json, parse_json, parse_real
 from ..options import (
     ConsistencyOption,
     KeyArgument,
@@ -32,25 +32,25 @@ from ..options import (
     PrefixOption,
     Settings,
     count_option,
-    duration_ms,
-    key_of,
+    parse_duration_ms,
+    parse_key_argument,
+    parse_text_argument,
     time_option,
-    unicode_of,
     with_settings,
 )
 from ..output import (
     Format,
     fail,
-    line,
-    plain_key,
-    plain_record,
-    shell_word,
+    format_key,
+    format_value,
+    key_to_json,
+    print_line,
+    record_to_json,
+    shell_quote,
     show,
     show_json,
     show_records,
     show_result,
-    shown_key,
-    text_value,
     warn,
 )
 from ..progress import ProgressBar
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from danube_raft.client.record import Swapped
     from danube_raft.client.sync.store import MetadataStore
 
-LS_KEYS = 1_000
+LS_PAGE_KEYS = 1_000
 """Keys in one page of `ls`."""
 AFTER_SLASH = b"0"
 
@@ -72,42 +72,42 @@ VALUE_HELP = (
 )
 
 
-def stored(text: str) -> bytes:
+def encode_value_argument(text: str) -> bytes:
     """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
-    text = (_stdin_text() if text == "-" else unicode_of(text)).removeprefix(BYTE_ORDER_MARK)
+    text = (_read_stdin_text() if text == "-" else parse_text_argument(text)).removeprefix(BYTE_ORDER_MARK)
     try:
-        return encoded(typed(text))
-    except (json.JSONDecodeError, NoJsonError) as error:
+        return encode_json(parse_user_json(text))
+    except (json.JSONDecodeError, NonFiniteNumberError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
             raise typer.BadParameter(
                 f"VALUE starts with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in single "
                 "quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store the bytes with --raw"
             ) from None
-        return encoded(text)
+        return encode_json(text)
     except (ValueError, RecursionError):
         raise typer.BadParameter("VALUE is nested too deeply or contains a number that is too long") from None
 
 
-def typed(text: str | bytes) -> Any:
+def parse_user_json(text: str | bytes) -> Any:
     """Parse JSON from the user. Raises ValueError, or typer.BadParameter for a number that is out of range."""
-    return value_of(text, _finite)
+    return parse_json(text, _parse_finite_float)
 
 
-def encoded(value: Any) -> bytes:
-    """Encode a result of `typed` for storage, preserving the digits of numbers. Raises typer.BadParameter."""
+def encode_json(value: Any) -> bytes:
+    """Encode a result of `parse_user_json` for storage, preserving the digits of numbers. Raises typer.BadParameter."""
     try:
-        return text_of(value, sort_keys=True).encode()
+        return dump_json(value, sort_keys=True).encode()
     except UnicodeEncodeError:
         raise typer.BadParameter("VALUE is not valid Unicode: use --raw to store its bytes") from None
 
 
-def _finite(text: str) -> Any:
+def _parse_finite_float(text: str) -> Any:
     if float(text) in (float("inf"), float("-inf")):
         raise typer.BadParameter(f"the number {text[:40]} is out of range: quote it to store a string")
-    return real(text)
+    return parse_real(text)
 
 
-def _stdin_text() -> str:
+def _read_stdin_text() -> str:
     """Read stdin without its final line break. Accepts the CRLF and UTF-16 that Windows editors may write."""
     data = read_stdin()
     try:
@@ -119,7 +119,7 @@ def _stdin_text() -> str:
     return text.removesuffix("\r\n") if text.endswith("\r\n") else text.removesuffix("\n")
 
 
-def _bytes(text: str) -> bytes:
+def _raw_value_argument(text: str) -> bytes:
     return read_stdin() if text == "-" else os.fsencode(text)
 
 
@@ -150,15 +150,15 @@ def get(
         raise typer.BadParameter("--raw prints a single value and cannot be used with --prefix or --keys-only")
     if (limit is not None or count) and not prefix:
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
-    how = settings.format()
+    output_format = settings.format()
     with settings.store() as store:
         if count:
-            number = store.count(key, revision=revision, consistency=consistency)
-            show_result(how, {"count": number}, str(number))
+            key_count = store.count(key, revision=revision, consistency=consistency)
+            show_result(output_format, {"count": key_count}, str(key_count))
             return
         if prefix:
             pages = store.pages(key, page_size=limit, revision=revision, keys_only=keys_only, consistency=consistency)
-            show_records(islice(chain.from_iterable(pages), limit), how)
+            show_records(islice(chain.from_iterable(pages), limit), output_format)
             return
         record = store.get(key, revision=revision, consistency=consistency)
     if record is None:
@@ -166,22 +166,22 @@ def get(
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
-    elif how is Format.JSON:
-        shown = plain_record(record)
+    elif output_format is Format.JSON:
+        fields = record_to_json(record)
         if keys_only:
-            del shown["value"]
-        show_json(shown)
-    elif how is Format.TABLE:
-        show_records([record], how)
+            del fields["value"]
+        show_json(fields)
+    elif output_format is Format.TABLE:
+        show_records([record], output_format)
     else:
-        line(shown_key(record.key) if keys_only else text_value(record.raw))
+        print_line(format_key(record.key) if keys_only else format_value(record.raw))
 
 
 @with_settings()
 def ls(
     settings: Settings,
     path: Annotated[
-        str, typer.Argument(metavar="[PATH]", help="Path to list. [default: the top level]", parser=key_of)
+        str, typer.Argument(metavar="[PATH]", help="Path to list. [default: the top level]", parser=parse_key_argument)
     ] = "",
 ) -> None:
     """List the direct children of a path.
@@ -189,30 +189,30 @@ def ls(
     Keys are listed like the entries of a directory. A child that has keys below it is shown with a trailing slash.
     """
     with settings.store() as store:
-        found = _children(
+        children = _list_children(
             store, path if path[-1:] in ("/", b"/", "") else path + ("/" if isinstance(path, str) else b"/")
         )
-    shown = list(map(shown_key, found))
-    show(settings.format(), list(map(plain_key, found)), ["KEY"], [[key] for key in shown], shown)
+    lines = list(map(format_key, children))
+    show(settings.format(), list(map(key_to_json, children)), ["KEY"], [[key] for key in lines], lines)
 
 
-def _children(store: MetadataStore, prefix: str | bytes) -> list[str | bytes]:
+def _list_children(store: MetadataStore, prefix: str | bytes) -> list[str | bytes]:
     """List the direct children of `prefix`. If a page ends within a child, the next page skips the rest of it."""
     from danube_raft.wire.byte_key import key_bytes, next_key, prefix_end, to_key
 
-    found: dict[bytes, bool] = {}  # whether it has keys below it
+    children: dict[bytes, bool] = {}  # whether it has keys below it
     start, end = to_key(key_bytes(prefix)), prefix_end(to_key(key_bytes(prefix)))
-    while records := store.range(start, end, limit=LS_KEYS, keys_only=True):
+    while records := store.range(start, end, limit=LS_PAGE_KEYS, keys_only=True):
         for record in records:
             # A leading slash is not a separator.
             key = key_bytes(record.key)
             slash = key.find(b"/", max(1, len(key_bytes(prefix))))
             child = key if slash < 0 else key[:slash]
-            found[child] = found.get(child, False) or slash >= 0
-        if len(records) < LS_KEYS:
+            children[child] = children.get(child, False) or slash >= 0
+        if len(records) < LS_PAGE_KEYS:
             break
         start = next_key(record.key) if slash < 0 else to_key(child + AFTER_SLASH)
-    return [to_key(child + b"/" * below) for child, below in sorted(found.items())]
+    return [to_key(child + b"/" * has_children) for child, has_children in sorted(children.items())]
 
 
 @with_settings()
@@ -243,24 +243,24 @@ def put(
     """
     if ttl is not None and lease is not None:
         raise typer.BadParameter("use --ttl or --lease, not both")
-    ttl_ms = None if ttl is None else duration_ms("--ttl", ttl)
-    data = _bytes(value) if raw else stored(value)
+    ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
+    data = _raw_value_argument(value) if raw else encode_value_argument(value)
     with settings.store() as store:
         if ttl_ms is None:
             written = store.put(key, data, prev=prev, lease=lease or 0)
         else:
             written = store.put_with_ttl(key, data, ttl_ms, prev=prev)
-    shown: dict[str, Any] = {"key": plain_key(key), "revision": written.revision, "version": written.version}
-    header, row, lines = ["KEY", "REVISION", "VERSION"], [shown_key(key), *written[:2]], ["OK"]
+    fields: dict[str, Any] = {"key": key_to_json(key), "revision": written.revision, "version": written.version}
+    header, row, lines = ["KEY", "REVISION", "VERSION"], [format_key(key), *written[:2]], ["OK"]
     if ttl_ms is not None:
-        shown["renewed"] = written.renewed
+        fields["renewed"] = written.renewed
     if prev:
-        old = written.previous
-        shown["previous"] = None if old is None else plain_record(old)
+        previous = written.previous
+        fields["previous"] = None if previous is None else record_to_json(previous)
         header.append("PREVIOUS")
-        row.append("" if old is None else text_value(old.raw))
-        lines += [] if old is None else [text_value(old.raw)]
-    show(settings.format(), shown, header, [row], lines)
+        row.append("" if previous is None else format_value(previous.raw))
+        lines += [] if previous is None else [format_value(previous.raw)]
+    show(settings.format(), fields, header, [row], lines)
     if value == "-" and not written.renewed:
         _warn_if_empty(settings, key, data, raw, written.revision, is_leased=bool(ttl_ms or lease))
 
@@ -270,15 +270,15 @@ def _warn_if_empty(
 ) -> None:
     """Warn about an empty value from stdin, which usually means that the previous command in the pipeline has failed."""
     if data == (b"" if raw else b'""'):
-        options = f"--exact --revision {revision - 1} --endpoints {shell_word(settings.endpoints)}"
+        options = f"--exact --revision {revision - 1} --endpoints {shell_quote(settings.endpoints)}"
         if is_leased:
             options += " --include-leased"
         if settings.key_file is not None:
-            options += f" --key-file {shell_word(settings.key_file)}"
-        argument = shell_word(key)
+            options += f" --key-file {shell_quote(settings.key_file)}"
+        argument = shell_quote(key)
         command = f"{options} -- {argument}" if argument.startswith("-") else f"{argument} {options}"
         warn(
-            f"stdin was empty, so {shown_key(key)} now has an empty value. To undo the write, run: danube-raft restore {command}"
+            f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft restore {command}"
         )
 
 
@@ -296,9 +296,9 @@ def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -
 def _delete_prefix(store: MetadataStore, prefix: str) -> int:
     def count() -> int:
         # The total is the number of keys left at the first progress update, so a quick delete needs no extra request.
-        left = store.count(prefix, consistency="stale")
-        progress.total = max(progress.total, left)
-        return progress.total - left
+        remaining = store.count(prefix, consistency="stale")
+        progress.total = max(progress.total, remaining)
+        return progress.total - remaining
 
     with ProgressBar("deleting the remaining keys", unit="keys", count=count) as progress:
         return store.delete_prefix(prefix)
@@ -333,38 +333,38 @@ def cas(
 
     if absent and revision is not None:
         raise typer.BadParameter("use --absent or --revision, not both")
-    alone = absent or revision is not None
-    if len(values) != (1 if alone else 2):
+    has_no_expected = absent or revision is not None
+    if len(values) != (1 if has_no_expected else 2):
         raise typer.BadParameter(
             "expected KEY NEW with --absent or --revision"
-            if alone
+            if has_no_expected
             else "expected KEY EXPECTED NEW, or KEY NEW with --absent or --revision"
         )
     if values.count("-") > 1:
         raise typer.BadParameter("only one of EXPECTED and NEW can come from stdin")
-    ttl_ms = None if ttl is None else duration_ms("--ttl", ttl)
-    given = [_bytes(value) if raw else stored(value) for value in values]
-    expected: Any = None if absent else Revision(revision) if revision is not None else given[0]
+    ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
+    encoded_values = [_raw_value_argument(value) if raw else encode_value_argument(value) for value in values]
+    expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
     with settings.store(raw=raw) as store:
-        result = store.compare_and_swap(key, expected, given[-1], ttl_ms=ttl_ms)
+        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms)
     _show_swapped(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
-        _warn_if_empty(settings, key, given[-1], raw, result.revision, is_leased=ttl is not None)
+        _warn_if_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
 
 
-def _show_swapped(key: str, result: Swapped, how: Format) -> None:
-    shown: dict[str, Any] = {"key": plain_key(key), "swapped": result.swapped}
+def _show_swapped(key: str, result: Swapped, output_format: Format) -> None:
+    fields: dict[str, Any] = {"key": key_to_json(key), "swapped": result.swapped}
     if result.swapped:
-        shown |= {"revision": result.revision, "version": result.version}
+        fields |= {"revision": result.revision, "version": result.version}
     else:
-        shown["current"] = None if result.current is None else plain_record(result.current)
-    current = "" if result.current is None else text_value(result.current.raw)
-    simple = "swapped" if result.swapped else f"not swapped: {current if result.current else 'absent'}"
+        fields["current"] = None if result.current is None else record_to_json(result.current)
+    current = "" if result.current is None else format_value(result.current.raw)
+    text = "swapped" if result.swapped else f"not swapped: {current if result.current else 'absent'}"
     numbers = (result.revision, result.version) if result.swapped else ("", "")
-    row = (shown_key(key), str(result.swapped).lower(), *numbers, current)
-    show(how, shown, ("KEY", "SWAPPED", "REVISION", "VERSION", "CURRENT"), [row], [simple])
+    row = (format_key(key), str(result.swapped).lower(), *numbers, current)
+    show(output_format, fields, ("KEY", "SWAPPED", "REVISION", "VERSION", "CURRENT"), [row], [text])
 
 
 @with_settings()
@@ -372,7 +372,9 @@ def next_id(
     settings: Settings,
     counter: Annotated[
         str,
-        typer.Argument(metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=unicode_of),
+        typer.Argument(
+            metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=parse_text_argument
+        ),
     ],
     count: Annotated[int, count_option("Allocate N consecutive IDs.")] = 1,
 ) -> None:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..options import Settings, command_group, duration_ms, plain_option, with_settings
-from ..output import plain_key, show, show_result, shown_key
+from ..options import Settings, command_group, option_without_env, parse_duration_ms, with_settings
+from ..output import format_key, key_to_json, show, show_result
 
 if TYPE_CHECKING:
     from danube_raft.client.record import LeaseInfo
@@ -26,7 +26,7 @@ app = command_group(
     """,
 )
 
-RENEWALS = 3
+RENEWALS_PER_TTL = 3
 """Number of renewals per TTL."""
 
 LeaseArgument = Annotated[int, typer.Argument(metavar="LEASE", min=1, help="Lease ID, as printed by `lease grant`.")]
@@ -42,17 +42,19 @@ def grant(
     ],
     lease: Annotated[
         int | None,
-        plain_option("LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False),
+        option_without_env(
+            "LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False
+        ),
     ] = None,
 ) -> None:
     """Grant a lease and print its ID.
 
     The lease expires after the TTL unless it is renewed.
     """
-    ttl_ms = duration_ms("TTL", ttl)
+    ttl_ms = parse_duration_ms("TTL", ttl)
     with settings.store() as store:
-        granted = store.lease_grant(ttl_ms, lease=lease or 0)
-    show_result(settings.format(), {"lease": granted, "ttl_ms": ttl_ms}, str(granted))
+        lease_id = store.lease_grant(ttl_ms, lease=lease or 0)
+    show_result(settings.format(), {"lease": lease_id, "ttl_ms": ttl_ms}, str(lease_id))
 
 
 @app.command()
@@ -68,13 +70,13 @@ def keep_alive(
     """
     with settings.store() as store:
         while True:
-            times = store.lease_keep_alive(*leases)
+            ttls_ms = store.lease_keep_alive(*leases)
             if once:
-                rows = list(zip(leases, times, strict=True))
+                rows = list(zip(leases, ttls_ms, strict=True))
                 as_json = [{"lease": lease, "ttl_ms": ttl_ms} for lease, ttl_ms in rows]
                 show(settings.format(), as_json, ("LEASE", "TTL MS"), rows, ["OK"])
                 return
-            time.sleep(min(times) / 1_000 / RENEWALS)
+            time.sleep(min(ttls_ms) / 1_000 / RENEWALS_PER_TTL)
 
 
 @app.command()
@@ -100,11 +102,11 @@ def show_lease(
     with settings.store() as store:
         if keys:
             names = store.lease_keys(lease)
-            shown = [shown_key(name) for name in names]
-            show(settings.format(), list(map(plain_key, names)), ("KEY",), [(name,) for name in shown], shown)
+            lines = [format_key(name) for name in names]
+            show(settings.format(), list(map(key_to_json, names)), ("KEY",), [(name,) for name in lines], lines)
             return
-        found = store.lease_time_to_live(lease)
-    _show_leases([found], settings, found._asdict())
+        info = store.lease_time_to_live(lease)
+    _show_leases([info], settings, info._asdict())
 
 
 @app.command("list")
@@ -115,11 +117,11 @@ def list_leases(settings: Settings) -> None:
     An admin sees the leases of all users, including the leases behind keys with a TTL.
     """
     with settings.store() as store:
-        found = store.lease_list()
-    _show_leases(found, settings, [each._asdict() for each in found])
+        leases = store.lease_list()
+    _show_leases(leases, settings, [each._asdict() for each in leases])
 
 
 def _show_leases(leases: list[LeaseInfo], settings: Settings, as_json: object) -> None:
     rows = [(each.lease, f"{each.ttl_ms / 1_000:g} s", f"{each.left_ms / 1_000:g} s", each.keys) for each in leases]
-    lines = [f"{lease}\tleft: {left} of {ttl}\tkeys: {keys}" for lease, ttl, left, keys in rows]
+    lines = [f"{lease}\tleft: {remaining} of {ttl}\tkeys: {keys}" for lease, ttl, remaining, keys in rows]
     show(settings.format(), as_json, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)

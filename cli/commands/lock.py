@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..options import Settings, duration_ms, plain_option, time_option, unicode_of, with_settings
-from ..output import Format, fail, plain_value, printable, show, text_value
-from .kv import stored
+from ..options import Settings, option_without_env, parse_duration_ms, parse_text_argument, time_option, with_settings
+from ..output import Format, escape_controls, fail, format_value, show, value_to_json
+from .kv import encode_value_argument
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
-NO_COMMAND = 127
+COMMAND_NOT_FOUND = 127
 """The exit code of a shell for a command that is not found."""
-TTL = "30s"
-TIMEOUT = "10s"
+DEFAULT_TTL = "30s"
+LOCK_TIMEOUT = "10s"
 """Long enough for a cluster to elect a new leader."""
 
 NameArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Name of the lock, such as /locks/backup.", parser=unicode_of)
+    str, typer.Argument(metavar="NAME", help="Name of the lock, such as /locks/backup.", parser=parse_text_argument)
 ]
 CommandArgument = Annotated[
     list[str] | None,
@@ -41,19 +41,19 @@ WaitOption = Annotated[
     time_option("Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"),
 ]
 WhoOption = Annotated[
-    bool, plain_option(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
+    bool, option_without_env(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
 ]
 BreakOption = Annotated[
-    bool, plain_option(None, "Forcibly release the lock from its current holder and exit.", "--break")
+    bool, option_without_env(None, "Forcibly release the lock from its current holder and exit.", "--break")
 ]
 
 
-@with_settings(timeout=TIMEOUT)
+@with_settings(timeout=LOCK_TIMEOUT)
 def lock(
     settings: Settings,
     name: NameArgument,
     command: CommandArgument = None,
-    ttl: TtlOption = TTL,
+    ttl: TtlOption = DEFAULT_TTL,
     wait: WaitOption = None,
     who: WhoOption = False,
     break_: BreakOption = False,
@@ -70,10 +70,10 @@ def lock(
     In the command's environment, DANUBE_RAFT_LOCK_KEY is the holder's key, and DANUBE_RAFT_LOCK_TOKEN is a fencing
     token: the create_revision of that key. A transaction that compares the token has no effect once the lock is lost.
     """
-    _take_or_show(settings, name, command, ttl, wait, who, break_, None)
+    _run_or_show_holder(settings, name, command, ttl, wait, who, break_, None)
 
 
-@with_settings(timeout=TIMEOUT)
+@with_settings(timeout=LOCK_TIMEOUT)
 def elect(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the election, such as /leaders/jobs.")],
@@ -85,7 +85,7 @@ def elect(
             help="Value that --who shows for this candidate. [default: host name and process ID]",
         ),
     ] = None,
-    ttl: TtlOption = TTL,
+    ttl: TtlOption = DEFAULT_TTL,
     wait: WaitOption = None,
     who: WhoOption = False,
     break_: BreakOption = False,
@@ -98,10 +98,10 @@ def elect(
 
     An election is a lock with a value. See `danube-raft lock --help` for signals and the fencing token.
     """
-    _take_or_show(settings, name, command, ttl, wait, who, break_, value)
+    _run_or_show_holder(settings, name, command, ttl, wait, who, break_, value)
 
 
-def _take_or_show(
+def _run_or_show_holder(
     settings: Settings,
     name: str,
     command: list[str] | None,
@@ -122,15 +122,15 @@ def _take_or_show(
             FAILED,
         )
     if shutil.which(command[0]) is None:
-        fail(f"{command[0]}: command not found", NO_COMMAND)
+        fail(f"{command[0]}: command not found", COMMAND_NOT_FOUND)
     import asyncio
     import socket
 
     from .lock_runner import run_while_held
 
-    data = stored(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
-    ttl_ms = duration_ms("--ttl", ttl)
-    wait_ms = None if wait is None else 0 if wait == "0" else duration_ms("--wait", wait)
+    data = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
+    ttl_ms = parse_duration_ms("--ttl", ttl)
+    wait_ms = None if wait is None else 0 if wait == "0" else parse_duration_ms("--wait", wait)
     store = settings.async_store()
     raise typer.Exit(asyncio.run(run_while_held(store, command, name, data, ttl_ms, wait_ms)))
 
@@ -145,23 +145,23 @@ def _show_holder(settings: Settings, name: str, break_: bool) -> None:
             fail(f"lock {name!r} is not held", NOT_FOUND)
         if break_:
             store.delete(queue[0].key)
-    _show(queue[0], len(queue) - 1, settings.format(), broken=break_)
+    _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=break_)
 
 
-def _show(holder: Record, waiting: int, how: Format, *, broken: bool) -> None:
-    created = time.localtime(holder.created_at_ms / 1_000)
-    since = time.strftime("%Y-%m-%d %H:%M:%S", created) if holder.created_at_ms else "an unknown time"
-    name = plain_value(holder.raw)
-    shown: dict[str, Any] = {
+def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:
+    created_at = time.localtime(holder.created_at_ms / 1_000)
+    since = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
+    name = value_to_json(holder.raw)
+    fields: dict[str, Any] = {
         "holder": name,
         "since_ms": holder.created_at_ms,
         "key": holder.key,
         "token": holder.create_revision,
-        "waiting": waiting,
+        "waiting": waiter_count,
     }
-    text = printable(name) if isinstance(name, str) else text_value(holder.raw)
+    text = escape_controls(name) if isinstance(name, str) else format_value(holder.raw)
     if name in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.key.rpartition('/')[2]}"
-    simple = f"released the lock held by {text} since {since}" if broken else f"{text}\tsince {since}"
-    row = (text, since, holder.key, holder.create_revision, waiting)
-    show(how, shown, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [simple])
+    summary = f"released the lock held by {text} since {since}" if was_released else f"{text}\tsince {since}"
+    row = (text, since, holder.key, holder.create_revision, waiter_count)
+    show(output_format, fields, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [summary])

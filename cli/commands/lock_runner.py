@@ -27,12 +27,12 @@ from danube_raft.client.aio.lease import AsyncLock
 from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.node.system.prctl import die_with_parent
 
-from ..options import variable_of
+from ..options import key_to_env_value
 
 KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
 TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 
-LOOK_AGAIN_S = 0.02
+POLL_INTERVAL_S = 0.02
 """Interval at which terminating processes are polled."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -50,61 +50,61 @@ async def run_while_held(
     Raises LeaseNotFound if the lock was lost, Timeout if it was not acquired in time, and the errors of the client.
     """
     async with store:
-        running = _Command()
+        runner = _CommandRunner()
         try:
             async with store.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value) as lock:
-                return await running.run(command, lock)
+                return await runner.run(command, lock)
         except asyncio.CancelledError:
-            return 128 + running.stopped_by
+            return 128 + runner.stop_signal
 
 
-class _Command:
+class _CommandRunner:
     """Runs the command and forwards signals to it."""
 
     def __init__(self) -> None:
-        self.stopped_by = 0
+        self.stop_signal = 0
         """The signal that stopped this process before the command started."""
         self._process: asyncio.subprocess.Process | None = None
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
-        for number in _SIGNALS:
+        for signal_number in _SIGNALS:
             # `nohup` and background jobs ignore some signals. The command inherits that disposition.
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                loop.add_signal_handler(number, self._on_signal, number, task)
+            if signal.getsignal(signal_number) is not signal.SIG_IGN:
+                loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
 
-    def _on_signal(self, number: int, task: asyncio.Task[int]) -> None:
+    def _on_signal(self, signal_number: int, task: asyncio.Task[int]) -> None:
         """Forward a signal to the command, or stop waiting for the lock if the command has not started."""
         if self._process is None:
-            self.stopped_by = number
+            self.stop_signal = signal_number
             task.cancel()
-        elif number != signal.SIGINT or not _in_foreground():
-            _send(self._family(), number)
+        elif signal_number != signal.SIGINT or not _is_in_foreground():
+            _send_signal(self._process_tree(), signal_number)
 
     async def run(self, command: Sequence[str], lock: AsyncLock) -> int:
         """Run the command to completion. Losing the lock cancels this coroutine, which terminates the command."""
         self._process = await asyncio.create_subprocess_exec(
             *command,
-            env={**os.environ, KEY_VARIABLE: variable_of(lock.key), TOKEN_VARIABLE: str(lock.token)},
+            env={**os.environ, KEY_VARIABLE: key_to_env_value(lock.key), TOKEN_VARIABLE: str(lock.token)},
             preexec_fn=partial(die_with_parent, os.getpid()),
         )
         try:
             code = await self._process.wait()
         except asyncio.CancelledError:
-            await self._end(lock.ttl_ms / 3_000)
+            await self._terminate(lock.ttl_ms / 3_000)
             raise
         return code if code >= 0 else 128 - code
 
-    async def _end(self, patience_s: float) -> None:
-        """Send SIGTERM to all processes of the command, and SIGKILL to any that remain after `patience_s`."""
-        family = self._family()
-        _send(family, signal.SIGTERM)
+    async def _terminate(self, grace_period_s: float) -> None:
+        """Send SIGTERM to all processes of the command, and SIGKILL to any that remain after `grace_period_s`."""
+        processes = self._process_tree()
+        _send_signal(processes, signal.SIGTERM)
         # Before Python 3.11.4, `asyncio.timeout` does not expire correctly in a task that is being cancelled.
-        until = time.monotonic() + patience_s
-        while any(map(_runs, family)) and time.monotonic() < until:  # noqa: ASYNC110 -- a grandchild's exit cannot be awaited
-            await asyncio.sleep(LOOK_AGAIN_S)
-        _send(family, signal.SIGKILL)
+        deadline = time.monotonic() + grace_period_s
+        while any(map(_is_running, processes)) and time.monotonic() < deadline:  # noqa: ASYNC110 -- a grandchild's exit cannot be awaited
+            await asyncio.sleep(POLL_INTERVAL_S)
+        _send_signal(processes, signal.SIGKILL)
 
-    def _family(self) -> list[psutil.Process]:
+    def _process_tree(self) -> list[psutil.Process]:
         """Return the process of the command and all its descendants."""
         assert self._process is not None
         try:
@@ -114,21 +114,21 @@ class _Command:
             return []
 
 
-def _send(processes: Sequence[psutil.Process], number: int) -> None:
+def _send_signal(processes: Sequence[psutil.Process], signal_number: int) -> None:
     for process in processes:
         # The process may have exited, or belong to another user.
         with contextlib.suppress(psutil.Error):
-            process.send_signal(number)
+            process.send_signal(signal_number)
 
 
-def _runs(process: psutil.Process) -> bool:
+def _is_running(process: psutil.Process) -> bool:
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
 
 
-def _in_foreground() -> bool:
+def _is_in_foreground() -> bool:
     """Whether a terminal sends Ctrl-C to this process, and so to its command as well."""
     try:
         with Path("/dev/tty").open() as terminal:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from ..options import Settings, with_settings
-from ..output import Format, heading, printable, show, show_result, warn
-from .node import UNKNOWN, ask_all
+from ..output import Format, column_headers, escape_controls, show, show_result, warn
+from .node import UNKNOWN_VERSION, query_statuses
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -40,7 +40,7 @@ REQUEST_MS = 5_000
 _COLUMNS: Final = (
     "raft_addr", "node_id", "client_addr", "kind", "is_leader", "reachable", "match_index", "lag_entries", "version",
 )  # fmt: skip
-VERSIONS_MS = 1_000
+VERSION_TIMEOUT_MS = 1_000
 """Time to wait for the versions, which must be queried from each node."""
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Raft address (HOST:PORT) or node ID of the member.")]
@@ -94,7 +94,7 @@ def add(
 
     Waits until the node has caught up. Without --learner, the node becomes a voter, even if it is already a learner.
     """
-    _change(
+    _run_change(
         settings,
         "is a {kind} now",
         lambda store, **wait: store.add_member(address, learner=learner, replace=replaces, **wait),
@@ -105,21 +105,21 @@ def add(
 @with_settings(timeout=CHANGE_TIMEOUT)
 def promote(settings: Settings, node: NodeArgument) -> None:
     """Promote a learner to a voter."""
-    _change(settings, "is a voter now", lambda store, **wait: store.promote_member(node, **wait))
+    _run_change(settings, "is a voter now", lambda store, **wait: store.promote_member(node, **wait))
 
 
 @app.command()
 @with_settings(timeout=CHANGE_TIMEOUT)
 def demote(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
     """Demote a voter to a learner."""
-    _change(settings, "is a learner now", lambda store, **wait: store.demote_member(node, force, **wait))
+    _run_change(settings, "is a learner now", lambda store, **wait: store.demote_member(node, force, **wait))
 
 
 @app.command()
 @with_settings(timeout=CHANGE_TIMEOUT)
 def remove(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
     """Remove a member permanently."""
-    _change(settings, "was removed", lambda store, **wait: store.remove_member(node, force, **wait))
+    _run_change(settings, "was removed", lambda store, **wait: store.remove_member(node, force, **wait))
 
 
 @app.command()
@@ -135,27 +135,27 @@ def transfer(
     ] = None,
 ) -> None:
     """Transfer leadership to another voter."""
-    _change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
+    _run_change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
-def _change(settings: Settings, outcome: str, change: Callable[..., MemberChangeProgress]) -> None:
+def _run_change(settings: Settings, outcome: str, change: Callable[..., MemberChangeProgress]) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
     `outcome` is the end of that line, and may contain format fields of the response.
     """
-    requests = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_MS))
+    request_settings = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_MS))
     try:
-        with requests.store() as store, _progress() as progress:
-            done = change(store, timeout_ms=settings.timeout_ms, progress=progress)
+        with request_settings.store() as store, _progress_printer() as progress:
+            response = change(store, timeout_ms=settings.timeout_ms, progress=progress)
     except KeyboardInterrupt:
         warn("the cluster may still complete the change; run the same command again to wait for it")
         raise
-    node = {name: done[name] for name in ("raft_addr", "node_id")}
-    show_result(settings.format(), node, printable(f"{_name(done)} {outcome.format(**done)}"))
+    node = {name: response[name] for name in ("raft_addr", "node_id")}
+    show_result(settings.format(), node, escape_controls(f"{_format_node(response)} {outcome.format(**response)}"))
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[MemberChangeProgress], None]]:
+def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
     """Yield a callback that shows progress responses on stderr.
 
     A terminal gets a single line, which is cleared at the end. Otherwise, each new reason for waiting gets a line.
@@ -163,42 +163,42 @@ def _progress() -> Iterator[Callable[[MemberChangeProgress], None]]:
     if sys.stderr is None:
         yield lambda _: None
         return
-    terminal = sys.stderr.isatty()
-    shown = ""
+    is_terminal = sys.stderr.isatty()
+    last_reason = ""
 
     def write(text: str) -> None:
         with suppress(OSError):
             print(text, end="", file=sys.stderr, flush=True)
 
-    def progress(answer: MemberChangeProgress) -> None:
-        nonlocal shown
-        text = _waiting(answer)
-        if terminal:
+    def progress(response: MemberChangeProgress) -> None:
+        nonlocal last_reason
+        text = _describe_wait(response)
+        if is_terminal:
             write(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}")
-        elif answer["waiting"] != shown:
+        elif response["waiting"] != last_reason:
             write(f"{text}\n")
-        shown = answer["waiting"]
+        last_reason = response["waiting"]
 
     try:
         yield progress
     finally:
-        if terminal and shown:
+        if is_terminal and last_reason:
             write("\r\x1b[K")
 
 
-def _waiting(answer: MemberChangeProgress) -> str:
+def _describe_wait(response: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
-    parts, entries, size = [f"{_name(answer)}: {answer['waiting']}"], answer["entries"], answer["bytes"]
+    parts, entries, size = [f"{_format_node(response)}: {response['waiting']}"], response["entries"], response["bytes"]
     if entries is not None:
         parts.append(f"{entries:,} entries to go")
     if size is not None:
         parts.append(f"{size / (1 << 20):,.1f} MiB to go")
-    return printable(", ".join(parts))
+    return escape_controls(", ".join(parts))
 
 
-def _name(answer: MemberChangeProgress) -> str:
+def _format_node(response: MemberChangeProgress) -> str:
     """Format a node as its address and ID. The ID is 0, and omitted, until the node has responded."""
-    address, node_id = answer["raft_addr"], answer["node_id"]
+    address, node_id = response["raft_addr"], response["node_id"]
     return f"{address} (node {node_id})" if node_id else str(address)
 
 
@@ -206,22 +206,22 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     rows = store.members()
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
-    versions = _versions(rows, settings)
-    listed: list[ListedMember] = [{**row, "version": versions.get(row["client_addr"])} for row in rows]
-    shown: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN} for row in listed]
-    cells = [[_cell(row.get(name)) for name in _COLUMNS] for row in shown]
+    versions = _query_versions(rows, settings)
+    members_json: list[ListedMember] = [{**row, "version": versions.get(row["client_addr"])} for row in rows]
+    display_rows: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
+    cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
-    show(settings.format(Format.TABLE), listed, heading(_COLUMNS), cells, lines)
+    show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)
 
 
-def _versions(rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
+def _query_versions(rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
     """Return the version of each responding node, by client address."""
     addresses = [row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False]
     if not addresses:
         return {}
-    hasty = replace(settings, timeout_ms=min(settings.timeout_ms, VERSIONS_MS))
-    with hasty.store() as store:
-        *_, entries = ask_all(store, addresses)
+    short_timeout = replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS))
+    with short_timeout.store() as store:
+        *_, entries = query_statuses(store, addresses)
     return {entry["endpoint"]: entry["version"] for entry in entries if "version" in entry}
 
 
@@ -239,11 +239,14 @@ def _show_history(store: MetadataStore, settings: Settings) -> None:
         [change._asdict() for change in changes],
         ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON"),
         rows,
-        (printable(f"{when} {action} {address} (node {node}): {why}") for when, action, address, node, why in rows),
+        (
+            escape_controls(f"{timestamp} {action} {address} (node {node}): {reason}")
+            for timestamp, action, address, node, reason in rows
+        ),
     )
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "" if value is None else str(value)

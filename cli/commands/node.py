@@ -13,23 +13,23 @@ import typer
 
 from ..exit_codes import NO_CONNECTION
 from ..options import (
-    SETTINGS,
+    SETTING_FLAGS,
     ConfigOption,
     SetOption,
     Settings,
-    assigned_settings,
     command_group,
+    parse_assignments,
     setting_option,
     with_node_settings,
     with_settings,
 )
-from ..output import Format, heading, line, printable, show, show_json, table_lines, warn
+from ..output import Format, column_headers, escape_controls, format_table, print_line, show, show_json, warn
 from ..progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.config import Config
-    from danube_raft.offline.recover import Left
+    from danube_raft.offline.recover import SurvivingState
     from danube_raft.wire.status import NodeStatus
 
     class EndpointStatus(NodeStatus, total=False):
@@ -43,7 +43,7 @@ app = command_group("node", "Start, inspect, verify or recover a node.")
 
 STATUS_TIMEOUT = "1s"
 """Short, because the status is often requested when a node is down."""
-AT_ONCE_S = 0.2
+FIRST_BATCH_S = 0.2
 """`node status` prints the nodes that respond within this time without waiting for the others."""
 
 SEEDS_WAIT_MS = 1_000
@@ -51,15 +51,15 @@ SEEDS_WAIT_MS = 1_000
 
 
 @app.command()
-@with_node_settings(*SETTINGS)
-def start(given: Mapping[str, Any]) -> None:
+@with_node_settings(*SETTING_FLAGS)
+def start(options: Mapping[str, Any]) -> None:
     """Start a node and run it in the foreground.
 
     Ctrl-C or SIGTERM stops the node. Every setting can be specified in the configuration file (data_dir), in an
     environment variable (DANUBE_RAFT_DATA_DIR) or with --set (--set data_dir=DIR). Common settings also have a
     dedicated flag. The command line overrides environment variables, which override the file.
     """
-    settings = _settings_of_node(given)
+    settings = _load_node_config(options)
     from danube_raft.node.start import run
 
     raise typer.Exit(run(settings))
@@ -75,17 +75,17 @@ def status(settings: Settings) -> None:
     from danube_raft.client.core.endpoints import Endpoints
 
     names = Endpoints.parse(settings.endpoints).names
-    how = settings.format(Format.TABLE)
+    output_format = settings.format(Format.TABLE)
     entries: list[EndpointStatus] = []
-    shown = 0
+    printed_lines = 0
     with settings.store() as store:
-        for entries in ask_all(store, names):
-            if how is not Format.JSON and entries:
-                lines = _lines(entries, how)
-                for text in lines[shown:]:
-                    line(text)
-                shown = len(lines)
-    if how is Format.JSON:
+        for entries in query_statuses(store, names):
+            if output_format is not Format.JSON and entries:
+                lines = _format_statuses(entries, output_format)
+                for text in lines[printed_lines:]:
+                    print_line(text)
+                printed_lines = len(lines)
+    if output_format is Format.JSON:
         show_json(sorted(entries, key=lambda entry: names.index(entry["endpoint"])))
     if all("error" in entry for entry in entries):
         raise typer.Exit(NO_CONNECTION)
@@ -96,7 +96,7 @@ def status(settings: Settings) -> None:
     "data_dir", "raft_listen", "client_listen", "raft_advertise", "client_advertise", "seed_nodes", "cluster_key_file", "insecure"
 )  # fmt: skip
 def recover(
-    given: Mapping[str, Any],
+    options: Mapping[str, Any],
     snapshot: Annotated[
         Path | None,
         typer.Option(
@@ -132,17 +132,17 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
-    node = _settings_of_node(given)
-    _warn_of_unread_variables()
-    _refuse_beside_a_leader(node)
-    _recover(node, None if snapshot is None else _read(snapshot, skip_unsupported, bump_revision), yes)
+    node = _load_node_config(options)
+    _warn_about_unknown_variables()
+    _reject_if_cluster_has_leader(node)
+    _recover(node, None if snapshot is None else _read_snapshot(snapshot, skip_unsupported, bump_revision), yes)
 
 
-def _settings_of_node(given: Mapping[str, Any]) -> Config:
+def _load_node_config(options: Mapping[str, Any]) -> Config:
     """Load the settings that a node would start with, given these command-line options."""
     from danube_raft.config import load
 
-    flags = {name: value for name, value in given.items() if value not in (None, False, [])}
+    flags = {name: value for name, value in options.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
     # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
@@ -150,75 +150,77 @@ def _settings_of_node(given: Mapping[str, Any]) -> Config:
     if len(files) > 1:
         warn(f"--config was given more than once; only the last file is read: {files[-1]}")
     assignments = flags.pop("set", None)
-    return load(files[-1], flags | assigned_settings(assignments, flags))
+    return load(files[-1], flags | parse_assignments(assignments, flags))
 
 
-def _warn_of_unread_variables() -> None:
+def _warn_about_unknown_variables() -> None:
     """Warn of ignored environment variables, because a typo could make the command use the wrong directory."""
-    from danube_raft.config import unread_variables
+    from danube_raft.config import unknown_variable_warnings
 
-    for said in unread_variables(os.environ):
-        warn(said)
+    for message in unknown_variable_warnings(os.environ):
+        warn(message)
 
 
-def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
+def _read_snapshot(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> SurvivingState:
     """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
     from danube_raft.errors import InvalidArgument
     from danube_raft.offline.recover import read_snapshot
 
     from .snapshot import snapshot_path
 
-    with snapshot_path(snapshot) as whole, ProgressBar("reading the snapshot"):
-        left = read_snapshot(whole, bump_revision)
-    if left.left_out and not skip_unsupported:
-        for text in left.left_out:
-            warn(printable(f"unsupported: {text}"))
+    with snapshot_path(snapshot) as path, ProgressBar("reading the snapshot"):
+        state = read_snapshot(path, bump_revision)
+    if state.omissions and not skip_unsupported:
+        for text in state.omissions:
+            warn(escape_controls(f"unsupported: {text}"))
         raise InvalidArgument(
             f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
             "Remove them in etcd and take another snapshot, or use --skip-unsupported"
         )
-    return left
+    return state
 
 
-def _recover(node: Config, left: Left | None, yes: str | None) -> None:
+def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> None:
     import secrets
 
-    from danube_raft.offline.recover import begin_cluster, read_data_dir
+    from danube_raft.offline.recover import create_cluster, read_data_dir
     from danube_raft.storage.ownership import ROOT
     from danube_raft.storage.recovered_dir import RecoveredDir
 
-    directory = RecoveredDir(node.data_dir)
-    finished = directory.hold(empty=left is not None)
+    directory = RecoveredDir(config.data_dir)
+    is_finished = directory.hold(empty=state is not None)
     try:
-        if not finished:
-            old = directory.last_identity()
+        if not is_finished:
+            old_identity = directory.last_identity()
             with ProgressBar("reading the data directory"):
-                left = left or read_data_dir(directory.path, old)
-            for text in left.describe():
-                line(printable(text))
-            if old is not None:
-                _confirm(old.node_id, yes)
+                state = state or read_data_dir(directory.path, old_identity)
+            for text in state.describe():
+                print_line(escape_controls(text))
+            if old_identity is not None:
+                _confirm(old_identity.node_id, yes)
             with ProgressBar("writing the new cluster"):
-                begin_cluster(directory, left, node.raft_address, node.client_address, secrets.randbelow)
-        new = directory.identity()
+                create_cluster(directory, state, config.raft_address, config.client_address, secrets.randbelow)
+        new_identity = directory.identity()
     finally:
         directory.release()
-    assert new is not None, "a recovered directory has an identity"
-    line(f"{directory.path} now holds node {new.node_id}, the only member of the new cluster {new.cluster_id}")
+    assert new_identity is not None, "a recovered directory has an identity"
+    print_line(
+        f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster {new_identity.cluster_id}"
+    )
     if (directory.path / "set-aside").exists():
-        line(f"the old files are in {directory.path / 'set-aside'}")
+        print_line(f"the old files are in {directory.path / 'set-aside'}")
     if (directory.path / "identity.json").stat().st_uid == ROOT:
-        line(
+        print_line(
             "the files are owned by root: if the node runs as another user, first run "
             f"`chown -R USER {shlex.quote(str(directory.path))}`"
         )
-    line("next: 1. start this node")
-    line(
+    print_line("next: 1. start this node")
+    print_line(
         "      2. on each other host, move the old data directory away and start the node: it logs the command that adds it"
     )
 
 
-def _refuse_beside_a_leader(node: Config) -> None:
+def _reject_if_cluster_has_leader(node: Config) -> None:
     """Raise ConfigInvalid if a seed node belongs to a cluster that has a leader, which needs no recovery."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.node.boot import read_cluster_keys
@@ -233,55 +235,57 @@ def _refuse_beside_a_leader(node: Config) -> None:
             )
 
 
-def _confirm(node_id: int, typed: str | None) -> None:
+def _confirm(node_id: int, entered_id: str | None) -> None:
     """Prompt for the node ID unless it was given. Raises typer.BadParameter if it does not match."""
-    if typed is None:
-        line(
+    if entered_id is None:
+        print_line(
             "Acknowledged writes that exist only on other nodes will be lost. If another node survives, compare its state first."
         )
-        line(f"To start a new cluster from this state, type the node ID, {node_id}:")
-        typed = sys.stdin.readline()
-    if typed.strip() != str(node_id):
-        raise typer.BadParameter(f"{printable(typed.strip())!r} is not the ID of this node: nothing was changed")
+        print_line(f"To start a new cluster from this state, type the node ID, {node_id}:")
+        entered_id = sys.stdin.readline()
+    if entered_id.strip() != str(node_id):
+        raise typer.BadParameter(
+            f"{escape_controls(entered_id.strip())!r} is not the ID of this node: nothing was changed"
+        )
 
 
-def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[EndpointStatus]]:
+def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[EndpointStatus]]:
     """Query the status of all endpoints concurrently, and yield two lists of entries.
 
-    The first list has the endpoints that finished within `AT_ONCE_S` of the fastest. The second has the same entries,
-    followed by the entries of all other endpoints.
+    The first list has the endpoints that finished within `FIRST_BATCH_S` of the fastest. The second has the same
+    entries, followed by the entries of all other endpoints.
     """
     import threading
     import time
 
     from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 
-    answers: dict[int, EndpointStatus] = {}
-    answered = threading.Event()
+    statuses: dict[int, EndpointStatus] = {}
+    first_response = threading.Event()
 
-    def ask(place: int, endpoint: str) -> None:
+    def query(index: int, endpoint: str) -> None:
         try:
-            answers[place] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
+            statuses[index] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
         except DanubeRaftError as error:
-            said = f"{type(error).__name__}: {error.message}"
-            said = f"no response ({said})" if isinstance(error, NoConnection | Timeout) else said
-            answers[place] = {"endpoint": endpoint, "error": said}
+            message = f"{type(error).__name__}: {error.message}"
+            message = f"no response ({message})" if isinstance(error, NoConnection | Timeout) else message
+            statuses[index] = {"endpoint": endpoint, "error": message}
         finally:
-            answered.set()
+            first_response.set()
 
     # Daemon threads let Ctrl-C exit without waiting for them.
-    threads = [threading.Thread(target=ask, args=each, daemon=True) for each in enumerate(endpoints)]
+    threads = [threading.Thread(target=query, args=each, daemon=True) for each in enumerate(endpoints)]
     for thread in threads:
         thread.start()
-    answered.wait()
-    at_once_until = time.monotonic() + AT_ONCE_S
+    first_response.wait()
+    deadline = time.monotonic() + FIRST_BATCH_S
     for thread in threads:
-        thread.join(max(0.0, at_once_until - time.monotonic()))
-    first = [place for place in range(len(endpoints)) if place in answers]
-    yield [answers[place] for place in first]
+        thread.join(max(0.0, deadline - time.monotonic()))
+    first_batch = [index for index in range(len(endpoints)) if index in statuses]
+    yield [statuses[index] for index in first_batch]
     for thread in threads:
         thread.join()
-    yield [answers[place] for place in [*first, *(place for place in answers if place not in first)]]
+    yield [statuses[index] for index in [*first_batch, *(index for index in statuses if index not in first_batch)]]
 
 
 @app.command()
@@ -301,25 +305,25 @@ def verify(
     newer version.
     """
     from danube_raft.errors import DiskFailed, NewerFormat
-    from danube_raft.offline.verify import check, exit_code
+    from danube_raft.offline.verify import exit_code, verify_data_dir
 
-    node = _settings_of_node({"config": config, "data_dir": data_dir, "set": assignments})
-    _warn_of_unread_variables()
+    node = _load_node_config({"config": config, "data_dir": data_dir, "set": assignments})
+    _warn_about_unknown_variables()
     with ProgressBar("checking the data directory"):
-        findings = check(Path(node.data_dir))
-    code = exit_code(findings)
-    rows = [(each.part, type(each.error).__name__ if each.error else "ok", each.said) for each in findings]
+        reports = verify_data_dir(Path(node.data_dir))
+    code = exit_code(reports)
+    rows = [(report.part, type(report.error).__name__ if report.error else "ok", report.detail) for report in reports]
     verdicts = {
         0: "sound",
         NewerFormat.exit_code: "written by a newer version: see above",
         DiskFailed.exit_code: "the disk could not be read: see above",
     }
     lines = [
-        printable(f"{part}: {said}" if state == "ok" else f"{part}: {state.upper()}: {said}")
-        for part, state, said in rows
+        escape_controls(f"{part}: {detail}" if state == "ok" else f"{part}: {state.upper()}: {detail}")
+        for part, state, detail in rows
     ]
     lines.append(verdicts.get(code, "damaged: see above"))
-    parts = [{"part": part, "state": state, "said": said} for part, state, said in rows]
+    parts = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
     show(settings.format(), {"sound": code == 0, "parts": parts}, ("PART", "STATE", "DETAILS"), rows, lines)
     raise typer.Exit(code)
 
@@ -327,27 +331,27 @@ def verify(
 _COLUMNS: Final = (
     "endpoint", "node_id", "role", "term", "leader_id", "commit_index", "applied_index", "revision", "keys", "version",
 )  # fmt: skip
-UNKNOWN = "unknown"
+UNKNOWN_VERSION = "unknown"
 """Nodes of release 0.1.0 do not report their version."""
 
 
-def _lines(entries: Sequence[EndpointStatus], how: Format) -> list[str]:
-    if how is Format.SIMPLE:
-        return [" ".join(f"{name}={_cell(value)}" for name, value in entry.items()) for entry in entries]
+def _format_statuses(entries: Sequence[EndpointStatus], output_format: Format) -> list[str]:
+    if output_format is Format.SIMPLE:
+        return [" ".join(f"{name}={_format_cell(value)}" for name, value in entry.items()) for entry in entries]
     rows = [
         [entry["endpoint"], entry["error"]]
         if "error" in entry
-        else [_cell(entry.get(name, UNKNOWN if name == "version" else None)) for name in _COLUMNS]
+        else [_format_cell(entry.get(name, UNKNOWN_VERSION if name == "version" else None)) for name in _COLUMNS]
         for entry in entries
     ]
-    return table_lines(heading(_COLUMNS), rows)
+    return format_table(column_headers(_COLUMNS), rows)
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, list | tuple | dict):
         import json
 
         return json.dumps(value, separators=(",", ":"))
-    return printable(str(value))
+    return escape_controls(str(value))

@@ -14,8 +14,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import NOT_FOUND
-from ..options import KeyOrPrefix, PrefixOption, Settings, command_group, key_of, unicode_of, with_settings
-from ..output import Format, fail, line, plain_key, printable, show, show_fields, shown_key
+from ..options import (
+    KeyOrPrefix,
+    PrefixOption,
+    Settings,
+    command_group,
+    parse_key_argument,
+    parse_text_argument,
+    with_settings,
+)
+from ..output import Format, escape_controls, fail, format_key, key_to_json, print_line, show, show_fields
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -33,16 +41,18 @@ class AccessKind(StrEnum):
     READWRITE = "readwrite"
 
 
-Role = Annotated[str, typer.Argument(metavar="ROLE", help="Name of the role.", parser=unicode_of)]
-End = Annotated[
+RoleArgument = Annotated[str, typer.Argument(metavar="ROLE", help="Name of the role.", parser=parse_text_argument)]
+RangeEndArgument = Annotated[
     str | None,
-    typer.Argument(metavar="[END]", help="Match the keys from KEY up to END, excluding END.", parser=key_of),
+    typer.Argument(
+        metavar="[END]", help="Match the keys from KEY up to END, excluding END.", parser=parse_key_argument
+    ),
 ]
-FromKey = Annotated[bool, typer.Option("--from-key", help="Match KEY and every key after it.")]
+FromKeyOption = Annotated[bool, typer.Option("--from-key", help="Match KEY and every key after it.")]
 
 
 @contextmanager
-def administered(settings: Settings, user: str = "", role: str = "") -> Iterator[MetadataStore]:
+def open_admin_store(settings: Settings, user: str = "", role: str = "") -> Iterator[MetadataStore]:
     """Open the store for a change of this user or role. If either does not exist, the command exits with NOT_FOUND."""
     from danube_raft.errors import InvalidArgument
     from danube_raft.kv.accounts import NO_ROLE, NO_USER
@@ -52,9 +62,9 @@ def administered(settings: Settings, user: str = "", role: str = "") -> Iterator
             yield store
     except InvalidArgument as error:
         if error.details == NO_USER:
-            fail(f"user {printable(user)} does not exist", NOT_FOUND)
+            fail(f"user {escape_controls(user)} does not exist", NOT_FOUND)
         if error.details == NO_ROLE:
-            fail(f"role {printable(role)} does not exist", NOT_FOUND)
+            fail(f"role {escape_controls(role)} does not exist", NOT_FOUND)
         raise
 
 
@@ -63,81 +73,83 @@ def administered(settings: Settings, user: str = "", role: str = "") -> Iterator
 def list_roles(settings: Settings) -> None:
     """List the roles with their permissions."""
     with settings.store() as store:
-        _show(settings, store.roles())
+        _print_roles(settings, store.roles())
 
 
 @app.command("show")
 @with_settings()
-def show_role(settings: Settings, role: Role) -> None:
+def show_role(settings: Settings, role: RoleArgument) -> None:
     """Show the permissions of a role.
 
     Users may always show their own roles.
     """
     with settings.store() as store:
-        found = store.roles(role)
-    if role not in found:
-        fail(f"role {printable(role)} does not exist", NOT_FOUND)
-    _show(settings, {role: found[role]})
+        roles = store.roles(role)
+    if role not in roles:
+        fail(f"role {escape_controls(role)} does not exist", NOT_FOUND)
+    _print_roles(settings, {role: roles[role]})
 
 
-def _show(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) -> None:
-    plain = {
+def _print_roles(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) -> None:
+    as_json = {
         role: [
-            each | {"key": plain_key(each["key"]), "end": each["end"] and plain_key(each["end"])}
-            for each in permissions
+            permission
+            | {"key": key_to_json(permission["key"]), "end": permission["end"] and key_to_json(permission["end"])}
+            for permission in permissions
         ]
         for role, permissions in roles.items()
     }
     rows = [
-        (printable(role), *cells)
+        (escape_controls(role), *cells)
         for role, permissions in roles.items()
-        for cells in [(each["access"], _shown_keys(**each)) for each in permissions] or [("", "")]
+        for cells in [(permission["access"], _format_key_range(**permission)) for permission in permissions]
+        or [("", "")]
     ]
-    show(settings.format(Format.TABLE), plain, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
+    show(settings.format(Format.TABLE), as_json, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
 
 
-def _shown_keys(key: AnyKey, end: AnyKey | None, **_: str) -> str:
+def _format_key_range(key: AnyKey, end: AnyKey | None, **_: str) -> str:
     """The keys of a permission, as the arguments of `role grant`."""
     from danube_raft.wire.byte_key import prefix_end
 
     if end is None:
-        return shown_key(key)
+        return format_key(key)
     if end == "\0":
-        return "'' --prefix" if key == "\0" else f"{shown_key(key)} --from-key"
-    return f"{shown_key(key)} {'--prefix' if end == prefix_end(key) else shown_key(end)}"
+        return "'' --prefix" if key == "\0" else f"{format_key(key)} --from-key"
+    return f"{format_key(key)} {'--prefix' if end == prefix_end(key) else format_key(end)}"
 
 
 @app.command()
 @with_settings()
-def add(settings: Settings, role: Role) -> None:
+def add(settings: Settings, role: RoleArgument) -> None:
     """Add a role without permissions."""
     with settings.store() as store:
         store.add_role(role)
-    line(f"added role {printable(role)}")
+    print_line(f"added role {escape_controls(role)}")
 
 
 @app.command()
 @with_settings()
-def remove(settings: Settings, role: Role) -> None:
+def remove(settings: Settings, role: RoleArgument) -> None:
     """Remove a role. Its users lose its permissions."""
-    with administered(settings, role=role) as store:
+    with open_admin_store(settings, role=role) as store:
         store.remove_role(role)
-    line(f"removed role {printable(role)}")
+    print_line(f"removed role {escape_controls(role)}")
 
 
 @app.command()
 @with_settings()
 def grant(
     settings: Settings,
-    role: Role,
+    role: RoleArgument,
     access: Annotated[
         AccessKind,
         typer.Argument(metavar="ACCESS", help="read, write or readwrite. write does not include reading."),
     ],
     key: KeyOrPrefix,
-    end: End = None,
+    end: RangeEndArgument = None,
     prefix: PrefixOption = False,
-    from_key: FromKey = False,
+    from_key: FromKeyOption = False,
 ) -> None:
     """Grant a role access to a key, a prefix or a range.
 
@@ -147,30 +159,30 @@ def grant(
 
     Replaces the role's permission for exactly the same keys.
     """
-    end = _end(end, prefix, from_key)
-    with administered(settings, role=role) as store:
+    end = _resolve_range_end(end, prefix, from_key)
+    with open_admin_store(settings, role=role) as store:
         store.grant_permission(role, access.value, key, end, prefix=prefix)
-    line(f"granted {access.value} access to role {printable(role)}")
+    print_line(f"granted {access.value} access to role {escape_controls(role)}")
 
 
 @app.command()
 @with_settings()
 def revoke(
     settings: Settings,
-    role: Role,
+    role: RoleArgument,
     key: KeyOrPrefix,
-    end: End = None,
+    end: RangeEndArgument = None,
     prefix: PrefixOption = False,
-    from_key: FromKey = False,
+    from_key: FromKeyOption = False,
 ) -> None:
     """Revoke a permission of a role. Specify the keys as they were granted."""
-    end = _end(end, prefix, from_key)
-    with administered(settings, role=role) as store:
+    end = _resolve_range_end(end, prefix, from_key)
+    with open_admin_store(settings, role=role) as store:
         store.revoke_permission(role, key, end, prefix=prefix)
-    line(f"revoked the permission from role {printable(role)}")
+    print_line(f"revoked the permission from role {escape_controls(role)}")
 
 
-def _end(end: str | None, prefix: bool, from_key: bool) -> str | None:
+def _resolve_range_end(end: str | None, prefix: bool, from_key: bool) -> str | None:
     if (end is not None) + prefix + from_key > 1:
         raise typer.BadParameter("END, --prefix and --from-key are mutually exclusive")
     return "\0" if from_key else end
@@ -186,7 +198,7 @@ def enable(settings: Settings) -> None:
     """
     with settings.store() as store:
         store.enable_auth()
-    line("authentication is enabled")
+    print_line("authentication is enabled")
 
 
 @auth.command()
@@ -198,7 +210,7 @@ def disable(settings: Settings) -> None:
     """
     with settings.store() as store:
         store.disable_auth()
-    line("authentication is disabled")
+    print_line("authentication is disabled")
 
 
 @auth.command()

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..options import Settings, command_group, duration_ms, time_option, with_settings
-from ..output import Format, printable, show_fields, warn
+from ..options import Settings, command_group, parse_duration_ms, time_option, with_settings
+from ..output import Format, escape_controls, show_fields, warn
 from ..progress import ProgressBar
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 app = command_group("snapshot", "Take and verify backups.")
 
-SavedFile = Annotated[
+SnapshotArgument = Annotated[
     Path,
     typer.Argument(metavar="FILE", dir_okay=False, readable=False, help="Snapshot file; `-` reads stdin."),
 ]
@@ -58,16 +58,16 @@ def save(
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
     stored in $TMPDIR.
     """
-    from .stream import is_stdout, written
+    from .stream import is_stdout, staged_output
 
-    wait_ms = duration_ms("--wait", wait)
-    printed = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
-    with written(file) as place:
-        name, meta = _save(settings, place, wait_ms)
-    fields = meta._asdict() | {"file": str(file), "endpoint": name, "sha256": meta.sha256.hex()}
-    order = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
-    with printed:
-        show_fields({key: fields[key] for key in order}, settings.format())
+    wait_ms = parse_duration_ms("--wait", wait)
+    output_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
+    with staged_output(file) as path:
+        endpoint, meta = _save(settings, path, wait_ms)
+    fields = meta._asdict() | {"file": str(file), "endpoint": endpoint, "sha256": meta.sha256.hex()}
+    field_names = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
+    with output_redirect:
+        show_fields({key: fields[key] for key in field_names}, settings.format())
 
 
 def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
@@ -75,31 +75,31 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
 
-    from .snapshot_download import check_place, save
+    from .snapshot_download import check_writable, save
 
-    names = Endpoints.parse(settings.endpoints).names
-    check_place(file)
-    for name, following in zip_longest(names, names[1:]):
+    endpoints = Endpoints.parse(settings.endpoints).names
+    check_writable(file)
+    for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:
             with (
-                replace(settings, endpoints=name).store() as store,
-                ProgressBar(f"waiting for a snapshot of {name}") as progress,
+                replace(settings, endpoints=endpoint).store() as store,
+                ProgressBar(f"waiting for a snapshot of {endpoint}") as progress,
             ):
-                return name, save(store, file, wait_ms, progress)
+                return endpoint, save(store, file, wait_ms, progress)
         except (NoConnection, NoLeader, NoSpace, Timeout):
-            if following is None:
+            if next_endpoint is None:
                 raise
         except (Corrupt, DiskFailed) as error:
             # If the disk of this machine is full, the snapshot of another node does not fit either.
-            if following is None or isinstance(error, DiskFull):
+            if next_endpoint is None or isinstance(error, DiskFull):
                 raise
-            warn(f"cannot save the snapshot of {name}: {error.message}; trying {following}")
+            warn(f"cannot save the snapshot of {endpoint}: {error.message}; trying {next_endpoint}")
     raise AssertionError("there is an endpoint")
 
 
 @app.command()
 @with_settings("output")
-def status(settings: Settings, file: SavedFile) -> None:
+def status(settings: Settings, file: SnapshotArgument) -> None:
     """Verify and summarize a snapshot file.
 
     Reads snapshots of danube-raft and of etcd, also from a gzip file or a zip file with one entry. Exit code 11 if the
@@ -110,14 +110,14 @@ def status(settings: Settings, file: SavedFile) -> None:
     """
     from danube_raft.offline.saved_snapshot import load_any
 
-    with snapshot_path(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
-        found = load_any(whole, report=progress.reach)
-    for text in (*found.warnings, *[f"unsupported: {each}" for each in found.unsupported]):
-        warn(printable(text))
-    fields, how = found.summary(), settings.format()
-    if how is not Format.JSON:
+    with snapshot_path(file) as path, ProgressBar("checking the snapshot", 100) as progress:
+        snapshot = load_any(path, on_progress=progress.set_done)
+    for text in (*snapshot.warnings, *[f"unsupported: {each}" for each in snapshot.unsupported]):
+        warn(escape_controls(text))
+    fields, output_format = snapshot.summary(), settings.format()
+    if output_format is not Format.JSON:
         fields["time"] = fields["time"] or "unknown"
-    show_fields(fields, how)
+    show_fields(fields, output_format)
 
 
 @contextlib.contextmanager
@@ -129,12 +129,12 @@ def snapshot_path(file: Path) -> Iterator[Path]:
     from danube_raft.storage.files import guarded
     from danube_raft.storage.ownership import wrong_owner
 
-    from .stream import read
+    from .stream import staged_input
 
     with guarded(file, "read"):
         try:
-            with read(file) as whole:
-                yield whole
+            with staged_input(file) as path:
+                yield path
         except PermissionError as error:
             cause = wrong_owner(file) or error.strerror
             raise typer.BadParameter(

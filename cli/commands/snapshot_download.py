@@ -26,17 +26,17 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
 
-ASK_AGAIN_S = 0.2
-REPLACED_MAX = 3
+POLL_INTERVAL_S = 0.2
+MAX_ATTEMPTS = 3
 """Maximum number of download attempts. The node may replace its snapshot with a newer one during a download."""
 
 
-def check_place(file: Path) -> None:
+def check_writable(file: Path) -> None:
     """Check that the file is writable before a node is made to take a snapshot. Raises DiskFailed."""
-    unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
+    temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
     with guarded(file, "write"):
-        os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600))
-        unfinished.unlink()
+        os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT, 0o600))
+        temp_path.unlink()
 
 
 def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar | None = None) -> SnapshotMeta:
@@ -50,54 +50,54 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
         # The error of the next request would suggest that permission to read a key is sufficient.
         raise PermissionDenied("only admins may save a snapshot: use admin.key")
     store.get("/", consistency="linearizable")
-    index, found = store.snapshot_take()
+    index, remote_meta = store.snapshot_take()
     deadline = time.monotonic() + wait_ms / 1000
-    for _ in range(REPLACED_MAX):
-        while found is None:
+    for _ in range(MAX_ATTEMPTS):
+        while remote_meta is None:
             if time.monotonic() >= deadline:
                 raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")
-            time.sleep(ASK_AGAIN_S)
-            found = store.snapshot_take(index)[1]
-        progress.begin("fetching the snapshot", found.size_bytes, "MiB")
-        meta = _fetch(store, found, file, progress)
+            time.sleep(POLL_INTERVAL_S)
+            remote_meta = store.snapshot_take(index)[1]
+        progress.start_phase("fetching the snapshot", remote_meta.size_bytes, "MiB")
+        meta = _download(store, remote_meta, file, progress)
         if meta is not None:
             return meta
-        found = store.snapshot_take(index)[1]
-    raise Timeout(f"the node replaced its snapshot during each of {REPLACED_MAX} download attempts: try again")
+        remote_meta = store.snapshot_take(index)[1]
+    raise Timeout(f"the node replaced its snapshot during each of {MAX_ATTEMPTS} download attempts: try again")
 
 
-def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
+def _download(store: MetadataStore, remote_meta: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
-    unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
+    temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
     try:
         with guarded(file, "write"):
-            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as output:
-                whole = _chunks(store, found, output, progress)
+                is_complete = _write_chunks(store, remote_meta, output, progress)
                 output.flush()
                 os.fsync(descriptor)
-        if not whole:
+        if not is_complete:
             return None
-        progress.begin("checking the snapshot")
-        meta = verify(unfinished)
-        if (meta.index, meta.term, meta.size, meta.sha256) != found:
+        progress.start_phase("checking the snapshot")
+        meta = verify(temp_path)
+        if (meta.index, meta.term, meta.size, meta.sha256) != remote_meta:
             raise Corrupt(
-                f"the downloaded snapshot differs from the snapshot that the node announced for index {found.index}"
+                f"the downloaded snapshot differs from the snapshot that the node announced for index {remote_meta.index}"
             )
         with guarded(file, "finish"):
-            DISK.rename(unfinished, file)
+            DISK.rename(temp_path, file)
         return meta
     finally:
         # On success, the file has already been renamed.
         with suppress(OSError):
-            unfinished.unlink()
+            temp_path.unlink()
 
 
-def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
+def _write_chunks(store: MetadataStore, remote_meta: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
     """Write all chunks to `output`. Returns False if the node no longer has the snapshot."""
     offset = 0
-    while offset < found.size_bytes:
-        chunk = store.snapshot_chunk(found, offset)
+    while offset < remote_meta.size_bytes:
+        chunk = store.snapshot_chunk(remote_meta, offset)
         if not chunk:
             return False
         output.write(chunk)

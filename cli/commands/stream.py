@@ -37,27 +37,27 @@ def is_stdout(file: Path) -> bool:
 
 
 @contextmanager
-def written(file: Path) -> Iterator[Path]:
+def staged_output(file: Path) -> Iterator[Path]:
     """Yield the path to write to. If `file` is a stream, the content is copied to it when the block succeeds.
 
     Raises DiskFailed.
     """
-    with _explained(file):
-        stream = _output(file)
+    with _convert_write_errors(file):
+        stream = _open_output_stream(file)
     if stream is None:
         yield Path(os.path.realpath(file))
         return
     try:
-        with TemporaryDirectory(prefix="danube-raft-") as scratch:
-            path = Path(scratch, "snapshot")
+        with TemporaryDirectory(prefix="danube-raft-") as temp_dir:
+            path = Path(temp_dir, "snapshot")
             yield path
-            with _explained(file), stream, path.open("rb") as content:
+            with _convert_write_errors(file), stream, path.open("rb") as content:
                 shutil.copyfileobj(content, stream)
     finally:
         stream.close()
 
 
-def _output(file: Path) -> IO[bytes] | None:
+def _open_output_stream(file: Path) -> IO[bytes] | None:
     """Open the stream to write to. Returns None if `file` is a regular file or does not exist yet.
 
     The stream is opened early, so that the reader of a named pipe receives EOF even after an error.
@@ -77,7 +77,7 @@ def _output(file: Path) -> IO[bytes] | None:
 
 
 @contextmanager
-def _explained(file: Path) -> Iterator[None]:
+def _convert_write_errors(file: Path) -> Iterator[None]:
     """Convert OSError to DiskFailed. This includes a broken pipe, because the snapshot was not delivered."""
     from danube_raft.storage.files import disk_failed
 
@@ -88,7 +88,7 @@ def _explained(file: Path) -> Iterator[None]:
 
 
 @contextmanager
-def read(file: Path) -> Iterator[Path]:
+def staged_input(file: Path) -> Iterator[Path]:
     """Yield the path of the uncompressed snapshot in `file`, which may be a stream, a gzip file or a zip file.
 
     Errors of the block name `file` instead of that path. Raises typer.BadParameter if `file` does not exist, and the
@@ -98,7 +98,7 @@ def read(file: Path) -> Iterator[Path]:
     from danube_raft.offline import archive
 
     name = "stdin" if file == DASH else str(file)
-    with _seekable(file) as path, path.open("rb") as source, ExitStack() as cleanup:
+    with _as_regular_file(file) as path, path.open("rb") as source, ExitStack() as cleanup:
         chunks, snapshot = archive.extract(source, name, archive.SNAPSHOT), path
         if chunks is not None:
             snapshot = Path(cleanup.enter_context(TemporaryDirectory(prefix="danube-raft-")), "snapshot")
@@ -125,7 +125,7 @@ def _stage(chunks: Iterator[bytes], path: Path, name: str) -> None:
 
 
 @contextmanager
-def _seekable(file: Path) -> Iterator[Path]:
+def _as_regular_file(file: Path) -> Iterator[Path]:
     """Yield the path of a regular file with the content of `file`, which is staged if it is a stream."""
     from danube_raft.storage.files import file_type
 
@@ -135,8 +135,8 @@ def _seekable(file: Path) -> Iterator[Path]:
         return
     if kind is None:
         raise typer.BadParameter(f"file {str(file)!r} does not exist")
-    with TemporaryDirectory(prefix="danube-raft-") as scratch:
-        path = Path(scratch, "stdin" if file == DASH else file.name)
+    with TemporaryDirectory(prefix="danube-raft-") as temp_dir:
+        path = Path(temp_dir, "stdin" if file == DASH else file.name)
         with path.open("wb") as copy, sys.stdin.buffer if file == DASH else file.open("rb") as stream:
             shutil.copyfileobj(stream, copy)
         yield path

@@ -19,15 +19,15 @@ import typer
 
 from ..exit_codes import FAILED
 from ..options import Settings, with_settings
-from ..output import plain_key, plain_record, printable, show, shown_key, text_value
-from .kv import encoded, read_stdin, typed
+from ..output import escape_controls, format_key, format_value, key_to_json, record_to_json, show
+from .kv import encode_json, parse_user_json, read_stdin
 
 if TYPE_CHECKING:
     from danube_raft.client.transaction import Condition, Outcome, Step, Txn
     from danube_raft.client.value import Codec
 
 Item = dict[str, Any]
-_KEYS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
+_KEY_FIELDS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
 """The fields of an item whose value is a key or a prefix."""
 
 
@@ -74,65 +74,71 @@ def txn(
 
     Write a key that is not valid UTF-8 as {"base64": "…"}.
     """
-    what = parsed(read_stdin())
+    transaction = parse_txn(read_stdin())
     with settings.store(raw=compare_bytes) as store:
-        outcome = store.txn(what)
-    _show(what, outcome, settings)
+        outcome = store.txn(transaction)
+    _print_outcome(transaction, outcome, settings)
     if not outcome:
         raise typer.Exit(FAILED)
 
 
-def parsed(text: bytes) -> Txn:
+def parse_txn(text: bytes) -> Txn:
     """Parse a transaction from JSON. Raises typer.BadParameter, which identifies the invalid item."""
     try:
-        given = typed(text)
+        document = parse_user_json(text)
     except (ValueError, RecursionError) as error:
         raise typer.BadParameter(f"stdin is not valid JSON: {error}") from None
-    return _txn(given, "on stdin")
+    return _build_txn(document, "on stdin")
 
 
-def _txn(given: Any, where: str) -> Txn:
+def _build_txn(document: Any, location: str) -> Txn:
     from danube_raft.client.transaction import Txn
 
-    if not isinstance(given, dict) or not given.keys() <= {"compare", "then", "else"}:
-        raise typer.BadParameter(f'expected one object with "compare", "then" and "else" {where}')
+    if not isinstance(document, dict) or not document.keys() <= {"compare", "then", "else"}:
+        raise typer.BadParameter(f'expected one object with "compare", "then" and "else" {location}')
     conditions: list[Condition] = []
-    for found in _items(given, "compare", _conditions):
-        conditions += found
-    return Txn(tuple(conditions), tuple(_items(given, "then", _step)), tuple(_items(given, "else", _step)))
+    for item_conditions in _parse_items(document, "compare", _parse_conditions):
+        conditions += item_conditions
+    return Txn(
+        tuple(conditions),
+        tuple(_parse_items(document, "then", _parse_step)),
+        tuple(_parse_items(document, "else", _parse_step)),
+    )
 
 
-def _items(given: Item, name: str, read: Callable[[Item], Any]) -> list[Any]:
+def _parse_items(document: Item, name: str, parse_item: Callable[[Item], Any]) -> list[Any]:
     """Read the items of one list."""
     from danube_raft.errors import Rejected
 
-    items = given.get(name, [])
+    items = document.get(name, [])
     if not isinstance(items, list):
         raise typer.BadParameter(f"{name} must be a list")
-    found = []
-    for number, item in enumerate(items):
+    parsed_items = []
+    for index, item in enumerate(items):
         if not isinstance(item, dict):
-            raise typer.BadParameter(f"{name}[{number}] must be an object")
+            raise typer.BadParameter(f"{name}[{index}] must be an object")
         try:
-            found.append(read({**item, **{each: _key(item[each]) for each in _KEYS if each in item}}))
+            parsed_items.append(
+                parse_item({**item, **{field: _decode_key(item[field]) for field in _KEY_FIELDS if field in item}})
+            )
         except (typer.BadParameter, Rejected) as error:
-            raise typer.BadParameter(f"{name}[{number}]: {error.message}") from None
-    return found
+            raise typer.BadParameter(f"{name}[{index}]: {error.message}") from None
+    return parsed_items
 
 
-def _key(given: Any) -> Any:
-    """Decode a key in the base64 form of `plain_key`. Other values are left for the wire validation to check."""
+def _decode_key(value: Any) -> Any:
+    """Decode a key in the base64 form of `key_to_json`. Other values are left for the wire validation to check."""
     from danube_raft.wire.byte_key import to_key
 
-    if not isinstance(given, dict) or given.keys() != {"base64"}:
-        return given
+    if not isinstance(value, dict) or value.keys() != {"base64"}:
+        return value
     try:
-        return to_key(base64.b64decode(given["base64"], validate=True))
+        return to_key(base64.b64decode(value["base64"], validate=True))
     except (TypeError, ValueError):
         raise typer.BadParameter("a key is not valid base64") from None
 
 
-def _conditions(item: Item) -> list[Condition]:
+def _parse_conditions(item: Item) -> list[Condition]:
     """The conditions of one item, one for each field."""
     from danube_raft.client.transaction import Condition
     from danube_raft.client.value import RAW
@@ -145,10 +151,10 @@ def _conditions(item: Item) -> list[Condition]:
         for name, value in item.items()
         if name not in (target, "relation", "end" if target == "start" else target)
     }
-    known = transactions.FIELDS.keys() - {transactions.EXISTS if target != "key" else transactions.EMPTY}
+    known_fields = transactions.FIELDS.keys() - {transactions.EXISTS if target != "key" else transactions.EMPTY}
     if target == "start":
-        known.remove(transactions.EMPTY)
-    if target not in item or not expected or not expected.keys() <= known:
+        known_fields.remove(transactions.EMPTY)
+    if target not in item or not expected or not expected.keys() <= known_fields:
         raise typer.BadParameter(
             'expected {"prefix": P, "empty": true}, or {"key": K} with any of '
             + ", ".join(name for name in transactions.FIELDS if name != transactions.EMPTY)
@@ -159,41 +165,43 @@ def _conditions(item: Item) -> list[Condition]:
     elif target == "prefix":
         arguments.check_prefix("the prefix", key)
         end = prefix_end(key) or ""
-    found = []
+    conditions = []
     for field, value in expected.items():
         relation = item.get("relation", transactions.EQUAL)
         if field == "value":
-            value = encoded(value)
+            value = encode_json(value)
         elif isinstance(value, dict) and len(value) == 1:
             ((relation, value),) = value.items()
-        found.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
-    transactions.conditions("this condition", tuple([condition.encoded(RAW) for condition in found]))
-    return found
+        conditions.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
+    transactions.conditions("this condition", tuple([condition.encoded(RAW) for condition in conditions]))
+    return conditions
 
 
-def _step(item: Item) -> Step[Any]:
+def _parse_step(item: Item) -> Step[Any]:
     """Parse one step. The field that is named after the operation holds its first argument."""
     from danube_raft.client.transaction import Nested, Step
     from danube_raft.client.value import RAW
     from danube_raft.wire import transactions
 
     if item.keys() == {transactions.TXN}:
-        return Nested(_txn(item[transactions.TXN], f"in {transactions.TXN}"))
+        return Nested(_build_txn(item[transactions.TXN], f"in {transactions.TXN}"))
     name = next((name for name in transactions.STEPS if name in item), None)
     if name is None:
         raise typer.BadParameter(f"expected a step: one of {', '.join((*transactions.STEPS, transactions.TXN))}")
-    _, *declared = transactions.STEPS[name].arguments
-    others = {key: value for key, value in item.items() if key != name}
-    unknown = others.keys() - {argument.name for argument in declared}
+    _, *parameters = transactions.STEPS[name].arguments
+    named_arguments = {key: value for key, value in item.items() if key != name}
+    unknown = named_arguments.keys() - {argument.name for argument in parameters}
     if unknown:
-        takes = ", ".join(sorted(argument.name for argument in declared)) or "no other arguments"
-        raise typer.BadParameter(f"{name} does not accept {', '.join(sorted(unknown))}: it takes {takes}")
+        accepted = ", ".join(sorted(argument.name for argument in parameters)) or "no other arguments"
+        raise typer.BadParameter(f"{name} does not accept {', '.join(sorted(unknown))}: it takes {accepted}")
     if name == "put":
-        if "value" not in others and not others.get("keep_value"):
+        if "value" not in named_arguments and not named_arguments.get("keep_value"):
             raise typer.BadParameter("put needs a value")
-        others["value"] = encoded(others["value"]) if "value" in others else b""
+        named_arguments["value"] = encode_json(named_arguments["value"]) if "value" in named_arguments else b""
     step: Step[Any] = Step(
-        name, (item[name], *[others.get(argument.name, argument.default) for argument in declared]), _returned
+        name,
+        (item[name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
+        _returned,
     )
     transactions.steps("this step", (step.encoded(RAW),))
     return step
@@ -212,52 +220,54 @@ def _returned(result: tuple[Any, ...], codec: Codec) -> tuple[Any, ...]:
     return tuple(map(decoded, result))
 
 
-def _show(what: Txn, outcome: Outcome, settings: Settings) -> None:
+def _print_outcome(transaction: Txn, outcome: Outcome, settings: Settings) -> None:
     """Print whether the conditions held, and what each step returned."""
-    shown, rows = _outcome(what, outcome)
-    held = "the conditions held" if outcome else "the conditions did not hold"
-    lines = ["\t".join(printable(cell) for cell in row if cell) for row in rows]
-    show(settings.format(), shown, ("STEP", "KEY", "RESULT"), rows, [held, *lines])
+    fields, rows = _format_outcome(transaction, outcome)
+    headline = "the conditions held" if outcome else "the conditions did not hold"
+    lines = ["\t".join(escape_controls(cell) for cell in row if cell) for row in rows]
+    show(settings.format(), fields, ("STEP", "KEY", "RESULT"), rows, [headline, *lines])
 
 
-def _outcome(what: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, str]]]:
+def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, str]]]:
     """Format an outcome as JSON, and as table rows of step, key and result."""
     results: list[Item] = []
     rows: list[tuple[str, str, str]] = []
-    for step, result in zip(what.steps if outcome else what.others, outcome.results, strict=True):
+    for step, result in zip(transaction.steps if outcome else transaction.others, outcome.results, strict=True):
         if isinstance(result, tuple):
             key = step.arguments[0]
-            plain, found = _result(step.name, key if isinstance(key, str) else shown_key(key), result)
-            results.append({step.name: plain_key(key), **plain})
-            rows += [(step.name, *line) for line in found]
+            fields, cells = _format_result(step.name, key if isinstance(key, str) else format_key(key), result)
+            results.append({step.name: key_to_json(key), **fields})
+            rows += [(step.name, *line) for line in cells]
         else:
-            inner, found_rows = _outcome(step.txn, result)  # type: ignore[attr-defined]  # only a Nested returns an Outcome
-            results.append({step.name: inner})
-            rows += [(step.name, "", "held" if result else "did not hold"), *found_rows]
+            nested_fields, nested_rows = _format_outcome(step.txn, result)  # type: ignore[attr-defined]  # only a Nested returns an Outcome
+            results.append({step.name: nested_fields})
+            rows += [(step.name, "", "held" if result else "did not hold"), *nested_rows]
     return {"held": outcome.held, "results": results}, rows
 
 
-def _result(name: str, key: str, result: tuple[Any, ...]) -> tuple[Item, list[tuple[str, str]]]:
+def _format_result(name: str, key: str, result: tuple[Any, ...]) -> tuple[Item, list[tuple[str, str]]]:
     """Format the result of a step as JSON, and as pairs of key and text."""
     first, *others = result
     if name == "put":
         version, previous = others
-        plain = {"revision": first, "version": version}
+        fields = {"revision": first, "version": version}
         if previous is not None:
-            plain["previous"] = plain_record(previous)
-        return plain, [(key, f"version {version}")]
+            fields["previous"] = record_to_json(previous)
+        return fields, [(key, f"version {version}")]
     if name == "get":
-        text = "absent" if first is None else text_value(first.raw)
-        return {"record": None if first is None else plain_record(first)}, [(key, text)]
+        text = "absent" if first is None else format_value(first.raw)
+        return {"record": None if first is None else record_to_json(first)}, [(key, text)]
     if name == "range":
-        plain = {"records": list(map(plain_record, first)), "more": others[0]}
+        fields = {"records": list(map(record_to_json, first)), "more": others[0]}
         if others[1:]:
-            plain["total"] = others[1]
-        return plain, [(shown_key(record.key), text_value(record.raw)) for record in first]
+            fields["total"] = others[1]
+        return fields, [(format_key(record.key), format_value(record.raw)) for record in first]
     if name == "allocate_id":
         return {"first": first}, [(key, str(first))]
-    plain = {"removed": first}
+    fields = {"removed": first}
     if others and others[0] is not None:
         previous = others[0]
-        plain["previous"] = list(map(plain_record, previous)) if isinstance(previous, tuple) else plain_record(previous)
-    return plain, [(key, f"{first} removed")]
+        fields["previous"] = (
+            list(map(record_to_json, previous)) if isinstance(previous, tuple) else record_to_json(previous)
+        )
+    return fields, [(key, f"{first} removed")]

@@ -20,29 +20,29 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import NOT_FOUND
-from ..options import Settings, command_group, unicode_of, with_settings
-from ..output import Format, fail, line, printable, show, show_fields
-from .key import write_new
+from ..options import Settings, command_group, parse_text_argument, with_settings
+from ..output import Format, escape_controls, fail, print_line, show, show_fields
+from .key import create_key_files
 from .kv import read_stdin
-from .role import Role, administered
+from .role import RoleArgument, open_admin_store
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
 app = command_group("user", "Manage users and their credentials and roles.")
-keys = command_group("key", "Add and remove the access keys of a user.")
-app.add_typer(keys)
-passwords = command_group("password", "Set and remove passwords for the etcd port.")
-app.add_typer(passwords)
-copies = command_group("copies", "Turn the copies of user records under /users/ off or on.")
-app.add_typer(copies)
+key_app = command_group("key", "Add and remove the access keys of a user.")
+app.add_typer(key_app)
+password_app = command_group("password", "Set and remove passwords for the etcd port.")
+app.add_typer(password_app)
+copies_app = command_group("copies", "Turn the copies of user records under /users/ off or on.")
+app.add_typer(copies_app)
 
-Name = Annotated[str, typer.Argument(metavar="USER", help="Name of the user.", parser=unicode_of)]
-Holder = Annotated[
+UserArgument = Annotated[str, typer.Argument(metavar="USER", help="Name of the user.", parser=parse_text_argument)]
+KeyOwnerArgument = Annotated[
     str,
     typer.Argument(metavar="HOLDER", help="Owner of the access key, such as a person, a broker or a host."),
 ]
-Read = Annotated[
+ReadOption = Annotated[
     list[str] | None,
     typer.Option(
         "--read",
@@ -51,11 +51,11 @@ Read = Annotated[
         "with /topics, and '*' every key. Can be repeated.",
     ),
 ]
-Write = Annotated[
+WriteOption = Annotated[
     list[str] | None,
     typer.Option("--write", metavar="PATH", help="Grant read and write access to a path, specified as for --read."),
 ]
-Admin = Annotated[
+AdminOption = Annotated[
     bool, typer.Option("--admin", help="Grant all permissions, including user and membership management.")
 ]
 
@@ -68,35 +68,35 @@ def list_users(settings: Settings) -> None:
     Shows each user's paths, key owners and roles, and whether the user has a password.
     """
     with settings.store() as store:
-        _show(settings, store.users())
+        _print_users(settings, store.users())
 
 
 @app.command("show")
 @with_settings()
-def show_user(settings: Settings, name: Name) -> None:
+def show_user(settings: Settings, name: UserArgument) -> None:
     """Show one user.
 
     The columns are the same as for `user list`. Users may always show themselves.
     """
     with settings.store() as store:
-        found = store.users(name)
-    if name not in found:
-        fail(f"user {printable(name)} does not exist", NOT_FOUND)
-    _show(settings, {name: found[name]})
+        users = store.users(name)
+    if name not in users:
+        fail(f"user {escape_controls(name)} does not exist", NOT_FOUND)
+    _print_users(settings, {name: users[name]})
 
 
-def _show(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
+def _print_users(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
     header = ["USER", "ADMIN", "READ", "WRITE", "HOLDERS"]
     rows = [
-        [name, "yes" if each["admin"] else "", *(",".join(each[part]) for part in ("read", "write", "keys"))]
-        for name, each in users.items()
+        [name, "yes" if user["admin"] else "", *(",".join(user[part]) for part in ("read", "write", "keys"))]
+        for name, user in users.items()
     ]
     # Scripts that expect five columns keep working on a cluster without roles and passwords.
-    if any("roles" in each or "has_password" in each for each in users.values()):
+    if any("roles" in user or "has_password" in user for user in users.values()):
         header += ("ROLES", "PASSWORD")
-        for row, each in zip(rows, users.values(), strict=True):
-            row.extend((",".join(each.get("roles", ())), "yes" if each.get("has_password") else ""))
-    lines = ("\t".join(map(printable, row)) for row in rows)
+        for row, user in zip(rows, users.values(), strict=True):
+            row.extend((",".join(user.get("roles", ())), "yes" if user.get("has_password") else ""))
+    lines = ("\t".join(map(escape_controls, row)) for row in rows)
     show(settings.format(Format.TABLE), users, header, rows, lines)
 
 
@@ -105,11 +105,11 @@ def _show(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
 def whoami(settings: Settings) -> None:
     """Show your user name and permissions."""
     with settings.store() as store:
-        found = store.whoami()
-    if "roles" in found:
-        found["roles"] = list(found["roles"])
+        identity = store.whoami()
+    if "roles" in identity:
+        identity["roles"] = list(identity["roles"])
     show_fields(
-        {name: list(value) if isinstance(value, tuple) else value for name, value in found.items()},
+        {name: list(value) if isinstance(value, tuple) else value for name, value in identity.items()},
         settings.format(),
     )
 
@@ -118,10 +118,10 @@ def whoami(settings: Settings) -> None:
 @with_settings()
 def add(
     settings: Settings,
-    name: Name,
-    read: Read = None,
-    write: Write = None,
-    admin: Admin = False,
+    name: UserArgument,
+    read: ReadOption = None,
+    write: WriteOption = None,
+    admin: AdminOption = False,
     password: Annotated[
         bool,
         typer.Option(
@@ -146,14 +146,14 @@ def add(
         _add_without_key(settings, name, password, read or [], write or [], admin)
         return
 
-    def begin(store: MetadataStore) -> None:
-        if name in _users_to_change(store):
+    def create_user(store: MetadataStore) -> None:
+        if name in _list_users_as_admin(store):
             raise InvalidArgument(
                 f"user {name} already exists: see `danube-raft user set` and `danube-raft user key add`"
             )
         store.set_user(name, read or (), write or (), admin=admin)
 
-    _add_key(settings, name, name, f"{name}.key", begin)
+    _add_key(settings, name, name, f"{name}.key", create_user)
 
 
 def _add_without_key(
@@ -171,7 +171,7 @@ def _add_without_key(
         store.create_user(name, password)
         if has_paths:
             store.set_user(name, read, write, admin=admin)
-    line(f"added user {printable(name)}")
+    print_line(f"added user {escape_controls(name)}")
 
 
 def _read_password(name: str) -> str | bytes:
@@ -182,73 +182,79 @@ def _read_password(name: str) -> str | bytes:
             raise typer.BadParameter("standard input must contain only the password, on one line")
         return password
     try:
-        typed, repeated = getpass(f"Password for {printable(name)}: "), getpass("Repeat the password: ")
+        entered, repeated = getpass(f"Password for {escape_controls(name)}: "), getpass("Repeat the password: ")
     except (EOFError, UnicodeError):
         raise typer.BadParameter("cannot read a password from the terminal") from None
-    if typed != repeated:
+    if entered != repeated:
         raise typer.BadParameter("the two passwords differ")
-    return typed
+    return entered
 
 
-@passwords.command("set")
+@password_app.command("set")
 @with_settings()
-def set_password(settings: Settings, name: Name) -> None:
+def set_password(settings: Settings, name: UserArgument) -> None:
     """Set a user's password.
 
     The password is read from a prompt or from standard input. The user's tokens become invalid.
     """
     password = _read_password(name)
-    with administered(settings, name) as store:
+    with open_admin_store(settings, name) as store:
         store.set_password(name, password)
-    line(f"set the password of user {printable(name)}")
+    print_line(f"set the password of user {escape_controls(name)}")
 
 
-@passwords.command("remove")
+@password_app.command("remove")
 @with_settings()
-def remove_password(settings: Settings, name: Name) -> None:
+def remove_password(settings: Settings, name: UserArgument) -> None:
     """Remove a user's password.
 
     The user's tokens become invalid. Access keys and certificates keep working.
     """
-    with administered(settings, name) as store:
+    with open_admin_store(settings, name) as store:
         store.remove_password(name)
-    line(f"removed the password of user {printable(name)}")
+    print_line(f"removed the password of user {escape_controls(name)}")
 
 
 @app.command("grant-role")
 @with_settings()
-def grant_role(settings: Settings, name: Name, role: Role) -> None:
+def grant_role(settings: Settings, name: UserArgument, role: RoleArgument) -> None:
     """Grant a role to a user. The role root makes the user an admin."""
-    with administered(settings, name, role) as store:
+    with open_admin_store(settings, name, role) as store:
         store.grant_role(name, role)
-    line(printable(f"granted role {role} to user {name}"))
+    print_line(escape_controls(f"granted role {role} to user {name}"))
 
 
 @app.command("revoke-role")
 @with_settings()
-def revoke_role(settings: Settings, name: Name, role: Role) -> None:
+def revoke_role(settings: Settings, name: UserArgument, role: RoleArgument) -> None:
     """Revoke a role from a user."""
-    with administered(settings, name, role) as store:
+    with open_admin_store(settings, name, role) as store:
         store.revoke_role(name, role)
-    line(printable(f"revoked role {role} from user {name}"))
+    print_line(escape_controls(f"revoked role {role} from user {name}"))
 
 
 @app.command("set")
 @with_settings()
-def set_rights(settings: Settings, name: Name, read: Read = None, write: Write = None, admin: Admin = False) -> None:
+def set_permissions(
+    settings: Settings,
+    name: UserArgument,
+    read: ReadOption = None,
+    write: WriteOption = None,
+    admin: AdminOption = False,
+) -> None:
     """Replace the path permissions of a user.
 
     The user's access keys, password and roles are not changed.
     """
     with settings.store() as store:
-        if name not in _users_to_change(store):
+        if name not in _list_users_as_admin(store):
             fail(f"user {name} does not exist", NOT_FOUND)
         store.set_user(name, read or (), write or (), admin=admin)
 
 
 @app.command()
 @with_settings()
-def remove(settings: Settings, name: Name) -> None:
+def remove(settings: Settings, name: UserArgument) -> None:
     """Remove a user and revoke its credentials.
 
     The user's access keys, password and tokens are rejected from then on.
@@ -256,12 +262,12 @@ def remove(settings: Settings, name: Name) -> None:
     with settings.store() as store:
         if not store.remove_user(name):
             fail(f"user {name} does not exist", NOT_FOUND)
-    line(f"removed user {name}: its access keys are now rejected")
+    print_line(f"removed user {name}: its access keys are now rejected")
 
 
-@keys.command("add")
+@key_app.command("add")
 @with_settings()
-def add_key(settings: Settings, name: Name, holder: Holder) -> None:
+def add_key(settings: Settings, name: UserArgument, holder: KeyOwnerArgument) -> None:
     """Generate another access key for a user.
 
     The access key is written to USER-HOLDER.key.
@@ -269,17 +275,17 @@ def add_key(settings: Settings, name: Name, holder: Holder) -> None:
     _add_key(settings, name, holder, f"{name}-{holder}.key", lambda _: None)
 
 
-@keys.command("remove")
+@key_app.command("remove")
 @with_settings()
-def remove_key(settings: Settings, name: Name, holder: Holder) -> None:
+def remove_key(settings: Settings, name: UserArgument, holder: KeyOwnerArgument) -> None:
     """Revoke the access key of one key owner."""
     with settings.store() as store:
         if not store.remove_user_key(name, holder):
             fail(f"user {name} has no access key for {holder}", NOT_FOUND)
-    line(f"revoked the access key of user {name} for {holder}")
+    print_line(f"revoked the access key of user {name} for {holder}")
 
 
-@copies.command("disable")
+@copies_app.command("disable")
 @with_settings()
 def disable_copies(settings: Settings) -> None:
     """Delete the copies, and write no new ones.
@@ -288,10 +294,10 @@ def disable_copies(settings: Settings) -> None:
     """
     with settings.store() as store:
         count = store.disable_user_copies()
-    line(f"user copies are disabled; copies deleted: {count}")
+    print_line(f"user copies are disabled; copies deleted: {count}")
 
 
-@copies.command("enable")
+@copies_app.command("enable")
 @with_settings()
 def enable_copies(settings: Settings) -> None:
     """Write the copies again.
@@ -300,11 +306,13 @@ def enable_copies(settings: Settings) -> None:
     """
     with settings.store() as store:
         count = store.enable_user_copies()
-    line(f"user copies are enabled; copies created: {count}")
+    print_line(f"user copies are enabled; copies created: {count}")
 
 
-def _add_key(settings: Settings, name: str, holder: str, path: str, begin: Callable[[MetadataStore], None]) -> None:
-    """Generate an access key, write it to a file, and register its public key. `begin` runs before the registration.
+def _add_key(
+    settings: Settings, name: str, key_owner: str, path: str, prepare: Callable[[MetadataStore], None]
+) -> None:
+    """Generate an access key, write it to a file, and register its public key. `prepare` runs before the registration.
 
     The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if
     the cluster rejects the request.
@@ -315,28 +323,30 @@ def _add_key(settings: Settings, name: str, holder: str, path: str, begin: Calla
     from danube_raft.wire.credentials import UserKey, public_key
 
     check_user_name("USER", name)
-    check_user_name("HOLDER", holder)
-    own, _ = find(None, settings.key_file)
-    if not own:
+    check_user_name("HOLDER", key_owner)
+    own_keys, _ = find(None, settings.key_file)
+    if not own_keys:
         raise ConfigInvalid(
             "adding an access key requires your own access key, and none was found. If the cluster has a cluster key, set "
             "DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with cluster.key first. "
             "`user add --password` needs no access key"
         )
     secret = secrets.token_bytes(32)
-    write_new({path: [UserKey(each.port, secret) for each in own]})
+    create_key_files({path: [UserKey(each.port, secret) for each in own_keys]})
     try:
         with settings.store() as store:
-            begin(store)
-            store.add_user_key(name, holder, public_key(secret))
+            prepare(store)
+            store.add_user_key(name, key_owner, public_key(secret))
     except Rejected:
         Path(path).unlink()
         raise
-    whose = f"user {name}" if holder == name else f"user {name} for {holder}"
-    line(f"{path} is the key of {whose}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path")
+    owner_text = f"user {name}" if key_owner == name else f"user {name} for {key_owner}"
+    print_line(
+        f"{path} is the key of {owner_text}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"
+    )
 
 
-def _users_to_change(store: MetadataStore) -> dict[str, Any]:
+def _list_users_as_admin(store: MetadataStore) -> dict[str, Any]:
     """Return all users. Checks for an admin first, because the node's error would suggest that read access suffices."""
     from danube_raft.errors import PermissionDenied
 

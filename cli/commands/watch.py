@@ -20,11 +20,11 @@ from ..options import (
     PrefixOption,
     Settings,
     count_option,
-    plain_option,
-    variable_of,
+    key_to_env_value,
+    option_without_env,
     with_settings,
 )
-from ..output import Format, json_text, line, plain_event, show_json, shown_key, text_value
+from ..output import Format, compact_json, event_to_json, format_key, format_value, print_line, show_json
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Event
@@ -47,7 +47,7 @@ def watch(
     count: Annotated[int | None, count_option("Exit after N changes.")] = None,
     command: Annotated[
         str | None,
-        plain_option(
+        option_without_env(
             "COMMAND",
             "Run this shell command for each change, one at a time. It receives the change as JSON on stdin, and the environment variables "
             "DANUBE_RAFT_EVENT (put or delete), DANUBE_RAFT_EVENT_KEY and DANUBE_RAFT_EVENT_REVISION.",
@@ -59,12 +59,12 @@ def watch(
 
     Runs until Ctrl-C. After a lost connection, the watch resumes without missing a change.
     """
-    how = settings.format()
-    seen = 0
+    output_format = settings.format()
+    event_count = 0
     if not prefix and key.endswith(("/", "*")):
         print(f"watching only the key {key}; for all keys that start with it, use --prefix", file=sys.stderr)
     if command is None:
-        show_header(how)
+        print_event_header(output_format)
     try:
         with (
             settings.store() as store,
@@ -74,57 +74,57 @@ def watch(
                 if not prefix and event.key != key:
                     continue
                 if command is None:
-                    show(event, how)
+                    print_event(event, output_format)
                 else:
-                    run(command, event)
-                seen += 1
-                if seen == count:
+                    run_event_command(command, event)
+                event_count += 1
+                if event_count == count:
                     return
     except KeyboardInterrupt:
         # Ctrl-C is the normal way to stop a watch.
         return
 
 
-def run(command: str, event: Event) -> None:
+def run_event_command(command: str, event: Event) -> None:
     """Run a shell command for one event. Raises Rejected if it fails."""
     variables = {
         "DANUBE_RAFT_EVENT": event.kind,
-        "DANUBE_RAFT_EVENT_KEY": variable_of(event.key),
+        "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    done = subprocess.run(  # noqa: S602 -- the user's own command; stored data is passed only in the environment and on stdin
+    process = subprocess.run(  # noqa: S602 -- the user's own command; stored data is passed only in the environment and on stdin
         command,
         shell=True,
-        input=json_text(plain_event(event)).encode(),
+        input=compact_json(event_to_json(event)).encode(),
         env=os.environ | variables,
         check=False,
     )
-    if done.returncode:
+    if process.returncode:
         from danube_raft.errors import Rejected
 
         raise Rejected(
-            f"the command exited with code {done.returncode} for {shown_key(event.key)}: to resume at this change, use --from-revision {event.revision}"
+            f"the command exited with code {process.returncode} for {format_key(event.key)}: to resume at this change, use --from-revision {event.revision}"
         )
 
 
-def show_header(how: Format) -> None:
+def print_event_header(output_format: Format) -> None:
     """Print the header for the events that follow, if the format has one."""
-    if how is Format.TABLE:
-        _row("EVENT", "REVISION", "KEY", "VALUE")
+    if output_format is Format.TABLE:
+        _print_row("EVENT", "REVISION", "KEY", "VALUE")
 
 
-def show(event: Event, how: Format) -> None:
+def print_event(event: Event, output_format: Format) -> None:
     """Print one event."""
-    key, raw = shown_key(event.key), event.record.raw
-    if how is Format.JSON:
-        show_json(plain_event(event))
-    elif how is Format.TABLE:
-        _row(event.kind, str(event.revision), key, text_value(raw))
+    key, raw = format_key(event.key), event.record.raw
+    if output_format is Format.JSON:
+        show_json(event_to_json(event))
+    elif output_format is Format.TABLE:
+        _print_row(event.kind, str(event.revision), key, format_value(raw))
     else:
         fields = [event.kind, str(event.revision), key]
-        line("\t".join(fields if raw is None else [*fields, text_value(raw)]))
+        print_line("\t".join(fields if raw is None else [*fields, format_value(raw)]))
 
 
-def _row(kind: str, revision: str, key: str, value: str) -> None:
+def _print_row(kind: str, revision: str, key: str, value: str) -> None:
     """Print a row with fixed column widths, because later events are not known yet."""
-    line(f"{kind:<6}  {revision:>10}  {key:<32}  {value}".rstrip())
+    print_line(f"{kind:<6}  {revision:>10}  {key:<32}  {value}".rstrip())

@@ -15,20 +15,20 @@ from collections.abc import Iterator
 from danube_raft.node.readiness import NOT_CAUGHT_UP, fault_reasons, missing_member_reasons
 
 from .data_loss import find_conflicts
-from .remark import NOTE, OK, PROBLEM, WARNING, Remark, or_else
-from .survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, SeenNode, Survey
+from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
+from .survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, SurveyedNode
 
-STUCK_MS = 5_000
+FSYNC_STUCK_MS = 5_000
 """A voter whose fsync has taken this long does not count towards the quorum."""
 
-_READY = "its log and /ready show what it is waiting for"
+_READINESS_HINT = "its log and /ready show what it is waiting for"
 _CHECK_ADVERTISED = "check that its client_advertise address routes to its client_listen address"
-_SILENCES = {
-    REFUSES: (
+_PROBE_DIAGNOSES = {
+    CONNECTION_REFUSED: (
         "its client port refuses connections",
-        f"check the address, and start the node if it is stopped. A running node may be waiting for its seed nodes: {_READY}",
+        f"check the address, and start the node if it is stopped. A running node may be waiting for its seed nodes: {_READINESS_HINT}",
     ),
-    HANGS: (
+    PORT_OPEN: (
         "its port accepts connections, so the node may be paused or hung",
         "check its processes (state T or D in `ps`) and its log; with authentication enabled, check its cluster key",
     ),
@@ -36,106 +36,112 @@ _SILENCES = {
     UNRESOLVED: ("its hostname cannot be resolved", "check the spelling and this host's DNS settings"),
 }
 _ADDRESS_FAULTS = {
-    REFUSES: "nothing listens at its advertised client address",
-    HANGS: "its advertised client address accepts connections without responding",
+    CONNECTION_REFUSED: "nothing listens at its advertised client address",
+    PORT_OPEN: "its advertised client address accepts connections without responding",
     UNREACHABLE: "its advertised client address is unreachable from this host",
     UNRESOLVED: "its advertised client address cannot be resolved on this host",
 }
 
 
-def _is_down(node: SeenNode) -> bool:
+def _is_down(node: SurveyedNode) -> bool:
     """Whether the host of a member refuses connections to both of its ports."""
-    return node.silence == node.raft_port == REFUSES
+    return node.client_port_probe == node.raft_port_probe == CONNECTION_REFUSED
 
 
-def _silent(node: SeenNode, survey: Survey) -> Remark:
+def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.member.get("node_id") in find_conflicts(survey):
-        return Remark(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
+        return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
     is_in_contact = node.member.get("reachable")
-    if not node.silence:
-        return Remark(PROBLEM, f"{node.name} is not serving: {node.error}", _CHECK_ADVERTISED if is_in_contact else "")
-    why, step = _SILENCES[node.silence]
+    if not node.client_port_probe:
+        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _CHECK_ADVERTISED if is_in_contact else "")
+    cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
     if is_in_contact:
-        why = f"it participates in Raft, but {_ADDRESS_FAULTS[node.silence]}"
-        step = (
-            f"{step}; {_CHECK_ADVERTISED}"
-            if node.silence == HANGS
+        cause = f"it participates in Raft, but {_ADDRESS_FAULTS[node.client_port_probe]}"
+        advice = (
+            f"{advice}; {_CHECK_ADVERTISED}"
+            if node.client_port_probe == PORT_OPEN
             else f"unless it is still starting, {_CHECK_ADVERTISED}"
         )
     elif _is_down(node):
-        why = "its client port and its Raft port refuse connections"
-        step = "start the node if it is stopped; its log shows why it exited or is restarting"
-    elif node.raft_port == HANGS:
-        why = "its Raft port is open, but its client port refuses connections"
-        step = f"it may be starting or waiting for its seed nodes: {_READY}. If it is ready, {_CHECK_ADVERTISED}"
-    return Remark(PROBLEM, f"{node.name} is not responding: {why}", step)
+        cause = "its client port and its Raft port refuse connections"
+        advice = "start the node if it is stopped; its log shows why it exited or is restarting"
+    elif node.raft_port_probe == PORT_OPEN:
+        cause = "its Raft port is open, but its client port refuses connections"
+        advice = (
+            f"it may be starting or waiting for its seed nodes: {_READINESS_HINT}. If it is ready, {_CHECK_ADVERTISED}"
+        )
+    return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
 
-def _problem(node: SeenNode, reason: str) -> Remark:
+def _reason_to_finding(node: SurveyedNode, reason: str) -> Finding:
     """Split a /ready reason at its last semicolon into a finding and advice."""
-    text, separator, step = reason.rpartition("; ")
-    return Remark(PROBLEM, f"{node.name}: {text if separator else step}", step if separator else "")
+    text, separator, advice = reason.rpartition("; ")
+    return Finding(PROBLEM, f"{node.name}: {text if separator else advice}", advice if separator else "")
 
 
-def _leaderless(node: SeenNode, survey: Survey) -> Iterator[Remark]:
-    first, *others = missing_member_reasons(node.status) or ["no leader"]
+def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
+    first_reason, *other_reasons = missing_member_reasons(node.status) or ["no leader"]
     if survey.leader_name:
-        yield Remark(
+        yield Finding(
             PROBLEM,
             f"{node.name} is running but partitioned from the leader {survey.leader_name}",
             f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that all nodes use the same cluster key",
         )
     else:
-        yield Remark(
+        yield Finding(
             PROBLEM,
-            f"{node.name}: {first}",
+            f"{node.name}: {first_reason}",
             "start the missing nodes, or repair the network between the hosts",
         )
-    yield from (_problem(node, reason) for reason in others)
+    yield from (_reason_to_finding(node, reason) for reason in other_reasons)
 
 
-def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
+def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     status = node.status
     if not status.get("leader_id"):
-        yield from _leaderless(node, survey)
+        yield from _diagnose_leaderless(node, survey)
     elif status.get("serves") is False:
-        yield Remark(
+        yield Finding(
             PROBLEM,
             f"{node.name}: {NOT_CAUGHT_UP.partition(':')[0]}",
             "wait for it to catch up; its log shows the progress",
         )
     elif node.member.get("reachable") is False:
-        yield Remark(
+        yield Finding(
             PROBLEM,
             f"the leader receives no messages from {node.name}",
             "check the network from that node to the leader",
         )
-    yield from (_problem(node, reason) for reason in fault_reasons(status))
-    if etcd := node.diagnostics.get("etcd_unready"):
-        remark = _problem(node, etcd)
-        yield remark._replace(step=remark.step or "check its log; the node retries automatically")
-    if node.advertised_port not in ("", HANGS):
+    yield from (_reason_to_finding(node, reason) for reason in fault_reasons(status))
+    if etcd_reason := node.diagnostics.get("etcd_unready"):
+        finding = _reason_to_finding(node, etcd_reason)
+        yield finding._replace(advice=finding.advice or "check its log; the node retries automatically")
+    if node.advertised_port_probe not in ("", PORT_OPEN):
         # An address that this host cannot reach is normal behind a tunnel or outside a container network.
-        yield Remark(
-            WARNING if node.advertised_port == REFUSES else NOTE,
-            f"the node at {node.endpoint} advertises {node.name}, but {_ADDRESS_FAULTS[node.advertised_port]}",
+        yield Finding(
+            WARNING if node.advertised_port_probe == CONNECTION_REFUSED else NOTE,
+            f"the node at {node.endpoint} advertises {node.name}, but {_ADDRESS_FAULTS[node.advertised_port_probe]}",
             f"unless you connect through a tunnel, {_CHECK_ADVERTISED}",
         )
 
 
-def nodes(survey: Survey) -> list[Remark]:
+def check_nodes(survey: Survey) -> list[Finding]:
     """Check that all nodes respond and are ready. The findings use the same wording as /ready."""
-    found = [
-        each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node, survey)])
+    findings = [
+        finding
+        for node in survey.nodes
+        for finding in (_diagnose_unready(node, survey) if node.status else [_diagnose_unresponsive(node, survey)])
     ]
     count, leader = len(survey.nodes), survey.leader
-    led = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
-    return or_else(found, f"{'the only node is' if count == 1 else f'all {count} nodes are'} ready{led}")
+    leader_text = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
+    return findings_or_ok(
+        findings, f"{'the only node is' if count == 1 else f'all {count} nodes are'} ready{leader_text}"
+    )
 
 
-def _works(node: SeenNode, survey: Survey) -> bool | None:
+def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     """Whether a voter is part of the quorum, or could be; None if neither the voter nor a leader has reported on it."""
-    if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > STUCK_MS:
+    if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS:
         return False
     if survey.leader_name and node.member.get("reachable") is not None:
         return bool(node.member["reachable"])
@@ -144,54 +150,57 @@ def _works(node: SeenNode, survey: Survey) -> bool | None:
     return False if _is_down(node) else None
 
 
-def _without_quorum(survey: Survey, counted: str, unknown: int, is_possible: bool) -> Remark:
+def _diagnose_quorum_loss(survey: Survey, health_text: str, unknown_count: int, is_quorum_possible: bool) -> Finding:
     """Report that too few voters are known to be healthy.
 
-    `is_possible` means that the `unknown` voters could complete a quorum.
+    `is_quorum_possible` means that the `unknown_count` voters could complete a quorum.
     """
-    step = "start the voters that are down, or repair the network between the hosts; the cluster then resumes automatically"
-    if not is_possible:
-        return Remark(PROBLEM, f"{counted}: the cluster cannot accept writes", step)
-    unseen = f"the state of {unknown} more is unknown"
+    advice = "start the voters that are down, or repair the network between the hosts; the cluster then resumes automatically"
+    if not is_quorum_possible:
+        return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
+    unknown_text = f"the state of {unknown_count} more is unknown"
     if survey.leader_name:
-        return Remark(
+        return Finding(
             WARNING,
-            f"{counted}; {unseen}, but {survey.leader_name} is the leader",
+            f"{health_text}; {unknown_text}, but {survey.leader_name} is the leader",
             "run `danube-raft doctor` on the leader's host",
         )
-    return Remark(
+    return Finding(
         PROBLEM,
-        f"{counted}: writes from this host fail; {unseen}",
-        f"run `danube-raft doctor` on their hosts, because they may have a quorum. If not, {step}",
+        f"{health_text}: writes from this host fail; {unknown_text}",
+        f"run `danube-raft doctor` on their hosts, because they may have a quorum. If not, {advice}",
     )
 
 
-def majority(survey: Survey) -> list[Remark]:
+def check_quorum(survey: Survey) -> list[Finding]:
     """Check that the cluster has a quorum, and report how many voter failures it tolerates."""
-    states = [_works(node, survey) for node in survey.nodes if node.member.get("kind") == "voter"]
+    states = [_is_healthy_voter(node, survey) for node in survey.nodes if node.member.get("kind") == "voter"]
     if not states:
         return []
-    voters, working, unknown = len(states), states.count(True), states.count(None)
-    needed = voters // 2 + 1
-    spare, counted = working - needed, f"{working} of {voters} voters are healthy (quorum is {needed})"
-    if spare < 0:
-        return [_without_quorum(survey, counted, unknown, spare + unknown >= 0)]
+    voter_count, healthy_count, unknown_count = len(states), states.count(True), states.count(None)
+    quorum = voter_count // 2 + 1
+    spare_voters, health_text = (
+        healthy_count - quorum,
+        f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})",
+    )
+    if spare_voters < 0:
+        return [_diagnose_quorum_loss(survey, health_text, unknown_count, spare_voters + unknown_count >= 0)]
     if not survey.leader_name:
-        text = f"{working} of {voters} voters respond but have no leader: the cluster cannot accept writes"
+        text = f"{healthy_count} of {voter_count} voters respond but have no leader: the cluster cannot accept writes"
         return [
-            Remark(
+            Finding(
                 PROBLEM,
                 text,
                 "if no election succeeds within seconds, check the network between their Raft ports",
             )
         ]
-    if spare:
-        text = f"{counted}: the cluster tolerates {spare} {'failure' if spare == 1 else 'failures'}"
+    if spare_voters:
+        text = f"{health_text}: the cluster tolerates {spare_voters} {'failure' if spare_voters == 1 else 'failures'}"
     else:
-        text = f"{counted}: {'one more' if working < voters else 'any'} failure stops writes"
-    if working < voters:
-        return [Remark(WARNING, text, "bring the other voters back before you stop any node")]
-    if not spare or voters % 2 == 0:
-        step = f"to tolerate one more failure, grow to {voters + 1 + voters % 2} voters with `danube-raft members add`"
-        return [Remark(NOTE, text, step)]
-    return [Remark(OK, text)]
+        text = f"{health_text}: {'one more' if healthy_count < voter_count else 'any'} failure stops writes"
+    if healthy_count < voter_count:
+        return [Finding(WARNING, text, "bring the other voters back before you stop any node")]
+    if not spare_voters or voter_count % 2 == 0:
+        advice = f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft members add`"
+        return [Finding(NOTE, text, advice)]
+    return [Finding(OK, text)]

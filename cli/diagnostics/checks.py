@@ -15,36 +15,36 @@ from typing import NamedTuple
 from danube_raft.config import MIB
 from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 
-from ..output import shown_bytes, shown_time
-from .availability import majority, nodes
-from .data_loss import data_loss
+from ..output import format_bytes, format_duration
+from .availability import check_nodes, check_quorum
+from .data_loss import check_data_loss
 from .election_log import election_lines
-from .remark import LEVELS, NOTE, OK, PROBLEM, WARNING, Remark, or_else
-from .survey import SeenNode, Survey
-from .users_prefix import users_prefix
+from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
+from .survey import Survey, SurveyedNode
+from .users_prefix import check_users_prefix
 
-__all__ = ["HANGS_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Result", "run_all"]
+__all__ = ["FSYNC_STALL_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "CheckResult", "run_checks"]
 
-NOW_MS = 30_000
+SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
 RECENT_MS = 900_000
 """How long an election or a restart is reported as a warning."""
-SYNC_MS = (25, 100)
+FSYNC_THRESHOLDS_MS = (25, 100)
 """The warning and problem thresholds for mean fsync latency."""
-WRITE_MS = (100, 500)
-ROUND_TRIP_MS = (50, 250)
-HANGS_MS = 1_000
-CLOCK_MS = 1_000
-LAG_ENTRIES = 1_000
-FORGOTTEN_MS = 3_600_000
+WRITE_THRESHOLDS_MS = (100, 500)
+ROUND_TRIP_THRESHOLDS_MS = (50, 250)
+FSYNC_STALL_MS = 1_000
+MAX_CLOCK_SKEW_MS = 1_000
+MAX_LAG_ENTRIES = 1_000
+STALE_LEARNER_MS = 3_600_000
 EXPIRY_DAYS = 14
 """A certificate that expires within this time is a warning."""
-MEMORY_BYTES = 100 * MIB
+MIN_FREE_MEMORY_BYTES = 100 * MIB
 """Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
 
 
-class Result(NamedTuple):
-    """A `Remark` with the name of its check."""
+class CheckResult(NamedTuple):
+    """A `Finding` with the name of its check."""
 
     check: str
     level: str
@@ -52,243 +52,282 @@ class Result(NamedTuple):
     step: str
 
 
-def _level(figure: float, limits: tuple[int, int]) -> str:
-    return PROBLEM if figure > limits[1] else WARNING if figure > limits[0] else OK
+def _severity_level(value: float, thresholds: tuple[int, int]) -> str:
+    return PROBLEM if value > thresholds[1] else WARNING if value > thresholds[0] else OK
 
 
-def _diagnosed(survey: Survey) -> list[SeenNode]:
+def _nodes_with_diagnostics(survey: Survey) -> list[SurveyedNode]:
     return [node for node in survey.nodes if node.diagnostics]
 
 
 # ---------------------------------------------------------------- members
 
 
-def learners(survey: Survey) -> list[Remark]:
+def check_learners(survey: Survey) -> list[Finding]:
     """Report learners that were never promoted or removed."""
-    found = []
+    findings = []
     for node in survey.nodes:
         if node.member.get("kind") == "learner":
             changed_ms = [change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]]
             age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
-            since = "" if age_ms is None else f" for {shown_time(age_ms)}"
+            age_text = "" if age_ms is None else f" for {format_duration(age_ms)}"
             address = node.member["raft_addr"]
-            found.append(Remark(
-                NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
-                f"{node.name} has been a non-voting learner{since}",
+            findings.append(Finding(
+                NOTE if age_ms is not None and age_ms < STALE_LEARNER_MS else WARNING,
+                f"{node.name} has been a non-voting learner{age_text}",
                 f"unless it should remain a learner, run `danube-raft members promote {address}`",
             ))  # fmt: skip
-    return or_else(found, "no learners") if any(node.member for node in survey.nodes) else []
+    return findings_or_ok(findings, "no learners") if any(node.member for node in survey.nodes) else []
 
 
-def lag(survey: Survey) -> list[Remark]:
+def check_lag(survey: Survey) -> list[Finding]:
     """Report running nodes that lag in replicating or applying the log."""
-    found = []
-    known = [(node, behind) for node in survey.answering if (behind := node.member.get("lag_entries")) is not None]
-    for node, entries in known:
+    findings = []
+    lags = [
+        (node, lag_entries)
+        for node in survey.responding_nodes
+        if (lag_entries := node.member.get("lag_entries")) is not None
+    ]
+    for node, lag_count in lags:
         unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
-        if entries > LAG_ENTRIES:
-            text = f"{node.name} lags the leader by {entries:,} entries"
-            found.append(Remark(WARNING, text, "if the lag does not shrink, check its disk and its network"))
-        elif unapplied > LAG_ENTRIES:
-            found.append(
-                Remark(
+        if lag_count > MAX_LAG_ENTRIES:
+            text = f"{node.name} lags the leader by {lag_count:,} entries"
+            findings.append(Finding(WARNING, text, "if the lag does not shrink, check its disk and its network"))
+        elif unapplied > MAX_LAG_ENTRIES:
+            findings.append(
+                Finding(
                     WARNING,
                     f"{node.name} has {unapplied:,} committed entries left to apply",
                     "check for CPU contention on its host",
                 )
             )
-    return or_else(found, "no reachable node lags significantly") if known else []
+    return findings_or_ok(findings, "no reachable node lags significantly") if lags else []
 
 
 # ---------------------------------------------------------------- latency
 
 
-def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
+def _recent_latency(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
     """Return the recent mean and maximum duration, or None without samples. Rows end with count, sum and maximum."""
-    measured = [row for row in rows if row[-3]]
-    now = [row for row in measured if row[0] <= NOW_MS] or measured[-1:]
-    return (sum(row[-2] for row in now) / sum(row[-3] for row in now), max(row[-1] for row in now)) if now else None
+    samples = [row for row in rows if row[-3]]
+    recent = [row for row in samples if row[0] <= SAMPLE_WINDOW_MS] or samples[-1:]
+    return (
+        (sum(row[-2] for row in recent) / sum(row[-3] for row in recent), max(row[-1] for row in recent))
+        if recent
+        else None
+    )
 
 
-def disk(survey: Survey) -> list[Remark]:
+def check_disk(survey: Survey) -> list[Finding]:
     """Check fsync latency, because every write waits for an fsync on a quorum."""
-    found, means = [], []
-    step = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
-    for node in _diagnosed(survey):
-        waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
-        if waits_ms > HANGS_MS:
-            found.append(
-                Remark(PROBLEM, f"an fsync on {node.name} is still pending after {shown_time(waits_ms)}", step)
+    findings, means = [], []
+    advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
+    for node in _nodes_with_diagnostics(survey):
+        pending_ms, latency = node.diagnostics["sync_waits_ms"], _recent_latency(node.diagnostics["syncs"])
+        if pending_ms > FSYNC_STALL_MS:
+            findings.append(
+                Finding(
+                    PROBLEM, f"an fsync on {node.name} is still pending after {format_duration(pending_ms)}", advice
+                )
             )
-        elif took is not None:
-            means.append(took[0])
-            level = _level(took[0], SYNC_MS)
-            if level != OK or took[1] > HANGS_MS:
-                text = f"fsync on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
-                found.append(Remark(WARNING if level == OK else level, text, step))
-    fine = f"mean fsync latency is {shown_time(max(means))} on the slowest node" if means else "no fsync measured yet"
-    return or_else(found, fine) if _diagnosed(survey) else []
+        elif latency is not None:
+            means.append(latency[0])
+            level = _severity_level(latency[0], FSYNC_THRESHOLDS_MS)
+            if level != OK or latency[1] > FSYNC_STALL_MS:
+                text = f"fsync on {node.name} takes {format_duration(latency[0])} on average (max {format_duration(latency[1])})"
+                findings.append(Finding(WARNING if level == OK else level, text, advice))
+    ok_text = (
+        f"mean fsync latency is {format_duration(max(means))} on the slowest node" if means else "no fsync measured yet"
+    )
+    return findings_or_ok(findings, ok_text) if _nodes_with_diagnostics(survey) else []
 
 
-def round_trips(survey: Survey) -> list[Remark]:
+def check_round_trips(survey: Survey) -> list[Finding]:
     """Check the round-trip time from the leader to each peer."""
     leader = survey.leader
     if leader is None or not leader.diagnostics.get("round_trips"):
         return []
-    trips = leader.diagnostics["round_trips"]
-    found = [
-        Remark(
+    round_trip_times = leader.diagnostics["round_trips"]
+    findings = [
+        Finding(
             level,
-            f"the round-trip time from the leader to {survey.name_of(node_id)} is {shown_time(ms)}",
+            f"the round-trip time from the leader to {survey.node_name(node_id)} is {format_duration(ms)}",
             "check the network link and the load on both hosts",
         )
-        for node_id, ms in trips
-        if (level := _level(ms, ROUND_TRIP_MS)) != OK
+        for node_id, ms in round_trip_times
+        if (level := _severity_level(ms, ROUND_TRIP_THRESHOLDS_MS)) != OK
     ]
-    return or_else(found, f"round trips from the leader take at most {max(1, *(ms for _, ms in trips))} ms")
+    return findings_or_ok(
+        findings, f"round trips from the leader take at most {max(1, *(ms for _, ms in round_trip_times))} ms"
+    )
 
 
-def writes(survey: Survey) -> list[Remark]:
+def check_writes(survey: Survey) -> list[Finding]:
     """Check the write latency that clients experience."""
-    found, rate = [], 0.0
-    for node in _diagnosed(survey):
+    findings, rate = [], 0.0
+    for node in _nodes_with_diagnostics(survey):
         rows = node.diagnostics["requests"]
         if len(rows) > 1:
             rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
-        took = _mean([row for row in rows if row[0] <= NOW_MS])
-        if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
-            text = f"a write on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
-            found.append(
-                Remark(
+        latency = _recent_latency([row for row in rows if row[0] <= SAMPLE_WINDOW_MS])
+        if latency is not None and (level := _severity_level(latency[0], WRITE_THRESHOLDS_MS)) != OK:
+            text = f"a write on {node.name} takes {format_duration(latency[0])} on average (max {format_duration(latency[1])})"
+            findings.append(
+                Finding(
                     level,
                     text,
                     "if disk and network latency are normal, run `danube-raft top` to find the source of the load",
                 )
             )
     return (
-        or_else(found, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client") if _diagnosed(survey) else []
+        findings_or_ok(findings, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client")
+        if _nodes_with_diagnostics(survey)
+        else []
     )
 
 
 # ---------------------------------------------------------------- hosts
 
 
-def space(survey: Survey) -> list[Remark]:
+def check_space(survey: Survey) -> list[Finding]:
     """Warn before the store reaches its quota. The `nodes` check reports a store or disk that is already full."""
-    known = [node.status for node in survey.answering if node.status.get("disk_free_bytes") is not None]
-    if not known or any(status["low_space"] or status["read_only"] or status["full"] for status in known):
+    statuses = [node.status for node in survey.responding_nodes if node.status.get("disk_free_bytes") is not None]
+    if not statuses or any(status["low_space"] or status["read_only"] or status["full"] for status in statuses):
         return []
-    size = max(status["state_bytes"] for status in known)
-    text = f"the store uses {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
+    size = max(status["state_bytes"] for status in statuses)
+    text = f"the store uses {format_bytes(size)} of {format_bytes(MAX_STATE_BYTES)}"
     if size > 0.8 * MAX_STATE_BYTES:
         return [
-            Remark(
+            Finding(
                 WARNING,
                 text,
                 "save a backup, then delete unused keys or compact the history that you no longer need",
             )
         ]
-    free = min(status["disk_free_bytes"] or 0 for status in known)
-    return [Remark(OK, f"{text}; the fullest disk has {shown_bytes(free)} free")]
+    free = min(status["disk_free_bytes"] or 0 for status in statuses)
+    return [Finding(OK, f"{text}; the fullest disk has {format_bytes(free)} free")]
 
 
-def memory(survey: Survey) -> list[Remark]:
+def check_memory(survey: Survey) -> list[Finding]:
     """Check that each node has enough memory for a snapshot, which may copy the whole state."""
-    found, available = [], []
-    for node in _diagnosed(survey):
-        left, used = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
-        if left is None:
+    findings, available = [], []
+    for node in _nodes_with_diagnostics(survey):
+        free_bytes, used_bytes = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
+        if free_bytes is None:
             continue
-        available.append(left)
-        if left < MEMORY_BYTES + used:
-            text = f"{node.name} has {shown_bytes(max(0, left))} of memory available, and a snapshot may need {shown_bytes(used)}"
-            found.append(
-                Remark(
-                    PROBLEM if left < MEMORY_BYTES else WARNING,
+        available.append(free_bytes)
+        if free_bytes < MIN_FREE_MEMORY_BYTES + used_bytes:
+            text = f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot may need {format_bytes(used_bytes)}"
+            findings.append(
+                Finding(
+                    PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING,
                     text,
                     "give its host or container more memory",
                 )
             )
-    return or_else(found, f"each node has at least {shown_bytes(min(available))} available") if available else []
+    return (
+        findings_or_ok(findings, f"each node has at least {format_bytes(min(available))} available")
+        if available
+        else []
+    )
 
 
-def descriptors(survey: Survey) -> list[Remark]:
+def check_descriptors(survey: Survey) -> list[Finding]:
     """Check file descriptor use. A node accepts connections up to half of its descriptor limit."""
-    found = []
-    for node in _diagnosed(survey):
+    findings = []
+    for node in _nodes_with_diagnostics(survey):
         used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
         if used > 0.4 * limit:
-            found.append(Remark(
+            findings.append(Finding(
                 PROBLEM if used >= limit // 2 else WARNING,
                 f"{node.name} has {used:,} open file descriptors, and rejects new clients at {limit // 2:,}",
                 "find the client that leaks connections (`ss -tnp`), or raise the limit (LimitNOFILE=)",
             ))  # fmt: skip
-    fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
+    fullest = max(_nodes_with_diagnostics(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
     if fullest is None:
         return []
     used, limit = fullest.diagnostics["descriptors"], fullest.diagnostics["descriptors_max"]
-    return or_else(found, f"at most {used:,} of {limit:,} file descriptors are in use")
+    return findings_or_ok(findings, f"at most {used:,} of {limit:,} file descriptors are in use")
 
 
-def clocks(survey: Survey) -> list[Remark]:
+def check_clocks(survey: Survey) -> list[Finding]:
     """Check clock skew between the nodes. Correctness does not depend on their wall clocks."""
-    known = sorted([(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None])
-    if len(known) < 2:
+    offsets = sorted(
+        [
+            (node.clock_offset_ms, node.round_trip_ms, node.name)
+            for node in survey.nodes
+            if node.clock_offset_ms is not None
+        ]
+    )
+    if len(offsets) < 2:
         return []
-    (behind, first_ms, first), (ahead, last_ms, last) = known[0], known[-1]
-    doubt_ms = (first_ms + last_ms) / 2
-    if ahead - behind - doubt_ms > CLOCK_MS:
-        text = f"the clock of {last} is {shown_time(ahead - behind)} ahead of {first}"
+    (min_offset_ms, earliest_rtt_ms, earliest_node), (max_offset_ms, latest_rtt_ms, latest_node) = (
+        offsets[0],
+        offsets[-1],
+    )
+    uncertainty_ms = (earliest_rtt_ms + latest_rtt_ms) / 2
+    if max_offset_ms - min_offset_ms - uncertainty_ms > MAX_CLOCK_SKEW_MS:
+        text = (
+            f"the clock of {latest_node} is {format_duration(max_offset_ms - min_offset_ms)} ahead of {earliest_node}"
+        )
         return [
-            Remark(
+            Finding(
                 WARNING,
                 text,
                 "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
             )
         ]
-    return [Remark(OK, f"clock skew is below {shown_time(ahead - behind + doubt_ms + 1)}")]
+    return [Finding(OK, f"clock skew is below {format_duration(max_offset_ms - min_offset_ms + uncertainty_ms + 1)}")]
 
 
-def versions(survey: Survey) -> list[Remark]:
+def check_versions(survey: Survey) -> list[Finding]:
     """Report an unfinished rolling upgrade."""
-    found: dict[str, list[str]] = {}
-    for node in survey.answering:
-        found.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
-    if len(found) > 1:
-        text = "; ".join(f"{version} on {', '.join(names)}" for version, names in found.items())
-        return [Remark(WARNING, text, "finish the rolling upgrade")]
-    level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
+    nodes_by_version: dict[str, list[str]] = {}
+    for node in survey.responding_nodes:
+        nodes_by_version.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
+    if len(nodes_by_version) > 1:
+        text = "; ".join(f"{version} on {', '.join(names)}" for version, names in nodes_by_version.items())
+        return [Finding(WARNING, text, "finish the rolling upgrade")]
+    level = max((node.status.get("feature_level", 1) for node in survey.responding_nodes), default=0)
     if 0 < level < FEATURE_LEVEL:
-        text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
-        holds = "the key /danube-raft/hold-feature-level"
+        text = f"{next(iter(nodes_by_version))}, with feature level {level} of {FEATURE_LEVEL}"
+        blocking_keys = "the key /danube-raft/hold-feature-level"
         if level == 1:
-            holds += " or a key below /danube-raft/counters/"
-        step = f"the level rises automatically once all members are upgraded, unless {holds} exists; a downgrade is then impossible"
-        return [Remark(NOTE, text, step)]
-    return [Remark(OK, f"{version} on all responding nodes") for version in found]
+            blocking_keys += " or a key below /danube-raft/counters/"
+        advice = f"the level rises automatically once all members are upgraded, unless {blocking_keys} exists; a downgrade is then impossible"
+        return [Finding(NOTE, text, advice)]
+    return [Finding(OK, f"{version} on all responding nodes") for version in nodes_by_version]
 
 
 # ---------------------------------------------------------------- recent events
 
 
-def elections(survey: Survey) -> list[Remark]:
+def check_elections(survey: Survey) -> list[Finding]:
     """Report the latest election, preferably with the cause that the previous leader logged."""
     recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
     if not recent:
-        return [Remark(OK, f"no elections in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
+        return (
+            [Finding(OK, f"no elections in the last {format_duration(RECENT_MS)}")]
+            if _nodes_with_diagnostics(survey)
+            else []
+        )
     newest = recent[0]
-    before = max((line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0)
+    previous_term = max(
+        (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
+    )
     losses = (
-        line for line in recent if line.event == "lost" and line.term >= before and line.age_ms - newest.age_ms < NOW_MS
+        line
+        for line in recent
+        if line.event == "lost" and line.term >= previous_term and line.age_ms - newest.age_ms < SAMPLE_WINDOW_MS
     )
     cause = next(losses, newest)
     count = sum(line.event == "elected" for line in recent)
-    more = f" ({count} elections in the last {shown_time(RECENT_MS)})" if count > 1 else ""
-    text = f"{shown_time(cause.age_ms)} ago, {cause.text}{more}"
+    count_text = f" ({count} elections in the last {format_duration(RECENT_MS)})" if count > 1 else ""
+    text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
     if "handed over" in cause.text:
-        return [Remark(NOTE, text)]
+        return [Finding(NOTE, text)]
     return [
-        Remark(
+        Finding(
             WARNING,
             text,
             "if it recurs, fix that cause; each node logs every election",
@@ -296,18 +335,18 @@ def elections(survey: Survey) -> list[Remark]:
     ]
 
 
-def restarts(survey: Survey) -> list[Remark]:
+def check_restarts(survey: Survey) -> list[Finding]:
     """Report processes that a supervisor has restarted recently."""
-    found = []
-    for node in _diagnosed(survey):
-        told = node.diagnostics
-        age_ms = told["wall_ms"] - told.get("restart_at_ms", 0)
+    findings = []
+    for node in _nodes_with_diagnostics(survey):
+        diagnostics = node.diagnostics
+        age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
         if age_ms < RECENT_MS:
-            times = "once" if told["restarts"] == 1 else f"{told['restarts']} times"
-            text = f"{node.name} has restarted a process {times}, most recently {shown_time(age_ms)} ago: {told['restart_reason']}"
-            is_killed = "SIGKILL" in told["restart_reason"]
-            found.append(
-                Remark(
+            times = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
+            text = f"{node.name} has restarted a process {times}, most recently {format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
+            is_killed = "SIGKILL" in diagnostics["restart_reason"]
+            findings.append(
+                Finding(
                     WARNING,
                     text,
                     "unless an operator killed the process, check `dmesg` for an out-of-memory kill"
@@ -315,19 +354,23 @@ def restarts(survey: Survey) -> list[Remark]:
                     else "check its log",
                 )
             )
-    return or_else(found, f"no restarts in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+    return (
+        findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_MS)}")
+        if _nodes_with_diagnostics(survey)
+        else []
+    )
 
 
-def jobs(survey: Survey) -> list[Remark]:
+def check_jobs(survey: Survey) -> list[Finding]:
     """Snapshots and digests whose forked process has failed recently."""
     return [
-        Remark(
+        Finding(
             WARNING,
-            f"{node.name} failed to {work} {shown_time(age_ms)} ago",
+            f"{node.name} failed to {job} {format_duration(age_ms)} ago",
             "its log shows the cause; check its memory and its disk",
         )
-        for node in _diagnosed(survey)
-        for failed_at_ms, work in (
+        for node in _nodes_with_diagnostics(survey)
+        for failed_at_ms, job in (
             (node.diagnostics.get("snapshots_failed_at_ms"), "write a snapshot"),
             (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
         )
@@ -335,93 +378,98 @@ def jobs(survey: Survey) -> list[Remark]:
     ]
 
 
-def digests(survey: Survey) -> list[Remark]:
+def check_digests(survey: Survey) -> list[Finding]:
     """Report whether the last digest comparison found diverged replicas."""
-    known = [node.status for node in survey.answering if node.status.get("digest_index")]
-    differences = {status["digest_difference"] for status in known} - {""}
-    found = [
-        Remark(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
+    statuses = [node.status for node in survey.responding_nodes if node.status.get("digest_index")]
+    differences = {status["digest_difference"] for status in statuses} - {""}
+    findings = [
+        Finding(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
         for text in sorted(differences)
     ]
-    return or_else(found, "the last digest comparison found no divergence") if known else []
+    return findings_or_ok(findings, "the last digest comparison found no divergence") if statuses else []
 
 
-def backups(survey: Survey) -> list[Remark]:
+def check_backups(survey: Survey) -> list[Finding]:
     """Check that scheduled backups are configured and up to date."""
-    making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
-    if not making:
-        return [Remark(NOTE, "no backups are scheduled", "set backup_dir")] if _diagnosed(survey) else []
-    found, made = [], []
-    for node in making:
-        told = node.diagnostics
-        if told["backup_at_ms"]:
-            made.append((age_ms := max(0, told["wall_ms"] - told["backup_at_ms"]), told["backup_bytes"]))
-        if told["backup_error"]:
-            found.append(Remark(WARNING, f"the backup on {node.name} failed: {told['backup_error']}"))
-        elif told["backup_at_ms"] and age_ms > 2 * told["backup_ms"] + 60_000:
-            found.append(
-                Remark(
+    backup_nodes = [node for node in _nodes_with_diagnostics(survey) if "backup_ms" in node.diagnostics]
+    if not backup_nodes:
+        return [Finding(NOTE, "no backups are scheduled", "set backup_dir")] if _nodes_with_diagnostics(survey) else []
+    findings, latest_backups = [], []
+    for node in backup_nodes:
+        diagnostics = node.diagnostics
+        if diagnostics["backup_at_ms"]:
+            latest_backups.append(
+                (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
+            )
+        if diagnostics["backup_error"]:
+            findings.append(Finding(WARNING, f"the backup on {node.name} failed: {diagnostics['backup_error']}"))
+        elif diagnostics["backup_at_ms"] and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
+            findings.append(
+                Finding(
                     WARNING,
-                    f"the latest backup of {node.name} is {shown_time(age_ms)} old",
+                    f"the latest backup of {node.name} is {format_duration(age_ms)} old",
                     "check that its backup_dir is responsive",
                 )
             )
-    if not made:
-        return found or [
-            Remark(
+    if not latest_backups:
+        return findings or [
+            Finding(
                 NOTE,
                 "the first backup has not been written yet",
                 "if this persists, check that backup_dir is responsive",
             )
         ]
-    return or_else(found, f"the latest backup is {shown_time(min(made)[0])} old ({shown_bytes(min(made)[1])})")
+    return findings_or_ok(
+        findings,
+        f"the latest backup is {format_duration(min(latest_backups)[0])} old ({format_bytes(min(latest_backups)[1])})",
+    )
 
 
-def alarms(survey: Survey) -> list[Remark]:
+def check_alarms(survey: Survey) -> list[Finding]:
     """Report alarms activated by etcd clients. They are replicated, so the most up-to-date node is used."""
-    known = [node.status for node in survey.answering if "alarms" in node.status]
-    if not known:
+    statuses = [node.status for node in survey.responding_nodes if "alarms" in node.status]
+    if not statuses:
         return []
-    found = [
-        Remark(
+    findings = [
+        Finding(
             PROBLEM,
-            f"the {alarm.upper()} alarm is active for {survey.name_of(member)}, so writes fail",
+            f"the {alarm.upper()} alarm is active for {survey.node_name(member)}, so writes fail",
             "fix the cause, then run `etcdctl alarm disarm`",
         )
-        for member, alarm in max(known, key=lambda status: status.get("applied_index", 0))["alarms"]
+        for member, alarm in max(statuses, key=lambda status: status.get("applied_index", 0))["alarms"]
     ]
-    return or_else(found, "no active alarms")
+    return findings_or_ok(findings, "no active alarms")
 
 
-def certificates(survey: Survey) -> list[Remark]:
+def check_certificates(survey: Survey) -> list[Finding]:
     """The certificates that the etcd ports use: expiry by the node's clock, and failed reloads."""
-    found, days = [], []
-    for node in _diagnosed(survey):
-        told = node.diagnostics
-        if error := told.get("etcd_reload_error"):
+    findings, days = [], []
+    for node in _nodes_with_diagnostics(survey):
+        diagnostics = node.diagnostics
+        if error := diagnostics.get("etcd_reload_error"):
             text = f"{node.name} cannot reload its certificates: {error}"
-            found.append(Remark(WARNING, text, "fix the files before the node restarts"))
+            findings.append(Finding(WARNING, text, "fix the files before the node restarts"))
         for expiry, setting in (
-            (told.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
-            (told.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
+            (diagnostics.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
+            (diagnostics.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
         ):
             if expiry is None:
                 continue
-            days.append(left := (expiry - told["wall_ms"] / 1_000) / 86_400)
-            if left < EXPIRY_DAYS:
-                level, verb = (WARNING, "expires") if left > 0 else (PROBLEM, "expired")
-                when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry))
-                text = f"a certificate in {setting} of {node.name} {verb} on {when}"
-                found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
-    return or_else(found, f"the next certificate expires in {int(min(days)):,} days") if days else found
+            days.append(remaining_days := (expiry - diagnostics["wall_ms"] / 1_000) / 86_400)
+            if remaining_days < EXPIRY_DAYS:
+                level, verb = (WARNING, "expires") if remaining_days > 0 else (PROBLEM, "expired")
+                expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry))
+                text = f"a certificate in {setting} of {node.name} {verb} on {expiry_text}"
+                findings.append(Finding(level, text, "replace it; the node reloads the file automatically"))
+    return findings_or_ok(findings, f"the next certificate expires in {int(min(days)):,} days") if days else findings
 
 
-def rights(survey: Survey) -> list[Remark]:
+def check_permissions(survey: Survey) -> list[Finding]:
     """Explain why most checks were skipped, if no node returned diagnostics."""
-    if not survey.answering or _diagnosed(survey):
+    if not survey.responding_nodes or _nodes_with_diagnostics(survey):
         return []
     return [
-        Remark(
+        Finding(
             NOTE,
             "skipped the checks of disks, hosts, elections, restarts and etcd ports",
             "they require an admin's access key and nodes newer than 0.1.0",
@@ -429,13 +477,34 @@ def rights(survey: Survey) -> list[Remark]:
     ]
 
 
-CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
-    majority, data_loss, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
-    alarms, certificates, users_prefix, rights,
-)  # fmt: skip
+CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
+    "majority": check_quorum,
+    "data loss": check_data_loss,
+    "nodes": check_nodes,
+    "elections": check_elections,
+    "restarts": check_restarts,
+    "jobs": check_jobs,
+    "lag": check_lag,
+    "disk": check_disk,
+    "round trips": check_round_trips,
+    "writes": check_writes,
+    "space": check_space,
+    "memory": check_memory,
+    "descriptors": check_descriptors,
+    "clocks": check_clocks,
+    "versions": check_versions,
+    "learners": check_learners,
+    "digests": check_digests,
+    "backups": check_backups,
+    "alarms": check_alarms,
+    "certificates": check_certificates,
+    "users prefix": check_users_prefix,
+    "rights": check_permissions,
+}
+"""The checks, by the name under which their findings are printed."""
 
 
-def run_all(survey: Survey) -> list[Result]:
+def run_checks(survey: Survey) -> list[CheckResult]:
     """Run every check that the survey has data for. Results are sorted by severity, with quorum loss first."""
-    found = [Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)]
-    return sorted(found, key=lambda result: LEVELS.index(result.level))
+    results = [CheckResult(name, *finding) for name, check in CHECKS.items() for finding in check(survey)]
+    return sorted(results, key=lambda result: LEVELS.index(result.level))

@@ -5,14 +5,14 @@ Only a leader sees either, and it keeps the evidence after it has stepped down. 
 
 from __future__ import annotations
 
-from ..output import shown_time
-from .remark import PROBLEM, WARNING, Remark, or_else
+from ..output import format_duration
+from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
 LOST_ACK_REPORT_MS = 24 * 3_600_000
 """How long a loss of acknowledged entries is reported."""
 
-_EXPORT = (
+_EXPORT_ADVICE = (
     "keep its data directory. To export its keys, run `danube-raft node recover` on a copy of that directory, with "
     "other ports and no seed_nodes, and start the copy. "
 )
@@ -25,7 +25,7 @@ _CHOOSE_WITHOUT_QUORUM = (
     "history, stop all nodes and run `danube-raft node recover` on a node that has it. "
 )
 _GUIDE = 'See "Conflicting histories" in docs/guides/recover.md'
-_FIND_CAUSE = (
+_LOST_ACK_ADVICE = (
     "the leader has resent them. Check its disk, and that its VM or volume was not reverted or cloned, because that "
     "can lose acknowledged writes"
 )
@@ -34,43 +34,47 @@ _FIND_CAUSE = (
 def find_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
     """Return, by the ID of each member that has another history, the reporting node's name and the entry index."""
     # A member that serves clients again has passed the history check of a later leader.
-    serving = {node.status["node_id"] for node in survey.answering if node.status.get("serves")}
+    serving_ids = {node.status["node_id"] for node in survey.responding_nodes if node.status.get("serves")}
     return {
         node_id: (node.name, index)
-        for node in survey.answering
+        for node in survey.responding_nodes
         for _, node_id, index in node.diagnostics.get("history_conflicts", ())
-        if node_id not in serving
+        if node_id not in serving_ids
     }
 
 
-def _conflict_remarks(survey: Survey) -> list[Remark]:
+def _conflict_findings(survey: Survey) -> list[Finding]:
     conflicts = find_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.nodes if node.member.get("kind") == "voter"}
     choice = _CHOOSE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _CHOOSE_WITHOUT_QUORUM
     return [
-        Remark(
+        Finding(
             PROBLEM,
-            f"{survey.name_of(node_id)} has exited because its log conflicts with the log of {leader} at entry {index}: "
+            f"{survey.node_name(node_id)} has exited because its log conflicts with the log of {leader} at entry {index}: "
             "it may have the only copy of acknowledged writes",
-            _EXPORT + choice + _GUIDE,
+            _EXPORT_ADVICE + choice + _GUIDE,
         )
         for node_id, (leader, index) in conflicts.items()
     ]
 
 
-def data_loss(survey: Survey) -> list[Remark]:
+def check_data_loss(survey: Survey) -> list[Finding]:
     """Report the newest evidence of each kind for each member."""
-    reporting = [node for node in survey.answering if "lost_acks" in node.diagnostics]
-    oldest_first = sorted((row for node in reporting for row in node.diagnostics["lost_acks"]), reverse=True)
+    reporting_nodes = [node for node in survey.responding_nodes if "lost_acks" in node.diagnostics]
+    oldest_first = sorted((row for node in reporting_nodes for row in node.diagnostics["lost_acks"]), reverse=True)
     losses = {
-        node_id: Remark(
+        node_id: Finding(
             WARNING,
-            f"{survey.name_of(node_id)} lost log entries that it had acknowledged (up to index {index}), "
-            f"{shown_time(age_ms)} ago",
-            _FIND_CAUSE,
+            f"{survey.node_name(node_id)} lost log entries that it had acknowledged (up to index {index}), "
+            f"{format_duration(age_ms)} ago",
+            _LOST_ACK_ADVICE,
         )
         for age_ms, node_id, index in oldest_first
         if age_ms < LOST_ACK_REPORT_MS
     }
-    found = [*_conflict_remarks(survey), *losses.values()]
-    return or_else(found, "no running node has seen a member lose acknowledged entries") if reporting else []
+    findings = [*_conflict_findings(survey), *losses.values()]
+    return (
+        findings_or_ok(findings, "no running node has seen a member lose acknowledged entries")
+        if reporting_nodes
+        else []
+    )

@@ -6,13 +6,13 @@ import typer
 
 from ..exit_codes import FAILED, NO_CONNECTION
 from ..options import Settings, with_settings
-from ..output import printable, show
+from ..output import escape_controls, show
 
-LOOK_TIMEOUT = "2s"
+DIAGNOSTICS_TIMEOUT = "2s"
 """The default timeout. It is short because these commands are often run while a node is down."""
 
 
-@with_settings(timeout=LOOK_TIMEOUT)
+@with_settings(timeout=DIAGNOSTICS_TIMEOUT)
 def doctor(settings: Settings) -> None:
     """Diagnose the cluster and suggest fixes.
 
@@ -21,17 +21,17 @@ def doctor(settings: Settings) -> None:
 
     Exits with code 1 if a check finds a problem, and with code 4 if no node responds.
     """
-    from .checks import PROBLEM, run_all
+    from .checks import PROBLEM, run_checks
     from .survey import Surveyor
 
     with settings.store() as store:
-        survey = Surveyor(store, settings.endpoints).take()
-    results = run_all(survey)
+        survey = Surveyor(store, settings.endpoints).collect()
+    results = run_checks(survey)
     lines = (
-        printable(
-            f"{level.upper() if level == PROBLEM else level:8} {check:12} {text}" + (f" -> {step}" if step else "")
+        escape_controls(
+            f"{level.upper() if level == PROBLEM else level:8} {check:12} {text}" + (f" -> {advice}" if advice else "")
         )
-        for check, level, text, step in results
+        for check, level, text, advice in results
     )
     show(
         settings.format(),
@@ -40,7 +40,7 @@ def doctor(settings: Settings) -> None:
         results,
         lines,
     )
-    if not survey.answering:
+    if not survey.responding_nodes:
         raise typer.Exit(NO_CONNECTION)
     if any(result.level == PROBLEM for result in results):
         raise typer.Exit(FAILED)

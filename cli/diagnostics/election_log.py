@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from .survey import SeenNode, Survey
+from .survey import Survey, SurveyedNode
 
 
 class ElectionLine(NamedTuple):
@@ -17,11 +17,11 @@ class ElectionLine(NamedTuple):
     text: str
 
 
-def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
+def _use_client_addresses(text: str, node: SurveyedNode, survey: Survey) -> str:
     """Replace Raft addresses and "this node" in an event with client addresses, which identify nodes elsewhere."""
-    for each in survey.nodes:
-        if each.member:
-            text = text.replace(f"{each.member['raft_addr']} (node {each.member['node_id']})", each.name)
+    for peer in survey.nodes:
+        if peer.member:
+            text = text.replace(f"{peer.member['raft_addr']} (node {peer.member['node_id']})", peer.name)
     return text.replace("this node", node.name)
 
 
@@ -30,12 +30,12 @@ def election_lines(survey: Survey) -> list[ElectionLine]:
 
     Uses the winner's record, or else the record of the first node that noticed the election.
     """
-    found: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
+    best_lines: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
     for node in survey.nodes:
         for age_ms, term, event, text in node.diagnostics.get("elections", ()):
             if event != "found":
-                line = ElectionLine(age_ms, node.name, term, event, _renamed(text, node, survey))
+                line = ElectionLine(age_ms, node.name, term, event, _use_client_addresses(text, node, survey))
                 key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                ranked = text.startswith("this node"), line
-                found[key] = max(ranked, found.get(key, ranked))
-    return sorted(line for _, line in found.values())
+                candidate = text.startswith("this node"), line
+                best_lines[key] = max(candidate, best_lines.get(key, candidate))
+    return sorted(line for _, line in best_lines.values())

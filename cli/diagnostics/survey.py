@@ -24,14 +24,14 @@ from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 T = TypeVar("T")
 R = TypeVar("R")
 
-KNOCK_S = 0.5
+PROBE_TIMEOUT_S = 0.5
 """Timeout of the TCP connection probe that is sent to an unresponsive node."""
 
-REFUSES, HANGS, UNREACHABLE, UNRESOLVED = "refuses", "hangs", "unreachable", "unresolved"
+CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED = "refuses", "hangs", "unreachable", "unresolved"
 
 
 @dataclass
-class SeenNode:
+class SurveyedNode:
     """A cluster member, or a bare endpoint if the membership is unknown."""
 
     endpoint: str
@@ -41,17 +41,17 @@ class SeenNode:
     """The node's status response; empty if it did not respond."""
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
-    silence: str = ""
+    client_port_probe: str = ""
     """For an unresponsive node, the result of probing its port: REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
-    raft_port: str = ""
-    """For a member whose client port refuses connections: the result of connecting to its Raft port, as in `silence`."""
-    advertised_port: str = ""
+    raft_port_probe: str = ""
+    """For a member whose client port refuses connections: the result of connecting to its Raft port, as in `client_port_probe`."""
+    advertised_port_probe: str = ""
     """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
     is_foreign: bool = False
     """Whether the node's cluster ID differs from the most common cluster ID in the survey."""
-    answer_ms: float = 0.0
-    clock_ms: float | None = None
-    """How far the node's clock is ahead of this host's clock, accurate to half of `answer_ms`."""
+    round_trip_ms: float = 0.0
+    clock_offset_ms: float | None = None
+    """How far the node's clock is ahead of this host's clock, accurate to half of `round_trip_ms`."""
 
     @property
     def name(self) -> str:
@@ -59,7 +59,7 @@ class SeenNode:
         return str(self.member.get("client_addr") or self.endpoint)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.status.get("role") == "leader"
 
 
@@ -67,68 +67,70 @@ class SeenNode:
 class Survey:
     """The responses of all nodes."""
 
-    nodes: list[SeenNode]
+    nodes: list[SurveyedNode]
     history: Sequence[MemberChangeRecord] = ()
     """Recent membership changes. They are fetched only if the cluster has learners."""
 
     @property
-    def answering(self) -> list[SeenNode]:
+    def responding_nodes(self) -> list[SurveyedNode]:
         return [node for node in self.nodes if node.status]
 
     @property
-    def leader(self) -> SeenNode | None:
+    def leader(self) -> SurveyedNode | None:
         """The responding leader. If several nodes claim leadership, the node with the highest term."""
-        return max((node for node in self.nodes if node.leads), key=lambda node: node.status["term"], default=None)
+        return max((node for node in self.nodes if node.is_leader), key=lambda node: node.status["term"], default=None)
 
     @property
     def leader_name(self) -> str:
         """The leader, even if only its followers respond; empty if no responding node has a leader."""
         if self.leader is not None:
             return self.leader.name
-        followers = [node.status for node in self.answering if node.status.get("leader_id")]
-        return self.name_of(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
+        followers = [node.status for node in self.responding_nodes if node.status.get("leader_id")]
+        return self.node_name(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
 
-    def name_of(self, node_id: int) -> str:
+    def node_name(self, node_id: int) -> str:
         """Return a member's client address, or "node ID" if the member is unknown."""
         return next((node.name for node in self.nodes if node.member.get("node_id") == node_id), f"node {node_id}")
 
 
-def at_once(ask: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Call `ask` on all items concurrently and return the results in order."""
+def map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Call `function` on all items concurrently and return the results in order."""
     items = list(items)
     with ThreadPoolExecutor(len(items) or 1) as threads:
-        return list(threads.map(ask, items))
+        return list(threads.map(function, items))
 
 
-def _knock(endpoint: str) -> str:
+def _probe_port(endpoint: str) -> str:
     """Probe a port with a TCP connection, to distinguish an exited process, a hung process and an unreachable host."""
     host, _, port = endpoint.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), KNOCK_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        return REFUSES
+        return CONNECTION_REFUSED
     except (socket.gaierror, UnicodeError):
         return UNRESOLVED
     except (OSError, ValueError):
         return UNREACHABLE
-    return HANGS
+    return PORT_OPEN
 
 
-def _probe_other_port(node: SeenNode) -> None:
+def _probe_other_port(node: SurveyedNode) -> None:
     """Check the member's other address where the endpoint alone would mislead."""
-    if node.silence == REFUSES:
-        node.raft_port = _knock(node.member["raft_addr"])
+    if node.client_port_probe == CONNECTION_REFUSED:
+        node.raft_port_probe = _probe_port(node.member["raft_addr"])
     elif node.status and node.endpoint != node.name:
-        node.advertised_port = _knock(node.name)
+        node.advertised_port_probe = _probe_port(node.name)
 
 
-def _mark_foreign(nodes: list[SeenNode]) -> None:
+def _mark_foreign(nodes: list[SurveyedNode]) -> None:
     """Mark nodes outside the most common cluster ID as not serving."""
     clusters = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
     for node in nodes:
-        if (own := node.status.get("cluster_id")) and own != (usual := clusters.most_common(1)[0][0]):
-            node.error = f"it belongs to cluster {own}, but the other nodes belong to cluster {usual}"
-            node.status, node.diagnostics, node.clock_ms, node.is_foreign = {}, {}, None, True
+        if (cluster_id := node.status.get("cluster_id")) and cluster_id != (
+            majority_id := clusters.most_common(1)[0][0]
+        ):
+            node.error = f"it belongs to cluster {cluster_id}, but the other nodes belong to cluster {majority_id}"
+            node.status, node.diagnostics, node.clock_offset_ms, node.is_foreign = {}, {}, None, True
 
 
 class Surveyor:
@@ -140,33 +142,35 @@ class Surveyor:
         self._wants_diagnostics = diagnostics
         self._members: list[MemberStatus] = []
 
-    def take(self) -> Survey:
+    def collect(self) -> Survey:
         """Query all nodes."""
-        asked = self._ask_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
-        _mark_foreign(list(asked.values()))
-        self._members = self._find_members(Survey(list(asked.values())))
+        queried = self._query_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
+        _mark_foreign(list(queried.values()))
+        self._members = self._find_members(Survey(list(queried.values())))
         if not self._members:
-            return Survey(list(asked.values()))
-        by_id = {node.status["node_id"]: node for node in asked.values() if node.status}
-        asked = self._ask_all([row["client_addr"] for row in self._members if row["node_id"] not in by_id], asked)
-        by_id |= {node.status["node_id"]: node for node in asked.values() if node.status}
+            return Survey(list(queried.values()))
+        by_id = {node.status["node_id"]: node for node in queried.values() if node.status}
+        queried = self._query_all([row["client_addr"] for row in self._members if row["node_id"] not in by_id], queried)
+        by_id |= {node.status["node_id"]: node for node in queried.values() if node.status}
         if any(row["reachable"] and row["node_id"] not in by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
-            self._refresh_members(Survey(list(asked.values())))
+            self._refresh_members(Survey(list(queried.values())))
         nodes = []
         for row in sorted(self._members, key=lambda row: row["client_addr"]):
-            node = by_id.get(row["node_id"]) or asked[row["client_addr"]]
+            node = by_id.get(row["node_id"]) or queried[row["client_addr"]]
             if node.status and node.status["node_id"] != row["node_id"]:
-                node = SeenNode(
+                node = SurveyedNode(
                     node.endpoint,
                     error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
                 )
             # Several members may advertise one address.
             nodes.append(replace(node, member=row))
         if self._wants_diagnostics:
-            at_once(_probe_other_port, nodes)
-        listed = {node.endpoint for node in nodes}
-        survey = Survey(nodes + [node for node in asked.values() if node.is_foreign and node.endpoint not in listed])
+            map_concurrently(_probe_other_port, nodes)
+        member_endpoints = {node.endpoint for node in nodes}
+        survey = Survey(
+            nodes + [node for node in queried.values() if node.is_foreign and node.endpoint not in member_endpoints]
+        )
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
@@ -182,38 +186,38 @@ class Surveyor:
 
     def _find_members(self, survey: Survey) -> list[MemberStatus]:
         """Return the members as reported by the leader, or else by any node, or else from the previous survey."""
-        best = survey.leader or max(
-            survey.answering,
+        source = survey.leader or max(
+            survey.responding_nodes,
             key=lambda node: (bool(node.status.get("leader_id")), node.status.get("commit_index", 0)),
             default=None,
         )
-        if best is not None and best.status.get("members") and (best.leads or not best.status["leader_id"]):
-            return list(best.status["members"])
-        if best is not None:
+        if source is not None and source.status.get("members") and (source.is_leader or not source.status["leader_id"]):
+            return list(source.status["members"])
+        if source is not None:
             with suppress(DanubeRaftError):
                 return self._store.members()
-            if best.status.get("members"):
-                return list(best.status["members"])
+            if source.status.get("members"):
+                return list(source.status["members"])
         return [row | {"is_leader": False, "reachable": None, "lag_entries": None} for row in self._members]
 
-    def _ask_all(self, endpoints: Iterable[str], asked: dict[str, SeenNode]) -> dict[str, SeenNode]:
-        new = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint not in asked]
-        return asked | dict(zip(new, at_once(self._ask, new), strict=True))
+    def _query_all(self, endpoints: Iterable[str], queried: dict[str, SurveyedNode]) -> dict[str, SurveyedNode]:
+        new_endpoints = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint not in queried]
+        return queried | dict(zip(new_endpoints, map_concurrently(self._query, new_endpoints), strict=True))
 
-    def _ask(self, endpoint: str) -> SeenNode:
-        node = SeenNode(endpoint)
+    def _query(self, endpoint: str) -> SurveyedNode:
+        node = SurveyedNode(endpoint)
         try:
             node.status = self._store.status(endpoint)
         except DanubeRaftError as error:
             node.error = error.message
-            node.silence = _knock(endpoint) if isinstance(error, NoConnection | Timeout) else ""
+            node.client_port_probe = _probe_port(endpoint) if isinstance(error, NoConnection | Timeout) else ""
             return node
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
-            began = time.time()
+            started_at = time.time()
             with suppress(DanubeRaftError):
                 node.diagnostics = self._store.diagnostics(endpoint)
-                ended = time.time()
-                node.answer_ms = 1_000 * (ended - began)
-                node.clock_ms = node.diagnostics["wall_ms"] - 500 * (began + ended)
+                finished_at = time.time()
+                node.round_trip_ms = 1_000 * (finished_at - started_at)
+                node.clock_offset_ms = node.diagnostics["wall_ms"] - 500 * (started_at + finished_at)
         return node

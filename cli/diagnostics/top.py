@@ -18,8 +18,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypedDict
 import typer
 
 from ..options import Settings, count_option, with_settings
-from ..output import Format, cut_to, line, printable, show_json, shown_bytes, shown_time, table_lines
-from .doctor import LOOK_TIMEOUT
+from ..output import (
+    Format,
+    escape_controls,
+    format_bytes,
+    format_duration,
+    format_table,
+    print_line,
+    show_json,
+    truncate,
+)
+from .doctor import DIAGNOSTICS_TIMEOUT
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -42,13 +51,13 @@ if TYPE_CHECKING:
         slowest: list[NodeSlowRequest]
 
 
-AGAIN_S = 2.0
+REFRESH_INTERVAL_S = 2.0
 RATES: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
-HOME = "\x1b[H\x1b[J"
+CLEAR_SCREEN = "\x1b[H\x1b[J"
 """The escape sequence that clears the screen."""
 
 
-class Order(StrEnum):
+class SortColumn(StrEnum):
     """Values of --sort."""
 
     REQUESTS = "requests"
@@ -57,19 +66,25 @@ class Order(StrEnum):
     WATCHES = "watches"
 
 
-def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
+def _sort_key(row: dict[str, Any], sort_column: SortColumn) -> tuple[float, float, int]:
     size = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
-    first = size if order is Order.BYTES else row["watches"] if order is Order.WATCHES else row[f"{order}_per_s"]
-    return first, size, row["watches"]
+    primary = (
+        size
+        if sort_column is SortColumn.BYTES
+        else row["watches"]
+        if sort_column is SortColumn.WATCHES
+        else row[f"{sort_column}_per_s"]
+    )
+    return primary, size, row["watches"]
 
 
-def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> ClusterLoad:
+def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn = SortColumn.REQUESTS) -> ClusterLoad:
     """Return the combined load of all responding nodes. If no node reports its load, raise one node's error."""
     from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
 
-    from .survey import SeenNode, at_once
+    from .survey import SurveyedNode, map_concurrently
 
-    def ask(node: SeenNode) -> NodeUsage | DanubeRaftError:
+    def query_usage(node: SurveyedNode) -> NodeUsage | DanubeRaftError:
         try:
             if node.status and "version" not in node.status:
                 return DanubeRaftError(f"{node.name} runs 0.1.0, which does not report its load: upgrade it")
@@ -81,105 +96,109 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
         except DanubeRaftError as error:
             return error
 
-    answers = dict(zip([node.name for node in survey.nodes], at_once(ask, survey.nodes), strict=True))
-    told = {name: answer for name, answer in answers.items() if not isinstance(answer, DanubeRaftError)}
-    if not told:
+    responses = dict(
+        zip([node.name for node in survey.nodes], map_concurrently(query_usage, survey.nodes), strict=True)
+    )
+    usages = {name: usage for name, usage in responses.items() if not isinstance(usage, DanubeRaftError)}
+    if not usages:
         raise min(
-            (each for each in answers.values() if isinstance(each, DanubeRaftError)),
+            (each for each in responses.values() if isinstance(each, DanubeRaftError)),
             key=lambda each: isinstance(each, NoConnection),
         )
     slowest: list[NodeSlowRequest] = [
-        {**each, "node": name} for name, answer in told.items() for each in answer["slowest"]
+        {**each, "node": name} for name, usage in usages.items() for each in usage["slowest"]
     ]
     clients = [
-        ({name: row[name] for name in ("host", "user", "is_etcd")}, _rates(row, answer), row["port"])
-        for answer in told.values()
-        for row in answer["clients"]
+        ({name: row[name] for name in ("host", "user", "is_etcd")}, _to_rates(row, usage), row["port"])
+        for usage in usages.values()
+        for row in usage["clients"]
     ]
     prefixes = [
-        ({"prefix": row["prefix"]}, _rates(row, answer), None) for answer in told.values() for row in answer["prefixes"]
+        ({"prefix": row["prefix"]}, _to_rates(row, usage), None)
+        for usage in usages.values()
+        for row in usage["prefixes"]
     ]
     return {
-        "window_ms": max(answer["window_ms"] for answer in told.values()),
-        "missing": [name for name in answers if name not in told],
-        "clients": _summed(clients, order),
-        "prefixes": _summed(prefixes, order),
+        "window_ms": max(usage["window_ms"] for usage in usages.values()),
+        "missing": [name for name in responses if name not in usages],
+        "clients": _sum_by_group(clients, sort_column),
+        "prefixes": _sum_by_group(prefixes, sort_column),
         "slowest": sorted(slowest, key=lambda each: -each["took_ms"]),
     }
 
 
-def _rates(counts: UsageCounts, usage: NodeUsage) -> dict[str, float]:
+def _to_rates(counts: UsageCounts, usage: NodeUsage) -> dict[str, float]:
     seconds = max(usage["window_ms"], 1_000) / 1_000
     return {f"{name}_per_s": counts[name] / seconds for name in RATES} | {"watches": counts["watches"]}
 
 
-def _summed(
-    given: Iterable[tuple[Mapping[str, object], dict[str, float], int | None]], order: Order
+def _sum_by_group(
+    samples: Iterable[tuple[Mapping[str, object], dict[str, float], int | None]], sort_column: SortColumn
 ) -> list[dict[str, Any]]:
     """Sum (group, rates, port) rows by group. A prefix has no port; a client gets its busiest connection's port."""
     rows: dict[tuple[object, ...], dict[str, Any]] = {}
     ports: dict[tuple[object, ...], Counter[int]] = {}
-    for group, rates, port in given:
+    for group, rates, port in samples:
         key = tuple(group.values())
         row = rows.setdefault(key, {**group, **dict.fromkeys(rates, 0)})
-        row.update({name: row[name] + figure for name, figure in rates.items()})
+        row.update({name: row[name] + rate for name, rate in rates.items()})
         if port is not None:
             weights = ports.setdefault(key, Counter())
             if port:
-                weights[port] += round(1_000 * _weight(rates, order)[0])
+                weights[port] += round(1_000 * _sort_key(rates, sort_column)[0])
     for key, weights in ports.items():
         rows[key] |= {"connections": len(weights), "port": weights.most_common(1)[0][0] if weights else 0}
-    return sorted(rows.values(), key=lambda row: _weight(row, order), reverse=True)
+    return sorted(rows.values(), key=lambda row: _sort_key(row, sort_column), reverse=True)
 
 
-def _client(row: Mapping[str, Any]) -> str:
+def _format_client(row: Mapping[str, Any]) -> str:
     host = f"[{row['host']}]" if ":" in row["host"] else row["host"] or "(closed)"
     address = f"{host}:{row['port']}" if row["port"] else host
-    more = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
-    return f"{address}{more}{' (etcd)' if row['is_etcd'] else ''}"
+    connections_text = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
+    return f"{address}{connections_text}{' (etcd)' if row['is_etcd'] else ''}"
 
 
-def _figures(row: dict[str, Any]) -> list[str]:
+def _format_rates(row: dict[str, Any]) -> list[str]:
     counts = [
         f"{rate:,.{0 if rate >= 10 or not rate else 1}f}" for rate in (row[f"{name}_per_s"] for name in RATES[:3])
     ]
-    return [*counts, *(shown_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
+    return [*counts, *(format_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
 
 
-def lines_of(load: ClusterLoad, limit: int) -> list[str]:
+def format_load(load: ClusterLoad, limit: int) -> list[str]:
     """Format the client, prefix and slowest-request tables."""
-    figures = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
+    rate_headers = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
     missing = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
-    clients = [[_client(row), row["user"] or "-", *_figures(row)] for row in load["clients"][:limit]]
+    clients = [[_format_client(row), row["user"] or "-", *_format_rates(row)] for row in load["clients"][:limit]]
     slowest = [
         [
-            shown_time(row["took_ms"]),
+            format_duration(row["took_ms"]),
             row["op"],
-            cut_to(40, row["key"]),
-            _client(row),
+            truncate(40, row["key"]),
+            _format_client(row),
             row["user"] or "-",
             row["node"],
         ]
         for row in load["slowest"][:limit]
     ]
     return [
-        printable(f"load over the last {shown_time(load['window_ms'])}{missing}"),
+        escape_controls(f"load over the last {format_duration(load['window_ms'])}{missing}"),
         "",
-        *table_lines(("CLIENT", "USER", *figures), clients),
+        *format_table(("CLIENT", "USER", *rate_headers), clients),
         "",
-        *table_lines(
-            ("PREFIX", *figures),
-            [[cut_to(40, row["prefix"]), *_figures(row)] for row in load["prefixes"][:limit]],
+        *format_table(
+            ("PREFIX", *rate_headers),
+            [[truncate(40, row["prefix"]), *_format_rates(row)] for row in load["prefixes"][:limit]],
         ),
         "",
-        *table_lines(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),
+        *format_table(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),
     ]
 
 
-@with_settings(timeout=LOOK_TIMEOUT)
+@with_settings(timeout=DIAGNOSTICS_TIMEOUT)
 def top(
     settings: Settings,
-    sort: Annotated[Order, typer.Option(help="Column to sort the tables by.")] = Order.REQUESTS,
+    sort: Annotated[SortColumn, typer.Option(help="Column to sort the tables by.")] = SortColumn.REQUESTS,
     limit: Annotated[
         int | None, count_option("Maximum rows per table. [default: 10, or as many as fit on the screen]")
     ] = None,
@@ -199,22 +218,25 @@ def top(
     """
     from .survey import Surveyor
 
-    how = settings.format()
-    is_live = sys.stdout.isatty() and not once and how is not Format.JSON
+    output_format = settings.format()
+    is_live = sys.stdout.isatty() and not once and output_format is not Format.JSON
     with settings.store() as store, suppress(*([KeyboardInterrupt] if is_live else [])):
         surveyor = Surveyor(store, settings.endpoints, diagnostics=False)
-        survey = surveyor.take()
+        survey = surveyor.collect()
         # The first usage request makes the nodes start counting.
-        gather(store, survey)
+        collect_load(store, survey)
         while True:
-            time.sleep(AGAIN_S)
-            load = gather(store, survey, sort)
+            time.sleep(REFRESH_INTERVAL_S)
+            load = collect_load(store, survey, sort)
             if not is_live:
                 break
             width, height = shutil.get_terminal_size()
-            line(HOME + "\n".join(cut_to(width, text) for text in lines_of(load, limit or max(1, (height - 8) // 3))))
-            survey = surveyor.take()
-        if how is Format.JSON:
+            print_line(
+                CLEAR_SCREEN
+                + "\n".join(truncate(width, text) for text in format_load(load, limit or max(1, (height - 8) // 3)))
+            )
+            survey = surveyor.collect()
+        if output_format is Format.JSON:
             show_json(load | {table: load[table][:limit] for table in ("clients", "prefixes", "slowest")})
         else:
-            line("\n".join(lines_of(load, limit or 10)))
+            print_line("\n".join(format_load(load, limit or 10)))

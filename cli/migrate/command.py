@@ -15,8 +15,8 @@ import typer
 
 from ..commands.kv import read_stdin
 from ..exit_codes import FAILED
-from ..options import Settings, duration_ms, plain_option, time_option, with_settings
-from ..output import Format, fail, heading, printable, resumable, show, shown_key
+from ..options import Settings, option_without_env, parse_duration_ms, time_option, with_settings
+from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
 from ..progress import ProgressBar
 from . import counters
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.errors import DanubeRaftError
 
-    from .dump_format import Export
+    from .dump_format import Dump
     from .revision_order import KeyChange
 
-RENEWALS = 3
+RENEWALS_PER_TTL = 3
 """Renewals per TTL while a file is imported."""
 
 
@@ -43,7 +43,7 @@ def import_(
     ] = None,
     from_etcd: Annotated[
         str | None,
-        plain_option(
+        option_without_env(
             "HOST:PORT,...",
             "Import from this running etcd instead of a file, including its leases, users and roles.",
             "--from-etcd",
@@ -78,24 +78,24 @@ def import_(
             raise typer.BadParameter(
                 "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
             )
-        _copy(settings, from_etcd, follow)
+        _import_from_etcd(settings, from_etcd, follow)
     if file is None or follow:
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
         )
-    ttl_ms = None if lease_ttl is None else duration_ms("--lease-ttl", lease_ttl)
+    ttl_ms = None if lease_ttl is None else parse_duration_ms("--lease-ttl", lease_ttl)
     data = _read_dump(file)
     with ProgressBar("reading the file") as progress:
-        found = dump_format.read(data, file, empty_values)
-        entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
-        progress.begin("importing", len(entries), "keys")
-        with settings.store() as store, resumable("import"):
-            _write(store, entries, ttl_ms or 0, progress)
-        if found.counters:
-            progress.begin("advancing counters")
-            counters.advance(settings, found.counters)
-    _report(found, len(entries), settings.format())
-    if found.refused or found.missing:
+        dump = dump_format.parse_dump(data, file, empty_values)
+        entries = [entry for entry in dump.entries.values() if ttl_ms or not entry.lease]
+        progress.start_phase("importing", len(entries), "keys")
+        with settings.store() as store, warn_if_incomplete("import"):
+            _write_entries(store, entries, ttl_ms or 0, progress)
+        if dump.counters:
+            progress.start_phase("advancing counters")
+            counters.advance(settings, dump.counters)
+    _print_summary(dump, len(entries), settings.format())
+    if dump.rejected or dump.missing:
         raise typer.Exit(FAILED)
 
 
@@ -108,7 +108,7 @@ def _read_dump(file: str) -> bytes:
     return data if chunks is None else b"".join(chunks)
 
 
-def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
+def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoReturn:
     """Import from a running etcd."""
     from .etcd_server import EtcdFailed
     from .live_import import import_from
@@ -120,53 +120,53 @@ def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
     raise typer.Exit(code)
 
 
-def _report(found: Export, written: int, how: Format) -> None:
+def _print_summary(dump: Dump, written_count: int, output_format: Format) -> None:
     """Print how many keys were imported and which were skipped."""
-    refused = {key if isinstance(key, str) else shown_key(key): reason for key, reason in found.refused.items()}
-    shown = {
-        "imported": written + len(found.counters),
-        "without_lease_ttl": len(found.entries) - written,
-        "locks": found.locks,
-        "users": len(found.users),
-        "missing": found.missing,
-        "refused": refused,
+    rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected.items()}
+    fields = {
+        "imported": written_count + len(dump.counters),
+        "without_lease_ttl": len(dump.entries) - written_count,
+        "locks": dump.locks,
+        "users": len(dump.users),
+        "missing": dump.missing,
+        "refused": rejected,
     }
-    explained = {
+    explanations = {
         "without_lease_ttl": "left out, because they had a lease: {}; --lease-ttl imports them",
         "locks": "left out, because they are lock holders or waiters: {}",
         "users": "left out, because they are users: {}; add them with `danube-raft user add`",
         "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
     }
-    lines = [f"imported: {shown['imported']}"]
-    lines += [text.format(shown[name]) for name, text in explained.items() if shown[name]]
-    lines += [f"refused {printable(key)}: {reason}" for key, reason in refused.items()]
-    row = [*list(shown.values())[:-1], len(refused)]
-    show(how, shown, heading(shown), [row], lines)
+    lines = [f"imported: {fields['imported']}"]
+    lines += [text.format(fields[name]) for name, text in explanations.items() if fields[name]]
+    lines += [f"refused {escape_controls(key)}: {reason}" for key, reason in rejected.items()]
+    row = [*list(fields.values())[:-1], len(rejected)]
+    show(output_format, fields, column_headers(fields), [row], lines)
 
 
-def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
+def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
     """Write all keys, starting with the unranked keys in bulk. New leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import to_key
     from danube_raft.wire.limits import MAX_EXPIRED_LEASES
 
-    from .revision_order import batches, rank, replay
+    from .revision_order import ordering_group, recreate_in_order, split_into_batches
 
-    def count(*_: object) -> None:
+    def count_written(*_: object) -> None:
         progress.done += 1
 
-    def stop(_: object, error: DanubeRaftError) -> NoReturn:
+    def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
         raise error
 
-    unordered = ((to_key(entry.key), entry.value) for entry in entries if not rank(entry))
-    store.put_many(unordered, on_result=count, on_error=stop)
+    unordered = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
+    store.put_many(unordered, on_result=count_written, on_error=raise_error)
     leases: dict[int, int] = {}
     renewed_at = time.monotonic()
-    for batch in batches(replay(filter(rank, entries))):
-        if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS:
-            renewed_at, granted = time.monotonic(), list(leases.values())
-            for at in range(0, len(granted), MAX_EXPIRED_LEASES):
-                store.lease_keep_alive(*granted[at : at + MAX_EXPIRED_LEASES])
+    for batch in split_into_batches(recreate_in_order(filter(ordering_group, entries))):
+        if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
+            renewed_at, lease_ids = time.monotonic(), list(leases.values())
+            for offset in range(0, len(lease_ids), MAX_EXPIRED_LEASES):
+                store.lease_keep_alive(*lease_ids[offset : offset + MAX_EXPIRED_LEASES])
         for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
             leases[lease] = store.lease_grant(ttl_ms)
         steps = [

@@ -31,11 +31,13 @@ async def _advance(settings: Settings, counters: dict[str, int]) -> None:
     from danube_raft.wire.limits import MAX_IDS
 
     async with settings.async_store() as store:
-        for name, last in counters.items():
+        for name, target_id in counters.items():
             record = await store.get(COUNTERS_PREFIX + name, consistency="linearizable")
-            reached = 0 if record is None else int(record.raw or 0)
-            while reached < last:
-                together = min(last, reached + REQUESTS_IN_FLIGHT * MAX_IDS)
-                blocks = [min(MAX_IDS, together - at) for at in range(reached, together, MAX_IDS)]
-                await asyncio.gather(*(store.allocate_monotonic_id(name, block) for block in blocks))
-                reached = together
+            current_id = 0 if record is None else int(record.raw or 0)
+            while current_id < target_id:
+                batch_end = min(target_id, current_id + REQUESTS_IN_FLIGHT * MAX_IDS)
+                block_sizes = [
+                    min(MAX_IDS, batch_end - block_start) for block_start in range(current_id, batch_end, MAX_IDS)
+                ]
+                await asyncio.gather(*(store.allocate_monotonic_id(name, block_size) for block_size in block_sizes))
+                current_id = batch_end

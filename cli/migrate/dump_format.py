@@ -5,7 +5,7 @@
 Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
 empty. With --limit, `count` is still the total number of keys.
 
-`read` selects the keys that `import` can write. Every other key is either counted or recorded with a reason.
+`parse_dump` selects the keys that `import` can write. Every other key is either counted or recorded with a reason.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ import typer
 from .counters import COUNTER_MAX
 from .revision_order import KeyChange
 
-RECORD_BYTES = 1_500_000
+MAX_RECORD_BYTES = 1_500_000
 """Maximum combined size of a key and its value, slightly below the request size limit."""
 
-EXPECTED = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
+_FORMAT_HINT = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
-_COUNTED = re.compile(rb"[1-9][0-9]*")
-_AROUND = {"header", "kvs", "count", "more"}
+_COUNTER_VALUE = re.compile(rb"[1-9][0-9]*")
+_TOP_LEVEL_FIELDS = {"header", "kvs", "count", "more"}
 """The top-level fields of etcdctl's output. `kvs` is absent if no key was found."""
 
 
 @dataclass
-class Export:
+class Dump:
     """The classified content of a dump."""
 
     entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     """The last allocated ID of each counter."""
-    refused: dict[str | bytes, str] = field(default_factory=dict)
+    rejected: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
     users: set[str] = field(default_factory=set)
     """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
@@ -47,33 +47,33 @@ class Export:
     missing: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
 
-    def take(self, entry: KeyChange) -> None:
+    def classify(self, entry: KeyChange) -> None:
         """Classify one key."""
         from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
         from danube_raft.wire.byte_key import to_key
 
         key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
         if not isinstance(key, str):
-            self._take_entry(key, entry)
-        elif key.startswith(COUNTERS_PREFIX) and _COUNTED.fullmatch(value):
-            self._count(key, value)
-        elif key.startswith(USERS_PREFIX) or (key.startswith(USER_COPIES_PREFIX) and is_user(value)):
+            self._add_entry(key, entry)
+        elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE.fullmatch(value):
+            self._add_counter(key, value)
+        elif key.startswith(USERS_PREFIX) or (key.startswith(USER_COPIES_PREFIX) and is_user_record(value)):
             self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(USER_COPIES_PREFIX))
         elif key.startswith(COUNTER_MARKS_PREFIX):
             return
         elif lease and key.endswith(f"/{lease}"):
             self.locks += 1
         else:
-            self._take_entry(key, entry)
+            self._add_entry(key, entry)
 
-    def _take_entry(self, key: str | bytes, entry: KeyChange) -> None:
+    def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
         """Accept or reject an ordinary key."""
-        if reason := refusal(key, len(entry.key) + len(entry.value or b"")):
-            self.refused[key] = reason
+        if reason := rejection_reason(key, len(entry.key) + len(entry.value or b"")):
+            self.rejected[key] = reason
         elif self.entries.setdefault(key, entry).value != entry.value:
-            self.refused[key] = "the key appears more than once in the file, with different values"
+            self.rejected[key] = "the key appears more than once in the file, with different values"
 
-    def _count(self, key: str, value: bytes) -> None:
+    def _add_counter(self, key: str, value: bytes) -> None:
         from danube_raft.errors import Rejected
         from danube_raft.wire import arguments
 
@@ -81,51 +81,53 @@ class Export:
         try:
             arguments.check_counter_name("the counter", name)
         except Rejected as error:
-            self.refused[key] = error.message
+            self.rejected[key] = error.message
             return
         # Python's `int` rejects very long digit strings.
         if len(value) > len(str(COUNTER_MAX)) or int(value) > COUNTER_MAX:
-            self.refused[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
+            self.rejected[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 
 
-def read(data: bytes, file: str, empty_values: bool) -> Export:
+def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
     """Parse `data`, the content of `file`. Raises typer.BadParameter if it is not a dump or has no values."""
     try:
-        found = json.loads(data)
+        document = json.loads(data)
     except (ValueError, RecursionError) as error:
-        what = f"not valid JSON ({error})" if data.strip() else "empty"
-        raise typer.BadParameter(f"{file} is {what}: {EXPECTED}") from None
-    if not isinstance(found, dict) or not ("kvs" in found or ("header" in found and found.keys() <= _AROUND)):
-        raise typer.BadParameter(f'{file} has no list "kvs": {EXPECTED}')
-    kvs = found.get("kvs", [])
+        problem = f"not valid JSON ({error})" if data.strip() else "empty"
+        raise typer.BadParameter(f"{file} is {problem}: {_FORMAT_HINT}") from None
+    if not isinstance(document, dict) or not (
+        "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
+    ):
+        raise typer.BadParameter(f'{file} has no list "kvs": {_FORMAT_HINT}')
+    kvs = document.get("kvs", [])
     if not isinstance(kvs, list):
         raise typer.BadParameter(f'"kvs" in {file} is not a list')
-    items = [_decoded(item, number) for number, item in enumerate(kvs)]
+    items = [_decode_entry(item, index) for index, item in enumerate(kvs)]
     if kvs and not empty_values and not any("value" in item for item in kvs):
         raise typer.BadParameter(
             f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
             "really are empty"
         )
-    listing = Export(missing=_missing(found, len(kvs)))
+    dump = Dump(missing=_count_missing_keys(document, len(kvs)))
     for item in items:
-        listing.take(item)
-    for key in listing.refused:
-        listing.entries.pop(key, None)
-    return listing
+        dump.classify(item)
+    for key in dump.rejected:
+        dump.entries.pop(key, None)
+    return dump
 
 
-def _decoded(item: Any, number: int) -> KeyChange:
+def _decode_entry(item: Any, index: int) -> KeyChange:
     try:
         key = base64.b64decode(item["key"], validate=True)
         numbers = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
         return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *numbers)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
-        raise typer.BadParameter(f"kvs[{number}]: expected a key and a value, both in base64") from None
+        raise typer.BadParameter(f"kvs[{index}]: expected a key and a value, both in base64") from None
 
 
-def refusal(key: str | bytes, size: int) -> str | None:
+def rejection_reason(key: str | bytes, size: int) -> str | None:
     """Return the reason why this key cannot be written, or None if it can."""
     from danube_raft.errors import Rejected
     from danube_raft.wire import arguments
@@ -134,18 +136,18 @@ def refusal(key: str | bytes, size: int) -> str | None:
         arguments.check_key("the key", key)
     except Rejected as error:
         return error.message
-    return f"key and value are longer than {RECORD_BYTES} bytes" if size > RECORD_BYTES else None
+    return f"key and value are longer than {MAX_RECORD_BYTES} bytes" if size > MAX_RECORD_BYTES else None
 
 
-def _missing(found: dict[str, Any], number: int) -> int:
+def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:
     """The number of keys cut off by --limit; at least 1 if `more` is set."""
     try:
-        return max(int(found.get("count", 0)) - number, int(found.get("more", False) is True))
+        return max(int(document.get("count", 0)) - listed_count, int(document.get("more", False) is True))
     except (TypeError, ValueError, OverflowError):
         raise typer.BadParameter('"count" must be the number of keys') from None
 
 
-def is_user(value: bytes) -> bool:
+def is_user_record(value: bytes) -> bool:
     """Whether `value` is the JSON record of a user."""
     from danube_raft.kv.users import User
 

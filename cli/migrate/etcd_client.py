@@ -18,19 +18,19 @@ from .etcd_gateway import Gateway
 from .etcd_server import (
     UNAUTHENTICATED,
     UNAVAILABLE,
+    ConnectCallback,
     EtcdFailed,
     EtcdMethod,
     Message,
     NoGrpc,
-    Opened,
-    server_at,
+    parse_server,
 )
 
 if TYPE_CHECKING:
-    from .etcd_grpc import Grpc
+    from .etcd_grpc import GrpcTransport
 
 AUTHENTICATE = EtcdMethod("/etcdserverpb.Auth/Authenticate", "auth/authenticate")
-LOGINS = 3
+MAX_LOGINS = 3
 """Logins for one call. A new token is already stale if a user or role changes right after the login."""
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
@@ -38,65 +38,68 @@ _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth s
 class EtcdClient:
     """The servers of one etcd cluster. If one is unavailable, the client tries the next."""
 
-    def __init__(self, addresses: str, timeout_ms: int, variables: Mapping[str, str] = os.environ) -> None:
-        self.servers = [server_at(address.strip(), variables) for address in addresses.split(",")]
+    def __init__(self, addresses: str, timeout_ms: int, environment: Mapping[str, str] = os.environ) -> None:
+        self.servers = [parse_server(address.strip(), environment) for address in addresses.split(",")]
         self._timeout_s = timeout_ms / 1_000
-        self._current = 0
-        self._grpc: dict[int, Grpc] = {}
+        self._server_index = 0
+        self._grpc: dict[int, GrpcTransport] = {}
         """By index in `servers`. A server is removed once it turns out to have only a gateway."""
         try:
             from . import etcd_grpc
         except ImportError:
             pass
         else:
-            self._grpc = {at: etcd_grpc.Grpc(each, self._timeout_s) for at, each in enumerate(self.servers)}
-        name, _, password = variables.get("ETCDCTL_USER", "").partition(":")
-        self._user = {"name": name, "password": variables.get("ETCDCTL_PASSWORD") or password}
+            self._grpc = {
+                server_index: etcd_grpc.GrpcTransport(each, self._timeout_s)
+                for server_index, each in enumerate(self.servers)
+            }
+        name, _, password = environment.get("ETCDCTL_USER", "").partition(":")
+        self._credentials = {"name": name, "password": environment.get("ETCDCTL_PASSWORD") or password}
         self._token = None if name else ""
         """None: the next call logs in first."""
-        self._logging_in = Lock()
+        self._login_lock = Lock()
 
     def call(self, method: EtcdMethod, **fields: Any) -> Message:
         """Send a unary request and return its response. Raises EtcdFailed."""
-        failovers, logins = len(self.servers), LOGINS
+        failovers_left, logins_left = len(self.servers), MAX_LOGINS
         while True:
-            at, token = self._current, None
+            server_index, token = self._server_index, None
             try:
-                token = self._valid_token(at)
-                return self._call(at, method, fields, token)
+                token = self._valid_token(server_index)
+                return self._call(server_index, method, fields, token)
             except EtcdFailed as error:
-                if needs_token(error) and not self._user["name"]:
+                if is_token_error(error) and not self._credentials["name"]:
                     raise EtcdFailed(f"{error}; set ETCDCTL_USER to NAME:PASSWORD", error.code) from None
-                if needs_token(error) and logins:
-                    logins -= 1
+                if is_token_error(error) and logins_left:
+                    logins_left -= 1
                     if self._token == token:
                         self._token = None
-                elif error.code in (0, UNAVAILABLE) and failovers:
-                    failovers -= 1
-                    self._current = (at + 1) % len(self.servers)
+                elif error.code in (0, UNAVAILABLE) and failovers_left:
+                    failovers_left -= 1
+                    self._server_index = (server_index + 1) % len(self.servers)
                 else:
                     raise
 
-    def stream(self, method: EtcdMethod, request: Message, opened: Opened) -> Generator[Message]:
+    def stream(self, method: EtcdMethod, request: Message, on_connect: ConnectCallback) -> Generator[Message]:
         """Yield the responses to a request.
 
         It uses the server, transport and token of the last `call`, and is not retried.
         """
-        at = self._current
-        transport = self._grpc.get(at) or Gateway(self.servers[at], self._timeout_s)
-        return transport.exchange(method, request, self._token or "", opened)
+        server_index = self._server_index
+        transport = self._grpc.get(server_index) or Gateway(self.servers[server_index], self._timeout_s)
+        return transport.exchange(method, request, self._token or "", on_connect)
 
     def close(self) -> None:
         """Close the idle connections."""
         for transport in self._grpc.values():
             transport.close()
 
-    def _valid_token(self, at: int) -> str:
-        with self._logging_in:
+    def _valid_token(self, server_index: int) -> str:
+        with self._login_lock:
             token = self._token
             if token is None:
                 try:
-                    token = str(self._call(at, AUTHENTICATE, self._user, "")["token"])
+                    token = str(self._call(server_index, AUTHENTICATE, self._credentials, "")["token"])
                 except EtcdFailed as error:
                     if "authentication is not enabled" not in str(error):
                         raise
@@ -104,25 +107,25 @@ class EtcdClient:
                 self._token = token
             return token
 
-    def _call(self, at: int, method: EtcdMethod, request: Message, token: str) -> Message:
-        if grpc := self._grpc.get(at):
+    def _call(self, server_index: int, method: EtcdMethod, request: Message, token: str) -> Message:
+        if grpc := self._grpc.get(server_index):
             try:
-                return self._only(at, list(grpc.exchange(method, request, token)))
+                return self._single_response(server_index, list(grpc.exchange(method, request, token)))
             except NoGrpc:
                 pass
-        gateway = Gateway(self.servers[at], self._timeout_s)
-        response = self._only(at, list(gateway.exchange(method, request, token)))
+        gateway = Gateway(self.servers[server_index], self._timeout_s)
+        response = self._single_response(server_index, list(gateway.exchange(method, request, token)))
         if grpc:
-            self._grpc.pop(at, None)
+            self._grpc.pop(server_index, None)
             grpc.close()
         return response
 
-    def _only(self, at: int, responses: list[Message]) -> Message:
+    def _single_response(self, server_index: int, responses: list[Message]) -> Message:
         if len(responses) != 1:
-            raise EtcdFailed(f"{self.servers[at]} sent {len(responses)} responses to one request")
+            raise EtcdFailed(f"{self.servers[server_index]} sent {len(responses)} responses to one request")
         return responses[0]
 
 
-def needs_token(error: EtcdFailed) -> bool:
+def is_token_error(error: EtcdFailed) -> bool:
     """Whether the request had no token or a stale token."""
     return error.code == UNAUTHENTICATED or any(text in str(error) for text in _TOKEN_ERRORS)

@@ -14,10 +14,10 @@ from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied,
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_STEPS
 
-from ..output import shown_key
-from .dump_format import refusal
-from .import_record import RECORDS, ImportRecord
-from .revision_order import KeyChange, batches, rank, replay
+from ..output import format_key
+from .dump_format import rejection_reason
+from .import_record import RECORD_PREFIX, ImportRecord
+from .revision_order import KeyChange, ordering_group, recreate_in_order, split_into_batches
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from .etcd_source import EtcdSource
     from .lease_copy import LeaseCopy
 
-_RECORDS = RECORDS.encode()
+_RECORDS = RECORD_PREFIX.encode()
 
 
-class Copy:
+class KeyCopy:
     """The state of one import run."""
 
     def __init__(self, source: EtcdSource, store: MetadataStore, leases: LeaseCopy, progress: ProgressBar) -> None:
@@ -46,41 +46,41 @@ class Copy:
         """The revision of etcd up to which all changes are applied."""
         self.keys: set[bytes] = set()
         """The keys that were copied."""
-        self.refused: dict[str, str] = {}
+        self.rejected: dict[str, str] = {}
         """By key: why it cannot be written here."""
-        self._foreign: set[bytes] = set()
+        self._foreign_keys: set[bytes] = set()
         """Keys that were here before, and that no import wrote."""
-        self._started_at = 0
-        """The revision of this cluster before the last `read_all`."""
+        self._start_revision = 0
+        """The revision of this cluster before the last `copy_all_keys`."""
 
-    def read_all(self, revision: int) -> None:
+    def copy_all_keys(self, revision: int) -> None:
         """Copy the keys that existed at this revision of etcd, and delete stale keys.
 
         The changes after the revision must follow.
         """
-        self._started_at = self._store.revision(consistency="linearizable")
-        self.keys, self.refused, self.leases.has_lost = set(), {}, False
-        self._progress.begin("copying", unit="leases")
-        self.leases.synchronize(self._progress.reach)
-        self._progress.begin("copying", unit="keys")
+        self._start_revision = self._store.revision(consistency="linearizable")
+        self.keys, self.rejected, self.leases.has_lost_lease = set(), {}, False
+        self._progress.start_phase("copying", unit="leases")
+        self.leases.synchronize(self._progress.set_done)
+        self._progress.start_phase("copying", unit="keys")
         ranked: list[KeyChange] = []
         for page in self._source.pages():
             # The watch creates newer keys, in order.
-            older = [change for change in page if change.create_revision <= revision]
-            ranked += filter(rank, older)
-            self._write_all([change for change in older if not rank(change)])
+            existing = [change for change in page if change.create_revision <= revision]
+            ranked += filter(ordering_group, existing)
+            self._write_all([change for change in existing if not ordering_group(change)])
         self.keys.update(change.key for change in ranked)
         self._delete_stale()
-        self._write_all(replay(ranked))
+        self._write_all(recreate_in_order(ranked))
         self.revision = revision
 
     def apply(self, changes: list[KeyChange]) -> None:
         """Write the changes that a watch has delivered."""
         expanded = []
         for change in changes:
-            if change.key in self._foreign and change.value is not None:
-                self._foreign.discard(change.key)
-                if rank(change):
+            if change.key in self._foreign_keys and change.value is not None:
+                self._foreign_keys.discard(change.key)
+                if ordering_group(change):
                     # The existing key would keep its create_revision, and with it a position in the queue.
                     self.keys.add(change.key)
                     expanded.append(KeyChange(change.key, None))
@@ -89,18 +89,20 @@ class Copy:
 
     def is_intact(self) -> bool:
         """Whether every copied key is still as the import wrote it."""
-        if self._record.covers(self._started_at + 1, self._store.revision(consistency="linearizable")):
+        if self._record.covers(self._start_revision + 1, self._store.revision(consistency="linearizable")):
             return True
-        self._progress.begin("verifying")
-        intact = (key_bytes(each.key) in self.keys and self._is_imported(each) for each in self._listing())
+        self._progress.start_phase("verifying")
+        intact = (
+            key_bytes(record.key) in self.keys and self._is_imported(record) for record in self._list_local_keys()
+        )
         return sum(intact) == len(self.keys)
 
-    def only_here(self) -> int:
+    def count_local_only_keys(self) -> int:
         """The number of keys in this cluster that are not from etcd."""
-        total, records = (self._store.count(each, consistency="linearizable") for each in ("", RECORDS))
+        total, records = (self._store.count(each, consistency="linearizable") for each in ("", RECORD_PREFIX))
         return total - records - len(self.keys)
 
-    def _listing(self) -> Iterator[Record]:
+    def _list_local_keys(self) -> Iterator[Record]:
         return chain.from_iterable(self._store.pages("", keys_only=True, consistency="linearizable"))
 
     def _is_imported(self, record: Record) -> bool:
@@ -108,9 +110,9 @@ class Copy:
 
     def _delete_stale(self) -> None:
         """Delete the keys that an earlier pass or run has written and this pass has not."""
-        self._foreign = set()
+        self._foreign_keys = set()
         stale = []
-        for record in self._listing():
+        for record in self._list_local_keys():
             key = key_bytes(record.key)
             if key.startswith(_RECORDS):
                 continue
@@ -122,25 +124,25 @@ class Copy:
             if is_imported:
                 stale.append(record.key)
             else:
-                self._foreign.add(key)
-        for at in range(0, len(stale), MAX_STEPS - 1):
-            self._record.commit([Key(key).delete() for key in stale[at : at + MAX_STEPS - 1]])
+                self._foreign_keys.add(key)
+        for offset in range(0, len(stale), MAX_STEPS - 1):
+            self._record.commit([Key(key).delete() for key in stale[offset : offset + MAX_STEPS - 1]])
 
     def _write_all(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
         # The import record takes one step of each transaction.
-        for batch in batches(changes, MAX_STEPS - 1):
+        for batch in split_into_batches(changes, MAX_STEPS - 1):
             self._write(batch)
             self._progress.done = len(self.keys)
 
     def _write(self, batch: list[KeyChange]) -> None:
-        writable = [each for change in batch if (each := self._writable(change))]
+        writable = [writable_change for change in batch if (writable_change := self._to_writable(change))]
         if not writable:
             return
         try:
-            self._record.commit([_step(change) for change in writable])
+            self._record.commit([_to_txn_step(change) for change in writable])
         except LeaseNotFound:
-            self.leases.has_lost = True
+            self.leases.has_lost_lease = True
             self.leases.renew()
         except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
             if len(batch) > 1:
@@ -152,27 +154,27 @@ class Copy:
                 self.keys.discard(change.key)
             else:
                 self._write([KeyChange(change.key, None)])
-            self.refused[shown_key(change.key)] = error.message or type(error).__name__
+            self.rejected[format_key(change.key)] = error.message or type(error).__name__
         else:
             for change in writable:
                 (self.keys.discard if change.value is None else self.keys.add)(change.key)
 
-    def _writable(self, change: KeyChange) -> KeyChange | None:
+    def _to_writable(self, change: KeyChange) -> KeyChange | None:
         """The change to write. An unwritable put becomes a delete, so that clients do not read a stale value."""
         key, value, lease, *_ = change
         if key.startswith(_RECORDS):
             self.keys.discard(key)
             return None
-        if self.refused:
-            self.refused.pop(shown_key(key), None)
+        if self.rejected:
+            self.rejected.pop(format_key(key), None)
         if value is not None:
-            if reason := refusal(to_key(key), len(key) + len(value)) or self.leases.refused.get(lease):
-                self.refused[shown_key(key)] = reason
+            if reason := rejection_reason(to_key(key), len(key) + len(value)) or self.leases.rejected.get(lease):
+                self.rejected[format_key(key)] = reason
             elif not lease or lease in self.leases.ttl_ms:
                 return change
         return KeyChange(key, None) if key in self.keys else None
 
 
-def _step(change: KeyChange) -> Step[Any]:
+def _to_txn_step(change: KeyChange) -> Step[Any]:
     key = Key(to_key(change.key))
     return key.delete() if change.value is None else key.put(change.value, lease=change.lease)

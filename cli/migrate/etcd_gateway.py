@@ -11,11 +11,11 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-from .etcd_server import UNAVAILABLE, EtcdFailed, EtcdMethod, Message, Opened, Server
+from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdFailed, EtcdMethod, Message, Server
 
-SHOWN = 200
+MAX_QUOTED_CHARS = 200
 """Characters of a response that is not JSON, in an error."""
-NEEDS_GRPC = "the import needs gRPC: install danube-raft[etcd] and connect to etcd directly"
+GRPC_ADVICE = "the import needs gRPC: install danube-raft[etcd] and connect to etcd directly"
 
 
 class Gateway:
@@ -26,9 +26,9 @@ class Gateway:
         self._timeout_s = timeout_s
 
     def exchange(
-        self, method: EtcdMethod, request: Message, token: str, opened: Opened | None = None
+        self, method: EtcdMethod, request: Message, token: str, on_connect: ConnectCallback | None = None
     ) -> Generator[Message]:
-        """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
+        """Send a request and yield its responses. With `on_connect`, they are a stream without a timeout."""
         host, port, tls = self._server
         connection = (
             HTTPSConnection(host, port, timeout=self._timeout_s, context=tls)
@@ -41,24 +41,24 @@ class Gateway:
         try:
             with closing(connection):
                 connection.request("POST", f"/v3/{method.gateway}", json.dumps(request), headers)
-                if opened is not None:
+                if on_connect is not None:
                     connection.sock.settimeout(None)
-                    opened(connection.sock)
+                    on_connect(connection.sock)
                 with connection.getresponse() as response:
-                    is_stream = opened is not None and response.status == HTTPStatus.OK
+                    is_stream = on_connect is not None and response.status == HTTPStatus.OK
                     for data in response if is_stream else [response.read()]:
-                        yield self._decoded(data, response.status)
+                        yield self._decode_response(data, response.status)
         except (OSError, HTTPException) as error:
             raise self._server.failure(error) from None
 
-    def _decoded(self, data: bytes, status: int) -> Message:
+    def _decode_response(self, data: bytes, status: int) -> Message:
         """Raises EtcdFailed if the message is an error."""
         try:
             message = json.loads(data)
         except ValueError:
             message = None
         if not isinstance(message, dict):
-            raise EtcdFailed(self._explained(data[:SHOWN].decode(errors="replace").strip(), status))
+            raise EtcdFailed(self._explain_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status))
         error = message.get("error")
         if isinstance(error, dict):
             code = error.get("grpc_code") or error.get("code") or UNAVAILABLE
@@ -67,16 +67,16 @@ class Gateway:
             raise EtcdFailed(message.get("message") or str(error), message["code"])
         result: Message = message.get("result", message)
         if not result.keys() & {"header", "events"}:
-            raise EtcdFailed(self._explained(str(message)[:SHOWN], status))
+            raise EtcdFailed(self._explain_response(str(message)[:MAX_QUOTED_CHARS], status))
         return result
 
-    def _explained(self, text: str, status: int) -> str:
+    def _explain_response(self, text: str, status: int) -> str:
         if "CommonName" in text:
             return (
-                f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {NEEDS_GRPC}"
+                f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {GRPC_ADVICE}"
             )
         if "HTTPS" in text and not self._server.tls:
             return f"{self._server} uses TLS; set ETCDCTL_CACERT"
         if status == HTTPStatus.NOT_FOUND:
-            return f"{self._server} has no JSON gateway; if it is etcd, {NEEDS_GRPC}"
+            return f"{self._server} has no JSON gateway; if it is etcd, {GRPC_ADVICE}"
         return f"the response of {self._server} is not from etcd 3.4 or newer: HTTP {status}, {text!r}"

@@ -25,7 +25,7 @@ from h2.settings import SettingCodes
 
 from danube_raft.node.etcd.messages import METHODS
 
-from .etcd_server import UNAVAILABLE, EtcdFailed, EtcdMethod, Message, NoGrpc, Opened, Server
+from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdFailed, EtcdMethod, Message, NoGrpc, Server
 
 WINDOW_BYTES = 16 << 20
 """How much etcd may send before the client reads it."""
@@ -34,7 +34,7 @@ _PREFIX = struct.Struct(">BL")
 """Precedes each message: whether it is compressed, and its length."""
 
 
-class Grpc:
+class GrpcTransport:
     """The gRPC services of one server."""
 
     def __init__(self, server: Server, timeout_s: float) -> None:
@@ -44,20 +44,20 @@ class Grpc:
         """At most one connection per calling thread."""
 
     def exchange(
-        self, method: EtcdMethod, request: Message, token: str, opened: Opened | None = None
+        self, method: EtcdMethod, request: Message, token: str, on_connect: ConnectCallback | None = None
     ) -> Generator[Message]:
-        """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
+        """Send a request and yield its responses. With `on_connect`, they are a stream without a timeout."""
         types = METHODS[method.grpc]
         data = json_format.ParseDict(request, types.request()).SerializeToString()
-        connection = self._connection()
+        connection = self._acquire_connection()
         is_reusable = False
         try:
-            if opened is not None:
+            if on_connect is not None:
                 connection.socket.settimeout(None)
-                opened(connection.socket)
-            for response in connection.call(method.grpc, data, token, is_stream=opened is not None):
-                yield _plain(types.answer.FromString(response))
-            is_reusable = opened is None
+                on_connect(connection.socket)
+            for response in connection.call(method.grpc, data, token, is_stream=on_connect is not None):
+                yield _message_to_dict(types.answer.FromString(response))
+            is_reusable = on_connect is None
         except (OSError, H2Error, DecodeError) as error:
             self.close()
             failure = self._server.failure(error)
@@ -69,22 +69,22 @@ class Grpc:
             else:
                 connection.socket.close()
 
-    def _connection(self) -> _Connection:
+    def _acquire_connection(self) -> _Connection:
         try:
             return self._idle.pop()
         except IndexError:
             pass
         host, port, tls = self._server
         try:
-            connected = socket.create_connection((host, port), self._timeout_s)
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock = socket.create_connection((host, port), self._timeout_s)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls:
                 # A server with only HTTP/1.1 would abort the handshake if h2 were the only offer.
                 tls.set_alpn_protocols(["h2", "http/1.1"])
-                connected = tls.wrap_socket(connected, server_hostname=host)
+                sock = tls.wrap_socket(sock, server_hostname=host)
         except OSError as error:
             raise self._server.failure(error) from None
-        return _Connection(self._server, connected)
+        return _Connection(self._server, sock)
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -96,8 +96,8 @@ class Grpc:
 class _Connection:
     """One HTTP/2 connection."""
 
-    def __init__(self, server: Server, connected: socket.socket) -> None:
-        self.socket = connected
+    def __init__(self, server: Server, sock: socket.socket) -> None:
+        self.socket = sock
         self.is_http2 = False
         """Whether the server has sent a valid frame."""
         self._server = server
@@ -126,10 +126,10 @@ class _Connection:
                 data = data[size:]
             else:
                 self._receive()
-        return self._responses(stream)
+        return self._read_responses(stream)
 
-    def _responses(self, stream: int) -> Iterator[bytes]:
-        received = bytearray()
+    def _read_responses(self, stream: int) -> Iterator[bytes]:
+        buffer = bytearray()
         headers: dict[bytes, bytes] = {}
         while True:
             while not self._events:
@@ -143,8 +143,8 @@ class _Connection:
                     raise NoGrpc(f"{self._server} does not serve gRPC")
             elif isinstance(event, events.DataReceived):
                 self._h2.acknowledge_received_data(event.flow_controlled_length, stream)
-                received += event.data
-                yield from _messages(received)
+                buffer += event.data
+                yield from _pop_messages(buffer)
             elif isinstance(event, events.StreamReset):
                 raise EtcdFailed(f"{self._server} reset the call", UNAVAILABLE)
             elif isinstance(event, events.StreamEnded):
@@ -163,25 +163,25 @@ class _Connection:
         self.is_http2 = self.is_http2 or bool(self._events)
 
 
-def _messages(received: bytearray) -> Iterator[bytes]:
+def _pop_messages(buffer: bytearray) -> Iterator[bytes]:
     """Remove the complete messages from the buffer, and yield them."""
-    while len(received) >= _PREFIX.size:
-        end = _PREFIX.size + _PREFIX.unpack_from(received)[1]
-        if len(received) < end:
+    while len(buffer) >= _PREFIX.size:
+        end = _PREFIX.size + _PREFIX.unpack_from(buffer)[1]
+        if len(buffer) < end:
             return
-        yield bytes(received[_PREFIX.size : end])
-        del received[:end]
+        yield bytes(buffer[_PREFIX.size : end])
+        del buffer[:end]
 
 
-def _plain(message: Protobuf) -> Message:
+def _message_to_dict(message: Protobuf) -> Message:
     """Like `json_format.MessageToDict`, but without converting bytes and integers to text."""
-    return {field.name: _value(field, value) for field, value in message.ListFields()}
+    return {field.name: _convert_field(field, value) for field, value in message.ListFields()}
 
 
-def _value(field: Any, value: Any) -> Any:
+def _convert_field(field: Any, value: Any) -> Any:
     if isinstance(value, bytes | str):
         return value
     if isinstance(value, int):
-        named = field.enum_type and field.enum_type.values_by_number.get(value)
-        return named.name if named else value
-    return _plain(value) if isinstance(value, Protobuf) else [_value(field, each) for each in value]
+        enum_value = field.enum_type and field.enum_type.values_by_number.get(value)
+        return enum_value.name if enum_value else value
+    return _message_to_dict(value) if isinstance(value, Protobuf) else [_convert_field(field, each) for each in value]

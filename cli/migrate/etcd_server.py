@@ -1,7 +1,8 @@
 """The address of an etcd server, TLS, and the errors that both transports of the import share.
 
 A transport exchanges messages as dictionaries in the form of etcd's JSON gateway. Fields with default values are
-absent. In a response, an integer may be a string and bytes may be base64, so read them with `int` and `binary`.
+absent. In a response, an integer may be a string and bytes may be base64, so read them with `int` and
+`decode_bytes_field`.
 """
 
 from __future__ import annotations
@@ -16,18 +17,18 @@ from urllib.parse import urlsplit
 
 import typer
 
-PORT = 2379
+DEFAULT_PORT = 2379
 
 # Status codes of gRPC.
 PERMISSION_DENIED = 7
-EXHAUSTED = 8
+RESOURCE_EXHAUSTED = 8
 COMPACTED = 11
 UNIMPLEMENTED = 12
 UNAVAILABLE = 14
 UNAUTHENTICATED = 16
 
 Message = dict[str, Any]
-Opened = Callable[[socket.socket], None]
+ConnectCallback = Callable[[socket.socket], None]
 """Receives the socket of a stream, with which another thread can close the stream."""
 
 
@@ -83,29 +84,29 @@ class Server(NamedTuple):
         return EtcdFailed(f"no response from {self}: {reason}")
 
 
-def server_at(address: str, variables: Mapping[str, str]) -> Server:
-    """Parse `HOST:PORT` or a URL. Without a scheme, etcdctl's certificate variables turn TLS on.
+def parse_server(address: str, environment: Mapping[str, str]) -> Server:
+    """Parse `HOST:DEFAULT_PORT` or a URL. Without a scheme, etcdctl's certificate variables turn TLS on.
 
     Raises typer.BadParameter.
     """
-    has_files = variables.get("ETCDCTL_CACERT") or variables.get("ETCDCTL_CERT")
-    url = address if "://" in address else f"{'https' if has_files else 'http'}://{address}"
-    wrong = typer.BadParameter(f"--from-etcd {address!r}: expected HOST:PORT or https://HOST:PORT")
+    has_certificates = environment.get("ETCDCTL_CACERT") or environment.get("ETCDCTL_CERT")
+    url = address if "://" in address else f"{'https' if has_certificates else 'http'}://{address}"
+    usage_error = typer.BadParameter(f"--from-etcd {address!r}: expected HOST:PORT or https://HOST:PORT")
     try:
         parts = urlsplit(url)
-        port = parts.port or PORT
+        port = parts.port or DEFAULT_PORT
     except ValueError:
-        raise wrong from None
+        raise usage_error from None
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or re.search(r"\s", url):
-        raise wrong
-    return Server(parts.hostname, port, _tls(variables) if parts.scheme == "https" else None)
+        raise usage_error
+    return Server(parts.hostname, port, _create_tls_context(environment) if parts.scheme == "https" else None)
 
 
-def _tls(variables: Mapping[str, str]) -> ssl.SSLContext:
+def _create_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=variables.get("ETCDCTL_CACERT") or None)
-        if certificate := variables.get("ETCDCTL_CERT"):
-            context.load_cert_chain(certificate, variables.get("ETCDCTL_KEY") or None)
+        context = ssl.create_default_context(cafile=environment.get("ETCDCTL_CACERT") or None)
+        if certificate := environment.get("ETCDCTL_CERT"):
+            context.load_cert_chain(certificate, environment.get("ETCDCTL_KEY") or None)
     except OSError as error:
         names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
         raise typer.BadParameter(f"cannot load the files in {names}: {error}") from None
@@ -114,6 +115,6 @@ def _tls(variables: Mapping[str, str]) -> ssl.SSLContext:
     return context
 
 
-def binary(field: bytes | str) -> bytes:
+def decode_bytes_field(field: bytes | str) -> bytes:
     """The content of a bytes field in a response."""
     return field if isinstance(field, bytes) else base64.b64decode(field)

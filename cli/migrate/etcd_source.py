@@ -11,7 +11,16 @@ from contextlib import closing
 from typing import NamedTuple
 
 from .etcd_client import EtcdClient
-from .etcd_server import COMPACTED, EXHAUSTED, UNAVAILABLE, EtcdFailed, EtcdMethod, Message, Opened, binary
+from .etcd_server import (
+    COMPACTED,
+    RESOURCE_EXHAUSTED,
+    UNAVAILABLE,
+    ConnectCallback,
+    EtcdFailed,
+    EtcdMethod,
+    Message,
+    decode_bytes_field,
+)
 from .revision_order import KeyChange
 
 RANGE = EtcdMethod("/etcdserverpb.KV/Range", "kv/range")
@@ -24,8 +33,8 @@ MAX_PAGE_KEYS = 10_000
 """etcd counts all remaining keys for each page, so small pages are slow."""
 PAGE_BYTES = 2 << 20
 """The size that pages aim for. The gateway of some etcd versions rejects a response above 4 MiB."""
-EVERYTHING = {"key": "AA==", "range_end": "AA=="}
-LEASE_IDS = 2**64
+ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
+LEASE_ID_MODULUS = 2**64
 
 
 class EtcdEvents(NamedTuple):
@@ -43,18 +52,18 @@ class EtcdSource(EtcdClient):
         start, limit = b"\0", FIRST_PAGE_KEYS
         while True:
             try:
-                found = self.call(RANGE, key=base64.b64encode(start).decode(), range_end="AA==", limit=limit)
+                response = self.call(RANGE, key=base64.b64encode(start).decode(), range_end="AA==", limit=limit)
             except EtcdFailed as error:
-                if error.code != EXHAUSTED or limit == 1:
+                if error.code != RESOURCE_EXHAUSTED or limit == 1:
                     raise
                 limit //= 2
                 continue
-            page = [_change(kv) for kv in found.get("kvs", ())]
+            page = [_to_key_change(kv) for kv in response.get("kvs", ())]
             yield page
-            if not page or not found.get("more"):
+            if not page or not response.get("more"):
                 return
             start = page[-1].key + b"\0"
-            limit = max(1, min(4 * limit, MAX_PAGE_KEYS, len(page) * PAGE_BYTES // size_of(page)))
+            limit = max(1, min(4 * limit, MAX_PAGE_KEYS, len(page) * PAGE_BYTES // total_bytes(page)))
 
     def revision(self) -> int:
         """The revision of the last change."""
@@ -70,42 +79,44 @@ class EtcdSource(EtcdClient):
 
     def lease_ttl_s(self, lease: int) -> int:
         """The TTL that a lease was granted with; 0: etcd no longer has the lease."""
-        signed = lease - LEASE_IDS if lease >= LEASE_IDS // 2 else lease
-        return int(self.call(TIME_TO_LIVE, ID=str(signed)).get("grantedTTL", 0))
+        signed_id = lease - LEASE_ID_MODULUS if lease >= LEASE_ID_MODULUS // 2 else lease
+        return int(self.call(TIME_TO_LIVE, ID=str(signed_id)).get("grantedTTL", 0))
 
     def leases(self) -> set[int]:
         """The ids of all leases."""
-        return {int(each["ID"]) % LEASE_IDS for each in self.call(LEASES).get("leases", ())}
+        return {int(each["ID"]) % LEASE_ID_MODULUS for each in self.call(LEASES).get("leases", ())}
 
-    def watch(self, revision: int, opened: Opened) -> Iterator[EtcdEvents]:
+    def watch(self, revision: int, on_connect: ConnectCallback) -> Iterator[EtcdEvents]:
         """All changes from this revision on, as they happen. Raises EtcdFailed when the watch is closed."""
         # This call renews a stale token and selects a server that is available.
         self.revision()
-        request = {"create_request": {**EVERYTHING, "start_revision": str(revision), "fragment": True}}
+        request = {"create_request": {**ALL_KEYS, "start_revision": str(revision), "fragment": True}}
         changes: list[KeyChange] = []
-        with closing(self.stream(WATCH, request, opened)) as messages:
+        with closing(self.stream(WATCH, request, on_connect)) as messages:
             for message in messages:
                 if int(message.get("compact_revision", 0)):
                     raise EtcdFailed("the changes that the import needs were compacted", COMPACTED)
                 if message.get("canceled"):
                     raise EtcdFailed(message.get("cancel_reason", "the watch was canceled"), UNAVAILABLE)
-                changes += (_change(each["kv"], each.get("type") == "DELETE") for each in message.get("events", ()))
+                changes += (
+                    _to_key_change(each["kv"], each.get("type") == "DELETE") for each in message.get("events", ())
+                )
                 if changes and not message.get("fragment"):
                     yield EtcdEvents(changes[-1].mod_revision, changes)
                     changes = []
         raise EtcdFailed("the server closed the watch", UNAVAILABLE)
 
 
-def size_of(changes: list[KeyChange]) -> int:
+def total_bytes(changes: list[KeyChange]) -> int:
     """The bytes of all keys and values."""
     return sum(len(change.key) + len(change.value or b"") for change in changes)
 
 
-def _change(kv: Message, is_deleted: bool = False) -> KeyChange:
+def _to_key_change(kv: Message, is_deleted: bool = False) -> KeyChange:
     return KeyChange(
-        binary(kv["key"]),
-        None if is_deleted else binary(kv.get("value", b"")),
-        int(kv.get("lease", 0)) % LEASE_IDS,
+        decode_bytes_field(kv["key"]),
+        None if is_deleted else decode_bytes_field(kv.get("value", b"")),
+        int(kv.get("lease", 0)) % LEASE_ID_MODULUS,
         int(kv.get("create_revision", 0)),
         int(kv.get("mod_revision", 0)),
     )

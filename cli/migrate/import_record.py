@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from .etcd_source import EtcdSource
 
-RECORDS = "/danube-raft/imports/"
-STORED_RANGES = 1_000
+RECORD_PREFIX = "/danube-raft/imports/"
+MAX_STORED_RANGES = 1_000
 """Each write of another client splits a range.
 
 Beyond this limit the oldest ranges are not stored, and a later run keeps their keys.
@@ -41,7 +41,7 @@ class ImportRecord:
 
     def __init__(self, source: EtcdSource, store: MetadataStore) -> None:
         self._store = store
-        self._key = f"{RECORDS}{source.cluster_id():x}"
+        self._key = f"{RECORD_PREFIX}{source.cluster_id():x}"
         self._cluster_id = str(store.status()["cluster_id"])
         self._servers = {str(server) for server in source.servers}
         self._etcd_revision = source.revision()
@@ -58,13 +58,13 @@ class ImportRecord:
         if (record := self._store.get(self._key, consistency="linearizable")) is None:
             return
         with suppress(ValueError, KeyError, TypeError):
-            stored = json.loads(record.raw or b"")
-            is_same_etcd = self._servers & set(stored["servers"]) and stored["etcd_revision"] <= self._etcd_revision
+            fields = json.loads(record.raw or b"")
+            is_same_etcd = self._servers & set(fields["servers"]) and fields["etcd_revision"] <= self._etcd_revision
             # A record that was exported from another cluster lists the revisions of that cluster.
-            if is_same_etcd and stored["cluster_id"] == self._cluster_id:
-                self._servers.update(stored["servers"])
-                self._ranges = [[int(first), int(last)] for first, last in stored["revisions"]]
-                self._add(record.mod_revision)
+            if is_same_etcd and fields["cluster_id"] == self._cluster_id:
+                self._servers.update(fields["servers"])
+                self._ranges = [[int(first), int(last)] for first, last in fields["revisions"]]
+                self._add_revision(record.mod_revision)
 
     def commit(self, steps: list[Step[Any]]) -> None:
         """Apply the steps in one transaction, together with the record."""
@@ -73,15 +73,15 @@ class ImportRecord:
                 "cluster_id": self._cluster_id,
                 "servers": sorted(self._servers),
                 "etcd_revision": self._etcd_revision,
-                "revisions": self._ranges[-STORED_RANGES:],
+                "revisions": self._ranges[-MAX_STORED_RANGES:],
             }
             steps = [*steps, Key(self._key).put(json.dumps(value).encode())]
         outcome = self._store.txn(when().then(*steps))
         # A transaction that changes nothing returns the revision of an earlier write.
         if any(result != 0 for result in outcome.results):
-            self._add(outcome.revision)
+            self._add_revision(outcome.revision)
 
-    def _add(self, revision: int) -> None:
+    def _add_revision(self, revision: int) -> None:
         if self._ranges and self._ranges[-1][1] + 1 == revision:
             self._ranges[-1][1] = revision
         else:
@@ -89,5 +89,5 @@ class ImportRecord:
 
     def covers(self, first: int, last: int) -> bool:
         """Whether the import has created all revisions from `first` to `last`."""
-        at = bisect_right(self._ranges, first, key=itemgetter(0))
-        return first > last or (at > 0 and last <= self._ranges[at - 1][1])
+        range_index = bisect_right(self._ranges, first, key=itemgetter(0))
+        return first > last or (range_index > 0 and last <= self._ranges[range_index - 1][1])

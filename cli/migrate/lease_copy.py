@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from .etcd_source import EtcdSource
 
 CONCURRENT_GRANTS = 16
-RENEWALS = 3
+RENEWALS_PER_TTL = 3
 """Renewals within the shortest TTL."""
 TICK_S = 0.1
 """How often the thread checks whether a renewal is due."""
@@ -36,9 +36,9 @@ class LeaseCopy:
         self._store = store
         self.ttl_ms: dict[int, int] = {}
         """The TTL of each copied lease."""
-        self.refused: dict[int, str] = {}
+        self.rejected: dict[int, str] = {}
         """Why this cluster rejected a lease."""
-        self.has_lost = False
+        self.has_lost_lease = False
         """Whether a lease has expired here, with its keys, because the import or the cluster was stalled."""
         self.obsolete: set[int] = set()
         """Leases to revoke if etcd does not have them, once their keys are deleted."""
@@ -57,8 +57,8 @@ class LeaseCopy:
 
     def grant(self, leases: Iterable[int], progress: Callable[[int], None] | None = None) -> None:
         """Copy the leases that are not here yet, unless they have expired in etcd."""
-        new = {each for each in leases if each and each not in self.ttl_ms and each not in self.refused}
-        for _ in self._pool.map(self._grant, new):
+        new_leases = {each for each in leases if each and each not in self.ttl_ms and each not in self.rejected}
+        for _ in self._pool.map(self._grant, new_leases):
             if progress:
                 progress(len(self.ttl_ms))
 
@@ -75,15 +75,15 @@ class LeaseCopy:
                     self._store.lease_keep_alive(lease)
                     break
         except (InvalidArgument, PermissionDenied) as error:
-            self.refused[lease] = f"cannot grant its lease {lease:x}: {error.message}"
+            self.rejected[lease] = f"cannot grant its lease {lease:x}: {error.message}"
         else:
             self.ttl_ms[lease] = ttl_ms
 
     def synchronize(self, progress: Callable[[int], None] | None = None) -> None:
         """Copy all leases of etcd, also those without keys, and revoke the copies of expired leases."""
-        present = self._source.leases()
-        self.grant(present, progress)
-        missing = (set(self.ttl_ms) | self.obsolete) - present
+        etcd_leases = self._source.leases()
+        self.grant(etcd_leases, progress)
+        missing = (set(self.ttl_ms) | self.obsolete) - etcd_leases
         self.obsolete = set()
         list(self._pool.map(self._revoke, missing))
 
@@ -101,19 +101,19 @@ class LeaseCopy:
     def renew(self) -> None:
         """Reset all leases to their full TTL."""
         leases = list(self.ttl_ms)
-        for at in range(0, len(leases), MAX_EXPIRED_LEASES):
+        for offset in range(0, len(leases), MAX_EXPIRED_LEASES):
             try:
-                self._store.lease_keep_alive(*leases[at : at + MAX_EXPIRED_LEASES])
+                self._store.lease_keep_alive(*leases[offset : offset + MAX_EXPIRED_LEASES])
             except LeaseNotFound as error:
                 for lease in error.details:
                     if self.ttl_ms.pop(lease, None):
-                        self.has_lost = True
+                        self.has_lost_lease = True
 
     def _keep_alive(self) -> None:
         renewed_at = time.monotonic()
         while not self._stopped.wait(TICK_S):
             now = time.monotonic()
-            if 1_000 * (now - renewed_at) * RENEWALS >= min(self.ttl_ms.copy().values(), default=0):
+            if 1_000 * (now - renewed_at) * RENEWALS_PER_TTL >= min(self.ttl_ms.copy().values(), default=0):
                 # The next tick retries. The main thread reports an outage when its own requests fail.
                 with suppress(DanubeRaftError):
                     self.renew()

@@ -29,12 +29,12 @@ from danube_raft.errors import (
 )
 
 from ..exit_codes import FAILED
-from ..output import Format, line, show_json, warn
+from ..output import Format, print_line, show_json, warn
 from ..progress import ProgressBar
-from .etcd_client import needs_token
-from .etcd_copy import Copy
+from .etcd_client import is_token_error
+from .etcd_copy import KeyCopy
 from .etcd_server import COMPACTED, UNAVAILABLE, EtcdFailed
-from .etcd_source import EtcdEvents, EtcdSource, size_of
+from .etcd_source import EtcdEvents, EtcdSource, total_bytes
 from .lease_copy import LeaseCopy
 from .user_copy import UserCopy
 
@@ -43,17 +43,17 @@ if TYPE_CHECKING:
 
 POLL_S = 1.0
 """Interval between two checks of etcd's revision."""
-LEASES_S = 5.0
+LEASE_SYNC_INTERVAL_S = 5.0
 """Interval between two listings of etcd's leases."""
-REPORT_S = 10.0
+REPORT_INTERVAL_S = 10.0
 """Interval between two status lines, as long as there are changes."""
 STALLED_S = 10.0
 """The watch is restarted if changes are missing and none arrives for this long."""
 BUFFER_BYTES = 256 << 20
 """Changes that wait to be written. The watch is not read while the buffer is full."""
-CHANGE_BYTES = 256
+CHANGE_OVERHEAD_BYTES = 256
 """The overhead charged per buffered change, in addition to its key and value."""
-ATTEMPTS = 5
+MAX_ATTEMPTS = 5
 """Attempts to reach a complete copy before the import fails."""
 _TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
 """Errors of this cluster after which `--follow` continues."""
@@ -62,16 +62,16 @@ _TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
 class WatchThread:
     """A thread that buffers the changes in etcd from a revision on."""
 
-    def __init__(self, source: EtcdSource, first: int) -> None:
+    def __init__(self, source: EtcdSource, from_revision: int) -> None:
         self._buffer: list[EtcdEvents] = []
-        self._bytes = 0
+        self._buffered_bytes = 0
         self._failure: EtcdFailed | None = None
         self._changed = Condition()
         self._socket: socket.socket | None = None
         self._is_closed = False
-        Thread(target=self._receive, args=(source, first), daemon=True).start()
+        Thread(target=self._receive, args=(source, from_revision), daemon=True).start()
 
-    def take(self, timeout_s: float) -> EtcdEvents | None:
+    def drain(self, timeout_s: float) -> EtcdEvents | None:
         """Remove all buffered changes; None: there were none in time.
 
         Raises EtcdFailed after the last change of a failed watch.
@@ -82,27 +82,27 @@ class WatchThread:
                 if self._failure:
                     raise self._failure
                 return None
-            buffered, self._buffer, self._bytes = self._buffer, [], 0
+            buffered, self._buffer, self._buffered_bytes = self._buffer, [], 0
             self._changed.notify_all()
         return EtcdEvents(buffered[-1].revision, [change for each in buffered for change in each.changes])
 
-    def _receive(self, source: EtcdSource, first: int) -> None:
+    def _receive(self, source: EtcdSource, from_revision: int) -> None:
         try:
-            for events in source.watch(first, self._opened):
+            for events in source.watch(from_revision, self._on_connect):
                 with self._changed:
-                    self._changed.wait_for(lambda: self._bytes < BUFFER_BYTES or self._is_closed)
+                    self._changed.wait_for(lambda: self._buffered_bytes < BUFFER_BYTES or self._is_closed)
                     if self._is_closed:
                         return
                     self._buffer.append(events)
-                    self._bytes += size_of(events.changes) + CHANGE_BYTES * len(events.changes)
+                    self._buffered_bytes += total_bytes(events.changes) + CHANGE_OVERHEAD_BYTES * len(events.changes)
                     self._changed.notify_all()
         except EtcdFailed as error:
             with self._changed:
                 self._failure = error if error.code else EtcdFailed(str(error), UNAVAILABLE)
                 self._changed.notify_all()
 
-    def _opened(self, opened: socket.socket) -> None:
-        self._socket = opened
+    def _on_connect(self, sock: socket.socket) -> None:
+        self._socket = sock
         if self._is_closed:
             self.close()
 
@@ -117,78 +117,78 @@ class WatchThread:
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
 
-class Follower:
+class EtcdFollower:
     """Keeps a copy up to date with etcd."""
 
-    def __init__(self, source: EtcdSource, copy: Copy) -> None:
+    def __init__(self, source: EtcdSource, copy: KeyCopy) -> None:
         self._source = source
         self._copy = copy
         self._watch: WatchThread | None = None
-        self._must_read = True
+        self._needs_full_copy = True
         """Whether all keys have to be read before changes can be applied."""
-        self._leases_at = time.monotonic()
+        self._leases_synced_at = time.monotonic()
 
-    def complete(self) -> None:
+    def complete_copy(self) -> None:
         """Catch up, verify the copy, and renew its leases. Raises EtcdFailed if repeated attempts fail."""
         copy = self._copy
-        for attempts_left in reversed(range(ATTEMPTS)):
+        for attempts_left in reversed(range(MAX_ATTEMPTS)):
             try:
                 self.catch_up(0)
                 copy.leases.synchronize()
             except EtcdFailed as error:
-                if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or needs_token(error)):
+                if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or is_token_error(error)):
                     raise
                 warn(f"{error}; retrying")
                 continue
             is_intact = copy.is_intact()
             copy.leases.renew()
-            if is_intact and not copy.leases.has_lost:
+            if is_intact and not copy.leases.has_lost_lease:
                 return
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
                 raise EtcdFailed(
-                    f"the copy is incomplete after {ATTEMPTS} attempts: copied leases expired here before the import could renew them"
-                    if copy.leases.has_lost
+                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired here before the import could renew them"
+                    if copy.leases.has_lost_lease
                     else "the copy differs from etcd because another client changed copied keys in this cluster. Those changes were "
                     "kept; running the import again would overwrite them"
                 )
-            if copy.leases.has_lost:
+            if copy.leases.has_lost_lease:
                 warn("copied leases expired in this cluster before the import could renew them; copying all keys again")
 
-    def catch_up(self, at_least_s: float) -> bool:
+    def catch_up(self, min_duration_s: float) -> bool:
         """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
         copy = self._copy
         try:
-            if self._must_read or copy.leases.has_lost:
-                self._must_read = True
+            if self._needs_full_copy or copy.leases.has_lost_lease:
+                self._needs_full_copy = True
                 self.close()
                 revision = self._source.revision()
                 self._watch = WatchThread(self._source, revision + 1)
-                copy.read_all(revision)
-                self._must_read = False
-            self._apply(self._source.revision(), time.monotonic() + at_least_s)
+                copy.copy_all_keys(revision)
+                self._needs_full_copy = False
+            self._apply(self._source.revision(), time.monotonic() + min_duration_s)
         except (EtcdFailed, DanubeRaftError) as error:
             # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be
             # applied.
             self.close()
-            self._must_read |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
+            self._needs_full_copy |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
             raise
-        return not copy.leases.has_lost
+        return not copy.leases.has_lost_lease
 
-    def _apply(self, target: int, end: float) -> None:
+    def _apply(self, target_revision: int, run_until: float) -> None:
         copy = self._copy
-        stalled = time.monotonic() + STALLED_S
-        while copy.revision < target or time.monotonic() < end:
+        stall_deadline = time.monotonic() + STALLED_S
+        while copy.revision < target_revision or time.monotonic() < run_until:
             self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
-            if events := self._watch.take(POLL_S):
+            if events := self._watch.drain(POLL_S):
                 copy.apply(events.changes)
                 copy.revision = max(copy.revision, events.revision)
-                stalled = time.monotonic() + STALLED_S
-            elif copy.revision < target and time.monotonic() > stalled:
-                raise EtcdFailed(f"the watch is stalled at revision {copy.revision} of {target}", UNAVAILABLE)
-        if time.monotonic() > self._leases_at + LEASES_S:
+                stall_deadline = time.monotonic() + STALLED_S
+            elif copy.revision < target_revision and time.monotonic() > stall_deadline:
+                raise EtcdFailed(f"the watch is stalled at revision {copy.revision} of {target_revision}", UNAVAILABLE)
+        if time.monotonic() > self._leases_synced_at + LEASE_SYNC_INTERVAL_S:
             copy.leases.synchronize()
-            self._leases_at = time.monotonic()
+            self._leases_synced_at = time.monotonic()
 
     def close(self) -> None:
         """Close the watch."""
@@ -200,36 +200,36 @@ class Follower:
 class ImportReport:
     """Prints the state of a copy, and each refused key once."""
 
-    def __init__(self, copy: Copy, users: UserCopy, how: Format) -> None:
+    def __init__(self, copy: KeyCopy, users: UserCopy, output_format: Format) -> None:
         self._users = users
         self._printed_users: dict[str, Any] = {}
         self._copy = copy
-        self._how = how
-        self._printed: set[str] = set()
+        self._output_format = output_format
+        self._printed_keys: set[str] = set()
 
-    def show(self, state: str, advice: str = "", only_here: int = 0) -> None:
-        """Print one status. `only_here` is the number of keys that are not from etcd."""
+    def show(self, state: str, advice: str = "", local_only_count: int = 0) -> None:
+        """Print one status. `local_only_count` is the number of keys that are not from etcd."""
         copy = self._copy
         counts = {"revision": copy.revision, "keys": len(copy.keys), "leases": len(copy.leases.ttl_ms)}
-        if self._how is Format.JSON:
+        if self._output_format is Format.JSON:
             show_json(
-                {"state": state, **counts, "refused": copy.refused}
-                | ({"only_here": only_here} if only_here else {})
+                {"state": state, **counts, "refused": copy.rejected}
+                | ({"only_here": local_only_count} if local_only_count else {})
                 | ({"auth": self._users.report} if self._users.report else {})
             )
             return
-        for key, reason in copy.refused.items():
-            if key not in self._printed:
-                line(f"refused {key}: {reason}")
-        self._printed.update(copy.refused)
+        for key, reason in copy.rejected.items():
+            if key not in self._printed_keys:
+                print_line(f"refused {key}: {reason}")
+        self._printed_keys.update(copy.rejected)
         if self._users.report != self._printed_users:
             self._printed_users = self._users.report
             for text in self._users.lines():
-                line(text)
+                print_line(text)
         numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
-        line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
-        if only_here:
-            line(f"keys that etcd does not have: {only_here}; they were kept")
+        print_line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
+        if local_only_count:
+            print_line(f"keys that etcd does not have: {local_only_count}; they were kept")
 
 
 def import_from(settings: Settings, addresses: str, follow: bool) -> int:
@@ -242,56 +242,56 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
         if source.cluster_id() == store.status()["cluster_id"]:
             raise EtcdFailed("cannot import: the source is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
-        copy = Copy(source, store, leases, progress)
+        copy = KeyCopy(source, store, leases, progress)
         users = UserCopy(source, store)
         report = ImportReport(copy, users, settings.format())
-        with closing(Follower(source, copy)) as follower:
+        with closing(EtcdFollower(source, copy)) as follower:
             with progress:
-                follower.complete()
+                follower.complete_copy()
                 users.synchronize()
             if follow:
-                with _interrupts() as pressed:
+                with _catch_first_interrupt() as interrupts:
                     report.show("in step with etcd", "press Ctrl-C to copy the remaining changes and exit")
-                    _follow(follower, copy, report, pressed)
+                    _follow(follower, copy, report, interrupts)
                     with ProgressBar("copying the last changes"):
-                        follower.complete()
+                        follower.complete_copy()
                         users.synchronize()
-        only_here = copy.only_here()
-    missing = len(copy.refused)
-    state = f"everything is here but {missing} refused keys" if missing else "everything is here"
-    report.show(state, "clients can switch to this cluster", only_here)
-    return FAILED if missing else 0
+        local_only_count = copy.count_local_only_keys()
+    rejected_count = len(copy.rejected)
+    state = f"everything is here but {rejected_count} refused keys" if rejected_count else "everything is here"
+    report.show(state, "clients can switch to this cluster", local_only_count)
+    return FAILED if rejected_count else 0
 
 
-def _follow(follower: Follower, copy: Copy, report: ImportReport, pressed: list[int]) -> None:
+def _follow(follower: EtcdFollower, copy: KeyCopy, report: ImportReport, interrupts: list[int]) -> None:
     """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
-    reported, reported_at, complaint = copy.revision, time.monotonic(), ""
-    while not pressed:
+    reported_revision, reported_at, last_error = copy.revision, time.monotonic(), ""
+    while not interrupts:
         try:
             is_complete = follower.catch_up(POLL_S)
         except (EtcdFailed, *_TRANSIENT) as error:
-            if str(error) != complaint:
-                complaint = str(error)
-                warn(f"{complaint}; retrying")
+            if str(error) != last_error:
+                last_error = str(error)
+                warn(f"{last_error}; retrying")
             time.sleep(POLL_S)
             continue
-        if is_complete and copy.revision > reported and time.monotonic() > reported_at + REPORT_S:
-            reported, reported_at, complaint = copy.revision, time.monotonic(), ""
+        if is_complete and copy.revision > reported_revision and time.monotonic() > reported_at + REPORT_INTERVAL_S:
+            reported_revision, reported_at, last_error = copy.revision, time.monotonic(), ""
             report.show("in step with etcd")
 
 
 @contextmanager
-def _interrupts() -> Iterator[list[int]]:
+def _catch_first_interrupt() -> Iterator[list[int]]:
     """Yield a list that is empty until the first Ctrl-C. A second Ctrl-C raises KeyboardInterrupt as usual."""
-    pressed: list[int] = []
+    interrupts: list[int] = []
 
-    def press(number: int, _: object) -> None:
-        if pressed:
+    def on_interrupt(signal_number: int, _: object) -> None:
+        if interrupts:
             raise KeyboardInterrupt
-        pressed.append(number)
+        interrupts.append(signal_number)
 
-    before = signal.signal(signal.SIGINT, press)
+    previous_handler = signal.signal(signal.SIGINT, on_interrupt)
     try:
-        yield pressed
+        yield interrupts
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)

@@ -42,7 +42,7 @@ def is_queue_item(key: bytes) -> bool:
     return _QUEUE_ITEM.search(key) is not None
 
 
-def rank(change: KeyChange) -> tuple[str, int] | None:
+def ordering_group(change: KeyChange) -> tuple[str, int] | None:
     """Ranked puts may share a transaction only if this is equal. None: the change may share any transaction."""
     if change.value is None:
         return None
@@ -51,13 +51,13 @@ def rank(change: KeyChange) -> tuple[str, int] | None:
     return ("lease", change.lease) if change.lease else None
 
 
-def replay(ranked: Iterable[KeyChange]) -> list[KeyChange]:
+def recreate_in_order(ordered_keys: Iterable[KeyChange]) -> list[KeyChange]:
     """The changes that recreate these keys in the order of both their revisions.
 
     An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no
     waiter is ever at the head of its queue.
     """
-    keys = sorted(ranked, key=attrgetter("create_revision"))
+    keys = sorted(ordered_keys, key=attrgetter("create_revision"))
     puts = [key._replace(mod_revision=key.create_revision) for key in keys]
     puts += [key for key in keys if key.mod_revision > key.create_revision]
     return [
@@ -66,21 +66,21 @@ def replay(ranked: Iterable[KeyChange]) -> list[KeyChange]:
     ]
 
 
-def batches(changes: Iterable[KeyChange], steps: int = MAX_STEPS) -> Iterator[list[KeyChange]]:
+def split_into_batches(changes: Iterable[KeyChange], max_steps: int = MAX_STEPS) -> Iterator[list[KeyChange]]:
     """Split changes into transactions, in order.
 
     Of consecutive puts of a key in one transaction, only the last is kept.
     """
     batch: dict[bytes, KeyChange] = {}
-    size, batch_rank = 0, None
+    size, batch_group = 0, None
     for change in changes:
-        more, own_rank = len(change.key) + len(change.value or b""), rank(change)
-        is_full = len(batch) == steps or size + more > BATCH_BYTES
+        change_bytes, group = len(change.key) + len(change.value or b""), ordering_group(change)
+        is_full = len(batch) == max_steps or size + change_bytes > BATCH_BYTES
         is_recreated = change.key in batch and batch[change.key].value is None
-        if batch and (is_full or is_recreated or (own_rank and batch_rank and own_rank != batch_rank)):
+        if batch and (is_full or is_recreated or (group and batch_group and group != batch_group)):
             yield list(batch.values())
-            batch, size, batch_rank = {}, 0, None
+            batch, size, batch_group = {}, 0, None
         batch[change.key] = change
-        size, batch_rank = size + more, own_rank or batch_rank
+        size, batch_group = size + change_bytes, group or batch_group
     if batch:
         yield list(batch.values())

@@ -17,19 +17,19 @@ from danube_raft.errors import InvalidArgument, PermissionDenied, ProtocolVersio
 from danube_raft.kv.accounts import ROOT, Permission
 from danube_raft.wire.byte_key import key_bytes
 
-from ..output import printable
-from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdFailed, EtcdMethod, Message, binary
+from ..output import escape_controls
+from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdFailed, EtcdMethod, Message, decode_bytes_field
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
     from .etcd_client import EtcdClient
 
-STATUS = EtcdMethod("/etcdserverpb.Auth/AuthStatus", "auth/status")
-USERS = EtcdMethod("/etcdserverpb.Auth/UserList", "auth/user/list")
-USER = EtcdMethod("/etcdserverpb.Auth/UserGet", "auth/user/get")
-ROLES = EtcdMethod("/etcdserverpb.Auth/RoleList", "auth/role/list")
-ROLE = EtcdMethod("/etcdserverpb.Auth/RoleGet", "auth/role/get")
+AUTH_STATUS = EtcdMethod("/etcdserverpb.Auth/AuthStatus", "auth/status")
+USER_LIST = EtcdMethod("/etcdserverpb.Auth/UserList", "auth/user/list")
+USER_GET = EtcdMethod("/etcdserverpb.Auth/UserGet", "auth/user/get")
+ROLE_LIST = EtcdMethod("/etcdserverpb.Auth/RoleList", "auth/role/list")
+ROLE_GET = EtcdMethod("/etcdserverpb.Auth/RoleGet", "auth/role/get")
 
 T = TypeVar("T")
 Roles = dict[str, frozenset[Permission]]
@@ -52,10 +52,10 @@ class UserCopy:
     def synchronize(self) -> None:
         """Copy the current users and roles."""
         self._not_copied = {}
-        is_enabled, found = self._is_enabled(), {}
+        is_enabled, copy_result = self._is_auth_enabled(), {}
         try:
             roles, users = self._read()
-            found = self._write(roles, users) if roles or users else {}
+            copy_result = self._write(roles, users) if roles or users else {}
         except EtcdFailed as error:
             if error.code == PERMISSION_DENIED:
                 is_enabled = True
@@ -65,9 +65,9 @@ class UserCopy:
         except (PermissionDenied, ProtocolVersion) as error:
             self._not_copied["users and roles"] = error.message
         self.report = {}
-        if found or self._not_copied:
+        if copy_result or self._not_copied:
             empty: dict[str, Any] = {"users": [], "roles": [], "need_password": []}
-            self.report = empty | found | {"not_copied": self._not_copied, "enabled_in_etcd": is_enabled}
+            self.report = empty | copy_result | {"not_copied": self._not_copied, "enabled_in_etcd": is_enabled}
 
     def lines(self) -> Iterator[str]:
         """The report as text."""
@@ -75,8 +75,10 @@ class UserCopy:
         if not report:
             return
         yield f"users {len(report['users'])}, roles {len(report['roles'])}"
-        yield from (printable(f"not copied: {what}: {why}") for what, why in report["not_copied"].items())
-        if names := printable(", ".join(report["need_password"])):
+        yield from (
+            escape_controls(f"not copied: {subject}: {reason}") for subject, reason in report["not_copied"].items()
+        )
+        if names := escape_controls(", ".join(report["need_password"])):
             yield f"users without a password: {names}; unless they use certificates, run `danube-raft user password set USER`"
         yield {
             True: "authentication is enabled in etcd; the import does not enable it here, `danube-raft auth enable` does",
@@ -84,9 +86,9 @@ class UserCopy:
             None: "etcd does not report whether authentication is enabled; the import does not enable it here",
         }[report["enabled_in_etcd"]]
 
-    def _is_enabled(self) -> bool | None:
+    def _is_auth_enabled(self) -> bool | None:
         try:
-            return bool(self._source.call(STATUS).get("enabled"))
+            return bool(self._source.call(AUTH_STATUS).get("enabled"))
         except EtcdFailed:
             # etcd 3.4 lacks this call.
             return None
@@ -95,73 +97,76 @@ class UserCopy:
         call = self._source.call
         # etcd reports a made-up permission for the role root.
         roles = {
-            name: frozenset(map(_permission, () if name == ROOT else call(ROLE, role=name).get("perm", ())))
-            for name in call(ROLES).get("roles", ())
+            name: frozenset(map(_parse_permission, () if name == ROOT else call(ROLE_GET, role=name).get("perm", ())))
+            for name in call(ROLE_LIST).get("roles", ())
         }
-        names = call(USERS).get("users", ())
-        return roles, {name: frozenset(call(USER, name=name).get("roles", ())) for name in names}
+        names = call(USER_LIST).get("users", ())
+        return roles, {name: frozenset(call(USER_GET, name=name).get("roles", ())) for name in names}
 
     def _write(self, roles: Roles, users: Users) -> dict[str, Any]:
         store = self._store
         if not store.whoami()["admin"]:
             raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
-        roles_here = {
+        local_roles = {
             name: frozenset(
-                Permission(key_bytes(each["key"]), key_bytes(each["end"] or ""), each["access"]) for each in found
+                Permission(key_bytes(permission["key"]), key_bytes(permission["end"] or ""), permission["access"])
+                for permission in permissions
             )
-            for name, found in store.roles().items()
+            for name, permissions in store.roles().items()
         }
-        users_here = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
-        copied_roles = self._copy("role", roles, roles_here, self._written_roles, self._change_role)
-        usable = {ROOT, *copied_roles}
-        wanted = {name: granted & usable for name, granted in users.items()}
-        for name, granted in users.items():
+        local_users = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
+        copied_roles = self._copy("role", roles, local_roles, self._written_roles, self._change_role)
+        usable_roles = {ROOT, *copied_roles}
+        desired = {name: user_roles & usable_roles for name, user_roles in users.items()}
+        for name, user_roles in users.items():
             # A user who already has the kept role keeps it.
-            wanted[name] |= granted & users_here.get(name, frozenset())
-            if withheld := ", ".join(sorted(granted - wanted[name])):
+            desired[name] |= user_roles & local_users.get(name, frozenset())
+            if withheld := ", ".join(sorted(user_roles - desired[name])):
                 self._not_copied[f"roles of user {name}"] = f"{withheld} would grant different permissions than in etcd"
-        copied_users = self._copy("user", wanted, users_here, self._written_users, self._change_user)
-        here = store.users()
+        copied_users = self._copy("user", desired, local_users, self._written_users, self._change_user)
+        current_users = store.users()
         return {
             "users": copied_users,
             "roles": copied_roles,
-            "need_password": [name for name in users if name in here and not here[name].get("has_password")],
+            "need_password": [
+                name for name in users if name in current_users and not current_users[name].get("has_password")
+            ],
         }
 
     def _copy(
         self,
         kind: str,
-        wanted: Mapping[str, frozenset[T]],
-        here: Mapping[str, frozenset[T]],
+        desired: Mapping[str, frozenset[T]],
+        local: Mapping[str, frozenset[T]],
         written: dict[str, frozenset[T]],
-        change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
+        apply_change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
     ) -> list[str]:
         """Make the users or the roles here equal to etcd's where that is allowed.
 
         Returns the names that are equal now.
         """
-        equal = []
-        for name in sorted(wanted.keys() | written.keys()):
-            old, new = here.get(name), wanted.get(name, frozenset())
-            if old is None and name not in wanted:
+        matching_names = []
+        for name in sorted(desired.keys() | written.keys()):
+            old, new = local.get(name), desired.get(name, frozenset())
+            if old is None and name not in desired:
                 continue
             if old != new:
                 if old not in (None, written.get(name)):
                     self._not_copied[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
                     continue
                 try:
-                    change(name, old, new)
+                    apply_change(name, old, new)
                 except InvalidArgument as error:
                     self._not_copied[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
                     continue
                 written[name] = new
-            if name in wanted:
-                equal.append(name)
+            if name in desired:
+                matching_names.append(name)
             else:
                 self._not_copied[f"removal of {kind} {name}"] = (
                     "it remains in this cluster, without the grants that the import had added"
                 )
-        return equal
+        return matching_names
 
     def _change_role(self, name: str, old: frozenset[Permission] | None, new: frozenset[Permission]) -> None:
         if old is None:
@@ -180,7 +185,7 @@ class UserCopy:
             self._store.grant_role(name, role)
 
 
-def _permission(found: Message) -> Permission:
-    key, end = binary(found.get("key", b"")), binary(found.get("range_end", b""))
+def _parse_permission(message: Message) -> Permission:
+    key, end = decode_bytes_field(message.get("key", b"")), decode_bytes_field(message.get("range_end", b""))
     # Older versions of etcd accept an empty key as the start of a range.
-    return Permission(key or (b"\0" if end else b""), end, found.get("permType", "READ").lower())
+    return Permission(key or (b"\0" if end else b""), end, message.get("permType", "READ").lower())

@@ -4,9 +4,9 @@ The writes of a restore push old revisions out of the history, possibly includin
 keys are therefore saved before the first write, and the file is deleted when the restore is complete. The file is read
 only if the revision is compacted.
 
-Format: a MessagePack stream of `Version` tuples, then the SHA-256 of `_COMPLETE` and that stream. Only the owner can
-read the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values are
-correct, but it may lack keys, because that release read revisions in the gap of an imported history.
+Format: a MessagePack stream of `KeyVersion` tuples, then the SHA-256 of `_CHECKSUM_PREFIX` and that stream. Only the
+owner can read the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values
+are correct, but it may lack keys, because that release read revisions in the gap of an imported history.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from tempfile import NamedTemporaryFile
 import msgpack
 
 from ..output import warn
-from .plan import Version
+from .plan import KeyVersion
 
 _FORMAT = 1
 _CHECKSUM_BYTES = 32
-_COMPLETE = b"complete"
+_CHECKSUM_PREFIX = b"complete"
 
 
 class Checkpoint:
     """The file for one restore, in `$XDG_STATE_HOME/danube-raft`."""
 
     def __init__(self, cluster_id: int, prefix: bytes, exact: bool, revision: int) -> None:
-        state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 -- `Path.home` raises for a user without a home
+        state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 -- `Path.home` raises for a user without a home
         name = sha256(msgpack.packb((_FORMAT, cluster_id, prefix, exact))).hexdigest()[:16]
-        self.path = Path(state, "danube-raft", f"restore-{name}-{revision}")
+        self.path = Path(state_dir, "danube-raft", f"restore-{name}-{revision}")
 
-    def load(self) -> tuple[list[Version], bool] | None:
+    def load(self) -> tuple[list[KeyVersion], bool] | None:
         """Return the saved keys and whether the checkpoint is a legacy checkpoint, or None if it is missing or corrupt."""
         try:
             data = self.path.read_bytes()
         except OSError:
             return None
-        content, checksum = memoryview(data)[:-_CHECKSUM_BYTES], sha256(_COMPLETE)
+        content, checksum = memoryview(data)[:-_CHECKSUM_BYTES], sha256(_CHECKSUM_PREFIX)
         checksum.update(content)
         is_legacy = checksum.digest() != data[-_CHECKSUM_BYTES:]
         if is_legacy and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
@@ -49,11 +49,11 @@ class Checkpoint:
             return None
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(content)
-        return [Version(*fields) for fields in unpacker], is_legacy
+        return [KeyVersion(*fields) for fields in unpacker], is_legacy
 
-    def save(self, versions: list[Version]) -> None:
+    def save(self, versions: list[KeyVersion]) -> None:
         """Write the checkpoint. A failure is only a warning, because the restore works without it."""
-        pack, checksum = msgpack.Packer().pack, sha256(_COMPLETE)
+        pack, checksum = msgpack.Packer().pack, sha256(_CHECKSUM_PREFIX)
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with NamedTemporaryFile(dir=self.path.parent, prefix=".restore-") as file:

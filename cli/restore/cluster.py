@@ -30,12 +30,12 @@ from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.revision_order import is_queue_item
-from .plan import Action, KeyRestore, Plan, Skip, Version
+from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason
 from .undo import HistoryLimits
 
 PAGE_KEYS = 2_000
 _COUNTER_VALUE = re.compile(rb"[0-9]{1,16}")
-_ERRORS_OF_ONE_KEY = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
+_PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
 
 
@@ -43,7 +43,7 @@ _ERRORS_OF_ONE_KEY = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestT
 class Tally:
     """The progress of a restore."""
 
-    done: dict[Action, int] = field(default_factory=lambda: dict.fromkeys(Action, 0))
+    done: dict[RestoreAction, int] = field(default_factory=lambda: dict.fromkeys(RestoreAction, 0))
     conflicts: list[bytes] = field(default_factory=list)
     """The keys that a client changed after the preview."""
     rejected: dict[bytes, str] = field(default_factory=dict)
@@ -59,12 +59,12 @@ class Tally:
         return len(self.conflicts) + len(self.rejected)
 
 
-def version_of(record: Record, is_counter: bool = False) -> Version:
+def record_to_version(record: Record, is_counter: bool = False) -> KeyVersion:
     """The fields of a record that a restore needs."""
-    return Version(key_bytes(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
+    return KeyVersion(key_bytes(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
 
 
-class Scope:
+class RestoreScope:
     """The keys to restore: one key if `exact` is set, or else all keys that start with `prefix`."""
 
     def __init__(self, store: MetadataStore, prefix: str | bytes, exact: bool) -> None:
@@ -73,26 +73,26 @@ class Scope:
         self.exact = exact
         self.status = store.status()
 
-    def at(self, revision: int) -> Iterator[Version]:
+    def versions_at(self, revision: int) -> Iterator[KeyVersion]:
         """Yield the keys as they were at `revision`. Raises Compacted or FutureRevision.
 
         No key is marked as a counter, because a counter of this cluster still exists and has not moved back.
         """
         if self.exact:
-            return map(version_of, self._one(revision))
+            return map(record_to_version, self._read_exact_key(revision))
         pages = self.store.pages(self.prefix, revision=revision, consistency="linearizable")
-        return map(version_of, chain.from_iterable(pages))
+        return map(record_to_version, chain.from_iterable(pages))
 
-    def current(self) -> Iterator[Version]:
+    def current_versions(self) -> Iterator[KeyVersion]:
         """Yield the current keys."""
-        for record in self._one(None) if self.exact else self._all():
-            yield version_of(record, self._is_counter(record))
+        for record in self._read_exact_key(None) if self.exact else self._read_prefix():
+            yield record_to_version(record, self._is_counter(record))
 
-    def _one(self, revision: int | None) -> Iterator[Record]:
+    def _read_exact_key(self, revision: int | None) -> Iterator[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
         return iter(() if record is None else (record,))
 
-    def _all(self) -> Iterator[Record]:
+    def _read_prefix(self) -> Iterator[Record]:
         """The pages are not pinned to one revision, because a busy cluster would compact it during a long listing."""
         start: AnyKey = self.prefix
         end = prefix_end(self.prefix)
@@ -128,53 +128,53 @@ class Scope:
             return set()
 
 
-def write(scope: Scope, plan: Plan, result: Tally, report: Callable[[int], None]) -> None:
-    """Write the changes of `plan`, and keep `result` up to date. `report` receives the number of processed keys."""
-    groups = list(_groups(plan.changes))
-    result.unconfirmed.extend(chain.from_iterable(groups))
+def write_plan(scope: RestoreScope, plan: RestorePlan, tally: Tally, on_progress: Callable[[int], None]) -> None:
+    """Write the changes of `plan`, and keep `tally` up to date. `on_progress` receives the number of processed keys."""
+    groups = list(_split_into_groups(plan.changes))
+    tally.unconfirmed.extend(chain.from_iterable(groups))
 
     def on_result(_: Txn, is_written: Outcome) -> None:
-        change = result.unconfirmed.popleft()
+        change = tally.unconfirmed.popleft()
         if is_written:
-            result.done[change.action] += 1
+            tally.done[change.action] += 1
         else:
-            result.conflicts.append(change.key)
-        report(len(plan.changes) - len(result.unconfirmed))
+            tally.conflicts.append(change.key)
+        on_progress(len(plan.changes) - len(tally.unconfirmed))
 
     def on_error(_: Txn, error: DanubeRaftError) -> None:
-        if not isinstance(error, _ERRORS_OF_ONE_KEY):
+        if not isinstance(error, _PER_KEY_ERRORS):
             raise error
-        key = result.unconfirmed.popleft().key
-        result.rejected[key] = error.message
+        key = tally.unconfirmed.popleft().key
+        tally.rejected[key] = error.message
         if isinstance(error, LeaseNotFound):
-            plan.skip(Skip.EXPIRED_LEASE, key)
-        report(len(plan.changes) - len(result.unconfirmed))
+            plan.skip(SkipReason.EXPIRED_LEASE, key)
+        on_progress(len(plan.changes) - len(tally.unconfirmed))
 
     for group in groups:
-        scope.store.txn_many(map(partial(_guarded, scope), group), on_result=on_result, on_error=on_error)
+        scope.store.txn_many(map(partial(_guarded_txn, scope), group), on_result=on_result, on_error=on_error)
 
 
-def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
+def _split_into_groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
     """Split the changes into groups that may be applied in any order.
 
     The items of a queue come last, in their original order.
     """
-    unordered, queued = [], []
+    unordered, queue_items = [], []
     for change in changes:
-        if change.wanted is not None and is_queue_item(change.key):
-            queued.append((change.wanted.mod_revision, change))
+        if change.target is not None and is_queue_item(change.key):
+            queue_items.append((change.target.mod_revision, change))
         else:
             unordered.append(change)
     yield unordered
-    yield from ([change] for _, change in sorted(queued))
+    yield from ([change] for _, change in sorted(queue_items))
 
 
-def _guarded(scope: Scope, change: KeyRestore) -> Txn:
-    key, wanted, current = Key(to_key(change.key)), change.wanted, change.current
+def _guarded_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
+    key, target, current = Key(to_key(change.key)), change.target, change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
-    if wanted is None:
+    if target is None:
         return when(guard).then(key.delete())
     if change.keeps_lease and scope.status.get("feature_level", 1) >= 2:
         # The lease of a TTL cannot be named in a put. Feature level 1 lacks `keep_lease`.
-        return when(guard).then(key.put(wanted.value, keep_lease=True))
-    return when(guard).then(key.put(wanted.value, lease=wanted.lease))
+        return when(guard).then(key.put(target.value, keep_lease=True))
+    return when(guard).then(key.put(target.value, lease=target.lease))

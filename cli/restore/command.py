@@ -9,26 +9,30 @@ from typing import Annotated
 
 import typer
 
-from ..options import Settings, key_of, plain_option, with_settings
+from ..options import Settings, option_without_env, parse_key_argument, with_settings
 from .past_state import BackupOption, RevisionOption
 
 
 @with_settings(timeout="30s")
 def restore(
     settings: Settings,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=key_of)],
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=parse_key_argument)
+    ],
     revision: RevisionOption = None,
     backup: BackupOption = None,
-    exact: Annotated[bool, plain_option(None, "Treat PREFIX as a single key.", "--exact")] = False,
+    exact: Annotated[bool, option_without_env(None, "Treat PREFIX as a single key.", "--exact")] = False,
     only_missing: Annotated[
-        bool, plain_option(None, "Create missing keys; do not change or delete any key.", "--only-missing")
+        bool, option_without_env(None, "Create missing keys; do not change or delete any key.", "--only-missing")
     ] = False,
     include_leased: Annotated[
         bool,
-        plain_option(None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"),
+        option_without_env(
+            None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"
+        ),
     ] = False,
-    dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
-    yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
+    dry_run: Annotated[bool, option_without_env(None, "List every change and write nothing.", "--dry-run")] = False,
+    yes: Annotated[bool, option_without_env(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
 ) -> None:
     """Restore keys from an earlier revision or a backup.
 
@@ -52,6 +56,6 @@ def restore(
             "specify the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a whole "
             "cluster, use `danube-raft node recover --from SNAPSHOT`"
         )
-    from .procedure import RestoreOptions, run
+    from .procedure import RestoreOptions, run_restore
 
-    run(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes))
+    run_restore(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes))

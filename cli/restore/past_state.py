@@ -14,7 +14,7 @@ import typer
 
 from ..commands import stream
 from ..exit_codes import FAILED
-from ..options import plain_option
+from ..options import option_without_env
 from ..output import fail, warn
 from ..progress import ProgressBar
 
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 RevisionOption = Annotated[
     int | None,
-    plain_option("N", "Read the keys as they were at revision N.", "--revision", min=1),
+    option_without_env("N", "Read the keys as they were at revision N.", "--revision", min=1),
 ]
 BackupOption = Annotated[
     Path | None,
-    plain_option(
+    option_without_env(
         "BACKUP",
         "Read the keys from this backup of danube-raft or etcd; `-` reads stdin.",
         "--from",
@@ -37,7 +37,7 @@ BackupOption = Annotated[
 
 
 @contextmanager
-def explained_revision(revision: int | None) -> Iterator[None]:
+def explain_revision_errors(revision: int | None) -> Iterator[None]:
     """Exit with the remedy if the cluster cannot read `revision`."""
     from danube_raft.errors import Compacted, FutureRevision
 
@@ -65,13 +65,13 @@ class Backup:
     def __init__(self, file: Path, revision: int | None) -> None:
         from danube_raft.offline.saved_snapshot import load_any
 
-        with stream.read(file) as path, ProgressBar("reading the backup", 100) as progress:
+        with stream.staged_input(file) as path, ProgressBar("reading the backup", 100) as progress:
             with path.open("rb") as content:
                 if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
                     raise typer.BadParameter(
                         f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft import`"
                     )
-            loaded = load_any(path, progress.reach)
+            loaded = load_any(path, progress.set_done)
         for text in (*loaded.warnings, *(f"not read from the backup: {each}" for each in loaded.unsupported)):
             warn(text)
         self._machine = loaded.machine
@@ -79,7 +79,7 @@ class Backup:
         self.cluster_id = loaded.meta.cluster_id
         """0 if etcd wrote the file."""
         self.revision = revision or history.revision
-        self.unreadable = loaded.unsupported_keys
+        self.unsupported_keys = loaded.unsupported_keys
         """The keys of an etcd backup that `records` omits, because the store cannot hold them."""
         if not history.oldest_revision <= self.revision <= history.revision:
             cause = "is compacted" if self.revision < history.revision else "is newer than the backup"

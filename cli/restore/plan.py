@@ -22,14 +22,14 @@ from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, US
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_LEASE
 
 from ..migrate.counters import COUNTER_MAX
-from ..migrate.dump_format import is_user, refusal
+from ..migrate.dump_format import is_user_record, rejection_reason
 
 _COUNTERS, _MARKS, _USERS, _USER_COPIES = (
     each.encode() for each in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
 )
 
 
-class Version(NamedTuple):
+class KeyVersion(NamedTuple):
     """A key at one point in time."""
 
     key: bytes
@@ -39,7 +39,7 @@ class Version(NamedTuple):
     is_counter: bool = False
 
 
-class Action(StrEnum):
+class RestoreAction(StrEnum):
     """What a restore does to a key."""
 
     CREATE = "create"
@@ -47,7 +47,7 @@ class Action(StrEnum):
     DELETE = "delete"
 
 
-class Skip(StrEnum):
+class SkipReason(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
     EXPIRED_LEASE = (
@@ -64,145 +64,153 @@ class Skip(StrEnum):
 
 
 class KeyRestore(NamedTuple):
-    """One guarded write. `wanted` is None for a delete, and `current` is None for a create."""
+    """One guarded write. `target` is None for a delete, and `current` is None for a create."""
 
     key: bytes
-    wanted: Version | None
-    current: Version | None
+    target: KeyVersion | None
+    current: KeyVersion | None
 
     @property
-    def action(self) -> Action:
+    def action(self) -> RestoreAction:
         """Whether this creates, changes or deletes the key."""
-        if self.wanted is None:
-            return Action.DELETE
-        return Action.CREATE if self.current is None else Action.CHANGE
+        if self.target is None:
+            return RestoreAction.DELETE
+        return RestoreAction.CREATE if self.current is None else RestoreAction.CHANGE
 
     @property
     def keeps_lease(self) -> bool:
         """Whether the key has a lease now, and has the same lease afterwards."""
-        return self.wanted is not None and self.current is not None and self.wanted.lease == self.current.lease != 0
+        return self.target is not None and self.current is not None and self.target.lease == self.current.lease != 0
 
     @property
-    def takes_from_lease(self) -> bool:
+    def detaches_lease(self) -> bool:
         """Whether the key has a lease now, and loses it."""
         return self.current is not None and self.current.lease != 0 and not self.keeps_lease
 
 
 @dataclass
-class Plan:
+class RestorePlan:
     """The writes of a restore, and the keys that it leaves alone."""
 
     changes: list[KeyRestore] = field(default_factory=list)
     counters: dict[str, int] = field(default_factory=dict)
     """The value to advance to, by counter name."""
-    skipped: dict[Skip, list[bytes]] = field(default_factory=dict)
+    skipped: dict[SkipReason, list[bytes]] = field(default_factory=dict)
     unchanged: int = 0
 
-    def skip(self, reason: Skip, key: bytes) -> None:
+    def skip(self, reason: SkipReason, key: bytes) -> None:
         """Record that `key` is left as it is."""
         self.skipped.setdefault(reason, []).append(key)
 
-    def skip_deletes(self, reason: Skip) -> None:
+    def skip_deletes(self, reason: SkipReason) -> None:
         """Leave every key that the plan would delete as it is."""
         for change in self.changes:
-            if change.action is Action.DELETE:
+            if change.action is RestoreAction.DELETE:
                 self.skip(reason, change.key)
-        self.changes = [change for change in self.changes if change.action is not Action.DELETE]
+        self.changes = [change for change in self.changes if change.action is not RestoreAction.DELETE]
 
 
 class LeaseRule(NamedTuple):
     """Decides whether a key can leave its current lease, and return to the lease that it had."""
 
-    alive: Container[int]
+    alive_leases: Container[int]
     is_same_cluster: bool
     """Another cluster's lease ID may name an unrelated lease here. It counts only if the key still has it."""
     include_leased: bool = False
 
-    def obstacle(self, change: KeyRestore) -> Skip | None:
+    def skip_reason(self, change: KeyRestore) -> SkipReason | None:
         """The reason why the leases forbid this change, if there is one."""
-        lease = 0 if change.wanted is None else change.wanted.lease
-        if lease and not change.keeps_lease and not (self.is_same_cluster and lease in self.alive):
-            return Skip.EXPIRED_LEASE
-        return Skip.OTHER_LEASE if change.takes_from_lease and not self.include_leased else None
+        lease = 0 if change.target is None else change.target.lease
+        if lease and not change.keeps_lease and not (self.is_same_cluster and lease in self.alive_leases):
+            return SkipReason.EXPIRED_LEASE
+        return SkipReason.OTHER_LEASE if change.detaches_lease and not self.include_leased else None
 
 
-def compare(
-    wanted: Iterable[Version],
-    current: Iterable[Version],
+def build_plan(
+    target_versions: Iterable[KeyVersion],
+    current_versions: Iterable[KeyVersion],
     leases: LeaseRule,
     *,
     only_missing: bool = False,
-    unreadable: Container[bytes] = (),
-) -> Plan:
-    """Plan the restore of `wanted` over `current`. Both must be in key order.
+    unsupported_keys: Container[bytes] = (),
+) -> RestorePlan:
+    """Plan the restore of `target_versions` over `current_versions`. Both must be in key order.
 
-    The `unreadable` keys exist in the source, but are too large to be in `wanted`.
+    The `unsupported_keys` keys exist in the source, but are too large to be in `target_versions`.
     """
-    plan = Plan()
-    for change in _paired(wanted, current):
-        key, old, new = change
-        if key.startswith(_MARKS) or (only_missing and new is not None):
+    plan = RestorePlan()
+    for change in _join_by_key(target_versions, current_versions):
+        key, target, current = change
+        if key.startswith(_MARKS) or (only_missing and current is not None):
             # Advancing a counter creates its mark.
             continue
-        if old is not None and new is not None and (old.value, old.lease) == (new.value, new.lease):
+        if (
+            target is not None
+            and current is not None
+            and (target.value, target.lease) == (current.value, current.lease)
+        ):
             plan.unchanged += 1
-        elif old is None and key in unreadable:
-            plan.skip(Skip.TOO_LARGE, key)
-        elif (old is not None and old.is_counter) or (new is not None and new.is_counter):
-            _compare_counter(plan, change)
-        elif reason := _obstacle(change, leases):
+        elif target is None and key in unsupported_keys:
+            plan.skip(SkipReason.TOO_LARGE, key)
+        elif (target is not None and target.is_counter) or (current is not None and current.is_counter):
+            _plan_counter(plan, change)
+        elif reason := _skip_reason(change, leases):
             plan.skip(reason, key)
         else:
             plan.changes.append(change)
     return plan
 
 
-def _paired(wanted: Iterable[Version], current: Iterable[Version]) -> Iterator[KeyRestore]:
+def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterable[KeyVersion]) -> Iterator[KeyRestore]:
     """Join two sorted listings on their keys."""
-    olds, news = iter(wanted), iter(current)
-    old, new = next(olds, None), next(news, None)
-    while old is not None or new is not None:
-        if old is not None and (new is None or old.key < new.key):
-            yield KeyRestore(old.key, old, None)
-            old = next(olds, None)
-        elif new is not None and (old is None or new.key < old.key):
-            yield KeyRestore(new.key, None, new)
-            new = next(news, None)
-        elif old is not None:
-            yield KeyRestore(old.key, old, new)
-            old, new = next(olds, None), next(news, None)
+    targets, currents = iter(target_versions), iter(current_versions)
+    target, current = next(targets, None), next(currents, None)
+    while target is not None or current is not None:
+        if target is not None and (current is None or target.key < current.key):
+            yield KeyRestore(target.key, target, None)
+            target = next(targets, None)
+        elif current is not None and (target is None or current.key < target.key):
+            yield KeyRestore(current.key, None, current)
+            current = next(currents, None)
+        elif target is not None:
+            yield KeyRestore(target.key, target, current)
+            target, current = next(targets, None), next(currents, None)
 
 
-def _compare_counter(plan: Plan, change: KeyRestore) -> None:
-    key, old, new = change
-    if old is None or not old.is_counter or (new is not None and new.is_counter and int(new.value) > int(old.value)):
-        plan.skip(Skip.COUNTER, key)
-    elif (new is not None and not new.is_counter) or int(old.value) > COUNTER_MAX:
-        plan.skip(Skip.COUNTER_CONFLICT, key)
+def _plan_counter(plan: RestorePlan, change: KeyRestore) -> None:
+    key, target, current = change
+    if (
+        target is None
+        or not target.is_counter
+        or (current is not None and current.is_counter and int(current.value) > int(target.value))
+    ):
+        plan.skip(SkipReason.COUNTER, key)
+    elif (current is not None and not current.is_counter) or int(target.value) > COUNTER_MAX:
+        plan.skip(SkipReason.COUNTER_CONFLICT, key)
     else:
-        plan.counters[key.removeprefix(_COUNTERS).decode()] = int(old.value)
+        plan.counters[key.removeprefix(_COUNTERS).decode()] = int(target.value)
 
 
 def is_lock_key(key: bytes, lease: int) -> bool:
     """Whether the last segment of `key` is its lease ID: decimal for native locks, signed hexadecimal for etcd's."""
-    signed = lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
-    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed))
+    signed_id = lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
+    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed_id))
 
 
-def is_too_large(version: Version) -> bool:
+def is_too_large(version: KeyVersion) -> bool:
     """Whether no request can write this version. Only a migration from etcd creates such versions."""
-    return refusal(version.key, len(version.key) + len(version.value)) is not None
+    return rejection_reason(version.key, len(version.key) + len(version.value)) is not None
 
 
-def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
-    key, old, new = change
-    for version in (old, new):
+def _skip_reason(change: KeyRestore, leases: LeaseRule) -> SkipReason | None:
+    key, target, current = change
+    for version in (target, current):
         if version is None:
             continue
-        if key.startswith(_USERS) or (key.startswith(_USER_COPIES) and is_user(version.value)):
-            return Skip.USER
+        if key.startswith(_USERS) or (key.startswith(_USER_COPIES) and is_user_record(version.value)):
+            return SkipReason.USER
         if is_lock_key(key, version.lease):
-            return Skip.LOCK
-    if old is not None and is_too_large(old):
-        return Skip.TOO_LARGE
-    return leases.obstacle(change)
+            return SkipReason.LOCK
+    if target is not None and is_too_large(target):
+        return SkipReason.TOO_LARGE
+    return leases.skip_reason(change)

@@ -17,13 +17,13 @@ from danube_raft.wire.byte_key import key_bytes
 from ..exit_codes import FAILED
 from ..migrate import counters
 from ..options import Settings
-from ..output import Format, fail, line, resumable, show_json, shown_key, warn
+from ..output import Format, fail, format_key, print_line, show_json, warn, warn_if_incomplete
 from ..progress import ProgressBar
 from . import preview
 from .checkpoint import Checkpoint
-from .cluster import Scope, Tally, version_of, write
-from .past_state import Backup, explained_revision
-from .plan import LeaseRule, Plan, Skip, Version, compare
+from .cluster import RestoreScope, Tally, record_to_version, write_plan
+from .past_state import Backup, explain_revision_errors
+from .plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
 from .undo import undo_limits
 
 
@@ -43,22 +43,22 @@ class RestoreOptions(NamedTuple):
 class RestoreSource(NamedTuple):
     """The state to restore. A backup needs no checkpoint."""
 
-    versions: list[Version]
+    versions: list[KeyVersion]
     is_same_cluster: bool = True
     checkpoint: Checkpoint | None = None
-    unreadable: Container[bytes] = ()
+    unsupported_keys: Container[bytes] = ()
     is_legacy_checkpoint: bool = False
 
 
-def run(settings: Settings, options: RestoreOptions) -> None:
+def run_restore(settings: Settings, options: RestoreOptions) -> None:
     """Run the command. Raises typer.Exit if the user declines or a previewed change is not applied."""
     is_json = settings.format() is Format.JSON
     with settings.store(raw=True) as store:
-        scope = Scope(store, options.prefix, options.exact)
+        scope = RestoreScope(store, options.prefix, options.exact)
         # Millions of tuples without cycles would trigger the garbage collector again and again.
         with collector_paused():
             source = _read_source(scope, options)
-            plan = _plan(scope, source, options)
+            plan = _plan_restore(scope, source, options)
         limits = undo_limits(plan, scope.history_limits())
         if options.dry_run and is_json:
             show_json(preview.plan_fields(plan, limits))
@@ -68,26 +68,26 @@ def run(settings: Settings, options: RestoreOptions) -> None:
             sys.stdout.flush()
         if options.dry_run:
             return
-        result = Tally()
+        tally = Tally()
         if plan.changes or plan.counters:
             if not options.yes:
                 _confirm()
-            _write(settings, scope, source, plan, result)
-    if source.checkpoint is not None and not result.failures:
+            _apply_plan(settings, scope, source, plan, tally)
+    if source.checkpoint is not None and not tally.failures:
         source.checkpoint.delete()
     if is_json:
-        show_json(preview.result_fields(plan, result))
+        show_json(preview.result_fields(plan, tally))
     else:
-        for text in preview.result_lines(plan, result):
-            line(text)
-    if result.failures:
+        for text in preview.result_lines(plan, tally):
+            print_line(text)
+    if tally.failures:
         fail(
-            f"{result.failures:,} of the previewed changes were not applied; run the command again to review them",
+            f"{tally.failures:,} of the previewed changes were not applied; run the command again to review them",
             FAILED,
         )
 
 
-def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
+def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
     cluster_id = scope.status["cluster_id"]
     if options.backup is not None:
         backup = Backup(options.backup, options.revision)
@@ -96,14 +96,14 @@ def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
         return RestoreSource(
             list(_backup_versions(backup, scope)),
             backup.cluster_id == cluster_id,
-            unreadable=backup.unreadable,
+            unsupported_keys=backup.unsupported_keys,
         )
     assert options.revision is not None
     checkpoint = Checkpoint(cluster_id, key_bytes(scope.prefix), scope.exact, options.revision)
-    with explained_revision(options.revision):
+    with explain_revision_errors(options.revision):
         try:
             with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:
-                versions, is_legacy = list(_counted(scope.at(options.revision), progress)), False
+                versions, is_legacy = list(_with_progress(scope.versions_at(options.revision), progress)), False
         except Compacted:
             if (saved := checkpoint.load()) is None:
                 raise
@@ -111,30 +111,34 @@ def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
     return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy)
 
 
-def _backup_versions(backup: Backup, scope: Scope) -> Iterator[Version]:
+def _backup_versions(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
     records = backup.records(scope.prefix)
     for record in takewhile(lambda each: each.key == scope.prefix, records) if scope.exact else records:
-        yield version_of(record, backup.is_counter(record.key))
+        yield record_to_version(record, backup.is_counter(record.key))
 
 
-def _plan(scope: Scope, source: RestoreSource, options: RestoreOptions) -> Plan:
+def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOptions) -> RestorePlan:
     if not source.versions and not scope.exact:
-        where = "in the backup" if options.backup else f"at revision {options.revision}"
-        warn(f"no key starts with {shown_key(scope.prefix)} {where}")
+        source_text = "in the backup" if options.backup else f"at revision {options.revision}"
+        warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
     has_leases = any(version.lease for version in source.versions)
-    alive = scope.alive_leases() if has_leases else ()
-    leases = LeaseRule(alive, source.is_same_cluster, options.include_leased)
+    alive_leases = scope.alive_leases() if has_leases else ()
+    leases = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
-        current = _counted(scope.current(), progress)
-        plan = compare(
-            source.versions, current, leases, only_missing=options.only_missing, unreadable=source.unreadable
+        current = _with_progress(scope.current_versions(), progress)
+        plan = build_plan(
+            source.versions,
+            current,
+            leases,
+            only_missing=options.only_missing,
+            unsupported_keys=source.unsupported_keys,
         )
     if source.is_legacy_checkpoint:
-        plan.skip_deletes(Skip.LEGACY_CHECKPOINT)
+        plan.skip_deletes(SkipReason.LEGACY_CHECKPOINT)
     return plan
 
 
-def _counted(versions: Iterable[Version], progress: ProgressBar) -> Iterator[Version]:
+def _with_progress(versions: Iterable[KeyVersion], progress: ProgressBar) -> Iterator[KeyVersion]:
     for progress.done, version in enumerate(versions, 1):
         yield version
 
@@ -150,17 +154,19 @@ def _confirm() -> None:
         raise typer.Exit(FAILED)
 
 
-def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, result: Tally) -> None:
+def _apply_plan(
+    settings: Settings, scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: Tally
+) -> None:
     if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
-    result.start_revision = scope.store.revision(consistency="linearizable")
-    print(f"the revision before this run is {result.start_revision}", file=sys.stderr)
-    with resumable("restore"):
+    tally.start_revision = scope.store.revision(consistency="linearizable")
+    print(f"the revision before this run is {tally.start_revision}", file=sys.stderr)
+    with warn_if_incomplete("restore"):
         try:
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:
-                write(scope, plan, result, progress.reach)
-                progress.begin("advancing counters")
+                write_plan(scope, plan, tally, progress.set_done)
+                progress.start_phase("advancing counters")
                 counters.advance(settings, plan.counters)
         except (DanubeRaftError, KeyboardInterrupt):
-            print(*preview.interruption_lines(plan, result), sep="\n", file=sys.stderr)
+            print(*preview.interruption_lines(plan, tally), sep="\n", file=sys.stderr)
             raise

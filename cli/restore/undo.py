@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from danube_raft.kv.record import OVERHEAD_BYTES
 
-from .plan import Plan, is_too_large
+from .plan import RestorePlan, is_too_large
 
 
 class UndoLimit(StrEnum):
@@ -33,15 +33,15 @@ class HistoryLimits(NamedTuple):
     max_bytes: int
 
 
-def undo_limits(plan: Plan, history: HistoryLimits) -> list[UndoLimit]:
+def undo_limits(plan: RestorePlan, history: HistoryLimits) -> list[UndoLimit]:
     """List the reasons why `plan` cannot be undone, assuming that no other client writes."""
     changes = plan.changes
     event_bytes = sum(
-        OVERHEAD_BYTES + len(key) + (0 if wanted is None else len(wanted.value)) for key, wanted, _ in changes
+        OVERHEAD_BYTES + len(key) + (0 if target is None else len(target.value)) for key, target, _ in changes
     )
     applies = {
         UndoLimit.HISTORY: len(changes) > history.max_events or event_bytes > history.max_bytes,
-        UndoLimit.LEASE: any(change.takes_from_lease for change in changes),
+        UndoLimit.LEASE: any(change.detaches_lease for change in changes),
         UndoLimit.TOO_LARGE: any(current is not None and is_too_large(current) for _, _, current in changes),
         UndoLimit.COUNTER: bool(plan.counters),
     }

@@ -22,15 +22,15 @@ from typing import Annotated
 
 import typer
 
-from ..diagnostics.doctor import LOOK_TIMEOUT
-from ..options import Settings, plain_option, with_settings
-from ..output import line
+from ..diagnostics.doctor import DIAGNOSTICS_TIMEOUT
+from ..options import Settings, option_without_env, with_settings
+from ..output import print_line
 
 
-@with_settings("endpoints", "timeout", "key_file", timeout=LOOK_TIMEOUT)
+@with_settings("endpoints", "timeout", "key_file", timeout=DIAGNOSTICS_TIMEOUT)
 def ui(
     settings: Settings,
-    port: Annotated[int, plain_option("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)] = 0,
+    port: Annotated[int, option_without_env("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)] = 0,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Print the URL without opening a browser.")] = False,
 ) -> None:
     """Open the web UI in your browser.
@@ -44,32 +44,32 @@ def ui(
     To run it on a remote host, choose a port and forward it:
       ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
     """
-    from .api import Answers
-    from .server import PageServer
+    from .api import UiApi
+    from .server import UiServer
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) != signal.SIG_IGN:
+            signal.signal(signal_number, signal.default_int_handler)
     with (
         settings.store(raw=True) as store,
-        PageServer(port, Answers(store, settings.endpoints)) as server,
-        ExitStack() as ends,
+        UiServer(port, UiApi(store, settings.endpoints)) as server,
+        ExitStack() as cleanup,
         suppress(KeyboardInterrupt),
     ):
-        line(server.address)
-        if not no_browser and _has_screen():
-            way_in = ends.enter_context(_way_in(server.address))
-            threading.Thread(target=_open, args=(way_in,), daemon=True).start()
+        print_line(server.address)
+        if not no_browser and _has_display():
+            redirect_url = cleanup.enter_context(_redirect_file(server.address))
+            threading.Thread(target=_open_browser, args=(redirect_url,), daemon=True).start()
         server.serve_forever()
 
 
-def _has_screen() -> bool:
+def _has_display() -> bool:
     """Whether a graphical browser is available. Python would fall back to a text browser, which cannot run the UI."""
     return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
 
 
 @contextmanager
-def _way_in(address: str) -> Iterator[str]:
+def _redirect_file(address: str) -> Iterator[str]:
     """Yield the URL of a private temporary file that redirects to the web UI.
 
     The file is in the home directory if possible, and is not hidden, because a sandboxed browser (as on Ubuntu) cannot
@@ -78,14 +78,14 @@ def _way_in(address: str) -> Iterator[str]:
     from tempfile import NamedTemporaryFile
 
     home = os.path.expanduser("~")  # noqa: PTH111 -- Path.home raises for a user without one
-    place = home if os.access(home, os.W_OK) else None
-    with NamedTemporaryFile("w", dir=place, prefix="danube-raft-ui-", suffix=".html") as file:
+    directory = home if os.access(home, os.W_OK) else None
+    with NamedTemporaryFile("w", dir=directory, prefix="danube-raft-ui-", suffix=".html") as file:
         file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><title>danube-raft</title>')
         file.flush()
         yield Path(file.name).as_uri()
 
 
-def _open(address: str) -> None:
+def _open_browser(address: str) -> None:
     import webbrowser
 
     webbrowser.open(address)

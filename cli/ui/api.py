@@ -25,54 +25,54 @@ from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
-from ..diagnostics.checks import HANGS_MS, LEVELS, Result, run_all
+from ..diagnostics.checks import FSYNC_STALL_MS, LEVELS, CheckResult, run_checks
 from ..diagnostics.election_log import election_lines
-from ..diagnostics.survey import SeenNode, Survey, Surveyor
-from ..diagnostics.top import Order, gather
-from ..json_text import value_of
-from ..output import shown_key
+from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
+from ..diagnostics.top import SortColumn, collect_load
+from ..json_text import parse_json
+from ..output import format_key
 from ..restore.plan import is_lock_key
-from .fields import Query, key_field, key_json, number, record_json
+from .fields import Query, key_field, key_json, parse_number, record_json
 from .search import search_page
-from .versions import deleted_keys, version_at, versions_of
+from .versions import deleted_keys, list_versions, version_at
 
-FRESH_S = 1.0
+SURVEY_MAX_AGE_S = 1.0
 """Browser tabs share a survey that is younger than this."""
-ENTRIES = 100
+PAGE_ENTRIES = 100
 """The number of entries on one page of a folder listing."""
-CLUSTER_WIDE = ("majority", "digests", "alarms", "space")
+CLUSTER_WIDE_CHECKS = ("majority", "digests", "alarms", "space")
 """Checks whose findings affect all clients, worst first. They precede other findings of the same level."""
-QUEUES = 50
+MAX_LOCK_QUEUES = 50
 """The most locks whose waiters are read for one response."""
-QUEUE_KEYS = 1_000
+MAX_QUEUE_KEYS = 1_000
 """The most keys that are read below one lock."""
-WAITERS = 10
+MAX_WAITERS = 10
 """The most waiters that are named for one lock."""
 PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
 BATCH_S = 0.5
 BATCH_EVENTS = 25
 """The most events sent per BATCH_S. A larger batch is reduced to its latest events and a total count."""
-SILENT_S = 5.0
+KEEP_ALIVE_S = 5.0
 """A stream sends a message at least this often, so that the server notices a closed browser tab."""
 
 
 def _is_json(raw: bytes) -> bool:
     try:
-        value_of(raw)
+        parse_json(raw)
     except (ValueError, RecursionError):
         return False
     return True
 
 
-def _severity(result: Result) -> tuple[int, int]:
+def _severity(result: CheckResult) -> tuple[int, int]:
     """The sort key of a check's result: its level, then the checks that affect the whole cluster."""
-    rank = CLUSTER_WIDE.index(result.check) if result.check in CLUSTER_WIDE else len(CLUSTER_WIDE)
+    rank = CLUSTER_WIDE_CHECKS.index(result.check) if result.check in CLUSTER_WIDE_CHECKS else len(CLUSTER_WIDE_CHECKS)
     return LEVELS.index(result.level), rank
 
 
-def _node(node: SeenNode) -> dict[str, Any]:
-    status, member, told = node.status, node.member, node.diagnostics
+def _node_json(node: SurveyedNode) -> dict[str, Any]:
+    status, member, diagnostics = node.status, node.member, node.diagnostics
     return {
         "name": node.name,
         "node_id": str(member.get("node_id") or status.get("node_id", "")),
@@ -82,23 +82,23 @@ def _node(node: SeenNode) -> dict[str, Any]:
             name: status.get(name)
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
-        "is_stuck": told.get("sync_waits_ms", 0) > HANGS_MS,
+        "is_stuck": diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS,
         "low_space": bool(status.get("low_space") or status.get("read_only")),
         "version": status.get("version", "0.1.0") if status else None,
         "connections": status.get("counters", {}).get(CLIENT_CONNECTIONS),
-        **{name: told.get(name, ()) for name in ("requests", "syncs")},
+        **{name: diagnostics.get(name, ()) for name in ("requests", "syncs")},
     }
 
 
-class Answers:
+class UiApi:
     """The API handlers, backed by a store opened with `raw=True`. All are thread-safe and may raise store errors."""
 
     def __init__(self, store: MetadataStore, endpoints: str) -> None:
-        self.reads: dict[str, Callable[[Query], Any]] = {
+        self.read_handlers: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
-            "me": self.me, "search": self.search, "history": self.history, "version": self.version, "deleted": self.deleted,
+            "me": self.whoami, "search": self.search, "history": self.history, "version": self.version, "deleted": self.deleted,
         }  # fmt: skip
-        self.writes: dict[str, Callable[[Query], Any]] = {
+        self.write_handlers: dict[str, Callable[[Query], Any]] = {
             "put": self.put,
             "delete": self.delete,
             "restore": self.restore,
@@ -106,39 +106,47 @@ class Answers:
         self._store = store
         self._endpoints = endpoints
         self._surveyor = Surveyor(store, endpoints)
-        self._surveying = threading.Lock()
-        self._last: tuple[float, Survey] | None = None
+        self._survey_lock = threading.Lock()
+        self._cached_survey: tuple[float, Survey] | None = None
 
-    def _survey(self, fresh_s: float = FRESH_S) -> Survey:
-        with self._surveying:
-            if self._last is None or time.monotonic() - self._last[0] > fresh_s:
-                survey = self._surveyor.take()
-                self._last = time.monotonic(), survey
-            return self._last[1]
+    def _survey(self, max_age_s: float = SURVEY_MAX_AGE_S) -> Survey:
+        with self._survey_lock:
+            if self._cached_survey is None or time.monotonic() - self._cached_survey[0] > max_age_s:
+                survey = self._surveyor.collect()
+                self._cached_survey = time.monotonic(), survey
+            return self._cached_survey[1]
 
-    def _rights(self) -> tuple[dict[str, Any], Rights]:
-        me = self._store.whoami()
-        roles = {role: [Permission(*each) for each in found] for role, found in me.get("roles", {}).items()}
-        return me, Rights(me["admin"], tuple(me["read"]), tuple(me["write"]), roles)
+    def _load_permissions(self) -> tuple[dict[str, Any], Rights]:
+        identity = self._store.whoami()
+        roles = {role: [Permission(*each) for each in granted] for role, granted in identity.get("roles", {}).items()}
+        return identity, Rights(identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles)
 
-    def _readable(self, prefix: bytes) -> list[bytes] | None:
+    def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
-        me, rights = self._rights()
-        if rights.lacks(permissions.read_prefix((to_key(prefix),))) is None:
+        identity, user_permissions = self._load_permissions()
+        if user_permissions.lacks(permissions.read_prefix((to_key(prefix),))) is None:
             return None
-        paths = {path.removesuffix("*").encode() for path in (*me["read"], *me["write"])}
-        paths |= {path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))}
-        granted = (each for role in (rights.roles or {}).values() for each in role)
+        paths = {path.removesuffix("*").encode() for path in (*identity["read"], *identity["write"])}
+        paths |= {
+            path.encode() + b"/" for path in (*identity["read"], *identity["write"]) if not path.endswith(("*", "/"))
+        }
+        granted = (each for role in (user_permissions.roles or {}).values() for each in role)
         paths |= {each.key for each in granted if each.access != WRITE_ACCESS}
         return sorted(path for path in paths if path.startswith(prefix))
 
     def _readable_prefixes(self, prefix: bytes) -> list[Any]:
-        paths = self._readable(prefix)
+        paths = self._granted_paths(prefix)
         if paths is None:
             return [to_key(prefix)]
-        rights = self._rights()[1]
-        whole = [path for path in paths if rights.lacks(permissions.read_prefix((to_key(path),))) is None]
-        return [to_key(path) for path in whole if not any(path.startswith(other) for other in whole if other != path)]
+        user_permissions = self._load_permissions()[1]
+        readable_prefixes = [
+            path for path in paths if user_permissions.lacks(permissions.read_prefix((to_key(path),))) is None
+        ]
+        return [
+            to_key(path)
+            for path in readable_prefixes
+            if not any(path.startswith(other) for other in readable_prefixes if other != path)
+        ]
 
     # ---------------------------------------------------------------- the cluster
 
@@ -149,65 +157,66 @@ class Answers:
         return {
             "cluster_id": str(next(ids, "")),
             "endpoints": self._endpoints,
-            "checks": [result._asdict() for result in sorted(run_all(survey), key=_severity)],
-            "nodes": [_node(node) for node in survey.nodes],
+            "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity)],
+            "nodes": [_node_json(node) for node in survey.nodes],
             "elections": [each._asdict() for each in election_lines(survey)[:10]],
         }
 
-    def me(self, _: Query) -> dict[str, Any]:
+    def whoami(self, _: Query) -> dict[str, Any]:
         """The user of the access key, and its roles.
 
         The name is empty for the cluster's admin and without access keys.
         """
-        me = self._store.whoami()
-        return {"user": me["user"], "roles": list(me.get("roles", ()))}
+        identity = self._store.whoami()
+        return {"user": identity["user"], "roles": list(identity.get("roles", ()))}
 
     def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
-        order = next((each for each in Order if each == query.get("sort")), Order.REQUESTS)
-        return gather(self._store, self._survey(10 * FRESH_S), order)
+        order = next((each for each in SortColumn if each == query.get("sort")), SortColumn.REQUESTS)
+        return collect_load(self._store, self._survey(10 * SURVEY_MAX_AGE_S), order)
 
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""
-        found = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
-        held = [lock for some, _ in found for lock in some]
-        contended = [lock for lock in held if lock.waiting][:QUEUES]
+        pages = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
+        held_locks = [lock for page, _ in pages for lock in page]
+        contended = [lock for lock in held_locks if lock.waiting][:MAX_LOCK_QUEUES]
         waiters = {lock.name: self._waiters(lock) for lock in contended}
         locks = [
             {
-                "name": shown_key(lock.name),
+                "name": format_key(lock.name),
                 "left_ms": lock.left_ms,
                 "waiting": lock.waiting,
                 "waiters": waiters.get(lock.name, []),
                 **record_json(lock.holder, PREVIEW_BYTES),
             }
-            for lock in held
+            for lock in held_locks
         ]
-        return {"locks": locks, "is_all": all(is_all for _, is_all in found)}
+        return {"locks": locks, "is_all": all(is_complete for _, is_complete in pages)}
 
     def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
         """The first waiters of a lock, in queue order."""
-        queue = queue_of(lock.name, self._store.get_prefix(f"{lock.name}/", limit=QUEUE_KEYS))
+        queue = queue_of(lock.name, self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS))
         waiters = [record for record in queue if record.key != lock.holder.key]
-        return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:WAITERS]]
+        return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:MAX_WAITERS]]
 
     # ---------------------------------------------------------------- keys
 
     def folder(self, query: Query) -> dict[str, Any]:
         """The next page of keys and folders below `prefix`, from `start`. Folder names end with a slash."""
         prefix = key_field(query, "prefix")
-        paths = self._readable(prefix)
+        paths = self._granted_paths(prefix)
         if paths is not None:
-            whole = set(map(key_bytes, self._readable_prefixes(prefix)))
+            readable_prefixes = set(map(key_bytes, self._readable_prefixes(prefix)))
             entries = [
-                {**key_json(path), "keys": self._store.count(to_key(path)) if path in whole else None} for path in paths
+                {**key_json(path), "keys": self._store.count(to_key(path)) if path in readable_prefixes else None}
+                for path in paths
             ]
             return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
         start: bytes | None = max(prefix, key_field(query, "start"))
         entries = []
-        while start is not None and len(entries) < ENTRIES:
-            more, start = self._entries(prefix, start, ENTRIES - len(entries))
-            entries += more
+        while start is not None and len(entries) < PAGE_ENTRIES:
+            page, start = self._read_entries(prefix, start, PAGE_ENTRIES - len(entries))
+            entries += page
         return {
             "prefix": key_json(prefix),
             "entries": entries,
@@ -215,7 +224,7 @@ class Answers:
             "keys": self._store.count(to_key(prefix)),
         }
 
-    def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
+    def _read_entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
         records = self._store.range(to_key(start), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
         entries: dict[bytes, int | None] = {}
@@ -231,32 +240,33 @@ class Answers:
             entries[name] = None if slash < 0 else (entries.get(name) or 0) + 1
         else:
             if len(records) <= limit:
-                return _listed(entries), None
+                return _entries_json(entries), None
             start = key + b"\0"
             if slash >= 0:
                 # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
                 entries[name], start = self._store.count(to_key(name)), name[:-1] + b"0"
-        return _listed(entries), start
+        return _entries_json(entries), start
 
     def key(self, query: Query) -> dict[str, Any]:
         """A record with its lease, and whether the user may write the key."""
         key = to_key(key_field(query, "key"))
         record = self._store.get(key)
-        found: dict[str, Any] = {
+        response: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._rights()[1].lacks((permissions.RequiredPermission(permissions.WRITE, key),)) is None,
+            "may_write": self._load_permissions()[1].lacks((permissions.RequiredPermission(permissions.WRITE, key),))
+            is None,
             "record": None if record is None else record_json(record, None),
         }
         if record is not None and record.lease:
             # This can fail because the lease may belong to another user, and its remaining TTL requires a leader.
             with suppress(DanubeRaftError):
                 lease = self._store.lease_time_to_live(record.lease)
-                found["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
-        return found
+                response["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
+        return response
 
     def search(self, query: Query) -> dict[str, Any]:
         """The next keys below `prefix` whose name contains `text`."""
-        return search_page(self._store, self._rights()[1], query)
+        return search_page(self._store, self._load_permissions()[1], query)
 
     def deleted(self, query: Query) -> dict[str, Any]:
         """The deleted keys below `prefix` whose name contains `text`."""
@@ -265,46 +275,46 @@ class Answers:
 
     def history(self, query: Query) -> dict[str, Any]:
         """The retained versions and deletes of a key, newest first."""
-        return versions_of(self._store, to_key(key_field(query, "key")))
+        return list_versions(self._store, to_key(key_field(query, "key")))
 
     def version(self, query: Query) -> dict[str, Any]:
         """The whole record of a key at the revision `at`."""
         key = to_key(key_field(query, "key"))
-        return record_json(version_at(self._store, key, number(query.get("at", ""))), None)
+        return record_json(version_at(self._store, key, parse_number(query.get("at", ""))), None)
 
-    def put(self, change: Query) -> dict[str, Any]:
+    def put(self, fields: Query) -> dict[str, Any]:
         """Write a key if its mod_revision still equals `revision` (0: the key must not exist). The key keeps its lease.
 
         Unless `force` is set, a new key or a key that holds JSON accepts only valid JSON, because a typo would break
         clients that parse the value.
         """
-        key, revision = to_key(key_field(change, "key")), number(change.get("revision", ""))
+        key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
         try:
-            text = change.get("value", "")
+            text = fields.get("value", "")
             raw = (
                 base64.b64decode("".join(text.split()), validate=True)
-                if change.get("encoding") == "base64"
+                if fields.get("encoding") == "base64"
                 else text.encode()
             )
         except ValueError:
-            raise InvalidArgument(f"the value is not valid {change.get('encoding', 'text')}") from None
+            raise InvalidArgument(f"the value is not valid {fields.get('encoding', 'text')}") from None
         old = self._store.get(key)
-        if not change.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
+        if not fields.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
             return {"is_no_json": True}
         step = Key(key).put(raw, keep_lease=old is not None and old.lease != 0)
-        self._change(key, revision, step)
+        self._write_if_unchanged(key, revision, step)
         return {}
 
-    def delete(self, change: Query) -> dict[str, Any]:
+    def delete(self, fields: Query) -> dict[str, Any]:
         """Delete a key if its mod_revision still equals `revision`."""
-        key = to_key(key_field(change, "key"))
-        self._change(key, number(change.get("revision", "")), Key(key).delete())
+        key = to_key(key_field(fields, "key"))
+        self._write_if_unchanged(key, parse_number(fields.get("revision", "")), Key(key).delete())
         return {}
 
-    def restore(self, change: Query) -> dict[str, Any]:
+    def restore(self, fields: Query) -> dict[str, Any]:
         """Write the value that a key had at the revision `at`, if its last change is still `revision` (0: it does not exist)."""
-        key, revision = to_key(key_field(change, "key")), number(change.get("revision", ""))
-        old = version_at(self._store, key, number(change.get("at", "")))
+        key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
+        old = version_at(self._store, key, parse_number(fields.get("at", "")))
         if revision:
             current = self._store.get(key, consistency="linearizable")
             if current is not None and current.lease not in (0, old.lease):
@@ -320,14 +330,14 @@ class Answers:
         else:
             step = Key(key).put(old.raw or b"", lease=old.lease)
         try:
-            self._change(key, revision, step)
+            self._write_if_unchanged(key, revision, step)
         except LeaseNotFound:
             raise DanubeRaftError(
                 f"cannot restore this version: its lease {old.lease} has expired or was revoked"
             ) from None
         return {}
 
-    def _change(self, key: str | bytes, revision: int, step: Any) -> None:
+    def _write_if_unchanged(self, key: str | bytes, revision: int, step: Any) -> None:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
             raise DanubeRaftError(
@@ -336,24 +346,28 @@ class Answers:
                 else "this key already exists"
             )
 
-    def changes(self, query: Query, last: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield (revision, batch) for the changes below `prefix` after revision `last`, or from now if it is empty."""
+    def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:
+        """Yield (revision, batch) for the changes below `prefix` after revision `last_event_id`, or from now if it is empty."""
         prefix = key_field(query, "prefix")
-        first = number(last) + 1 if number(last) else None
-        with self._store.watch(self._readable_prefixes(prefix) or [to_key(prefix)], from_revision=first) as watch:
+        from_revision = parse_number(last_event_id) + 1 if parse_number(last_event_id) else None
+        with self._store.watch(
+            self._readable_prefixes(prefix) or [to_key(prefix)], from_revision=from_revision
+        ) as watch:
             sent_at = 0.0
             while not watch.closed:
                 newest: deque[Any] = deque(maxlen=BATCH_EVENTS)
-                count, until = 0, time.monotonic() + BATCH_S
-                while (left_s := until - time.monotonic()) > 0 and not watch.closed:
-                    events = watch.changes(max(1, round(1_000 * left_s)))
+                count, deadline = 0, time.monotonic() + BATCH_S
+                while (remaining_s := deadline - time.monotonic()) > 0 and not watch.closed:
+                    events = watch.changes(max(1, round(1_000 * remaining_s)))
                     newest += events
                     count += len(events)
-                if count or time.monotonic() - sent_at > SILENT_S:
+                if count or time.monotonic() - sent_at > KEEP_ALIVE_S:
                     sent_at = time.monotonic()
-                    shown = [{"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)} for event in newest]
-                    yield watch.revision, {"events": shown, "count": count, "is_connected": watch.connected}
+                    events_json = [
+                        {"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)} for event in newest
+                    ]
+                    yield watch.revision, {"events": events_json, "count": count, "is_connected": watch.connected}
 
 
-def _listed(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
+def _entries_json(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
     return [{**key_json(name), "keys": keys} for name, keys in entries.items()]

@@ -17,7 +17,7 @@ from danube_raft.client.record import Record
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire.byte_key import key_bytes, to_key
 
-from ..output import shown_key
+from ..output import format_key
 
 Query = Mapping[str, str]
 
@@ -33,14 +33,14 @@ def key_field(query: Query, name: str) -> bytes:
         raise InvalidArgument(f"{name} is not valid text or a valid id") from None
 
 
-def number(text: str) -> int:
+def parse_number(text: str) -> int:
     """The number in a field, or 0 if the field holds none."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
 
 
 def key_json(key: str | bytes) -> dict[str, str]:
     """A key's id and display text."""
-    return {"id": key_bytes(key).hex(), "text": shown_key(to_key(key_bytes(key)))}
+    return {"id": key_bytes(key).hex(), "text": format_key(to_key(key_bytes(key)))}
 
 
 def value_json(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:

@@ -15,37 +15,37 @@ from danube_raft.kv.spans import Span, overlap, span_of_prefix
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, next_key, to_key
 
-from ..output import shown_key
+from ..output import format_key
 from .fields import Query, key_field, key_json
 
 SCAN_KEYS = 5_000
 """The most key names that one request reads."""
-MATCHES = 100
+MAX_MATCHES = 100
 """The most keys that one request returns."""
 
 
-def matches(key: str | bytes, text: str) -> bool:
+def key_contains(key: str | bytes, text: str) -> bool:
     """Whether the key, as it is displayed, contains the text. Case is ignored."""
-    return text.casefold() in shown_key(to_key(key_bytes(key))).casefold()
+    return text.casefold() in format_key(to_key(key_bytes(key))).casefold()
 
 
-def _readable_spans(rights: Rights, within: Span) -> list[Span]:
+def _readable_spans(permissions: Rights, search_span: Span) -> list[Span]:
     """The readable parts of a span, sorted by start.
 
     They are not merged, because older nodes reject a range that spans two paths.
     """
-    granted = [each for role in (rights.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
-    spans = [within] if rights.admin else [*rights.read.spans(), *map(span_of, granted)]
-    return sorted((part for span in spans for part in overlap([span], within)), key=lambda span: span[0])
+    granted = [each for role in (permissions.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
+    spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(span_of, granted)]
+    return sorted((part for span in spans for part in overlap([span], search_span)), key=lambda span: span[0])
 
 
-def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str, Any]:
+def search_page(store: MetadataStore, permissions: Rights, query: Query) -> dict[str, Any]:
     """The next keys below `prefix` that contain `text`, from `start` on.
 
     `next` is the following `start`, or None at the end.
     """
-    within = span_of_prefix(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
-    spans = _readable_spans(rights, within)
+    search_span = span_of_prefix(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
+    spans = _readable_spans(permissions, search_span)
     if not spans:
         return {"entries": [], "scanned": 0, "next": None}
     start, end = spans[0]
@@ -53,16 +53,16 @@ def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str,
         records = [record for record in [store.get(start)] if record is not None]
     else:
         records = store.range(start, end, limit=SCAN_KEYS, keys_only=True)
-    found, scanned = [], 0
+    entries, scanned = [], 0
     for record in records:
         scanned += 1
-        if matches(record.key, query.get("text", "")):
-            found.append(key_json(record.key))
-            if len(found) == MATCHES:
+        if key_contains(record.key, query.get("text", "")):
+            entries.append(key_json(record.key))
+            if len(entries) == MAX_MATCHES:
                 break
     cursor: bytes | None = None
     if scanned < len(records) or scanned == SCAN_KEYS:
         cursor = key_bytes(records[scanned - 1].key) + b"\0"
     elif end is not None and len(spans) > 1:
         cursor = key_bytes(end)
-    return {"entries": found, "scanned": scanned, "next": cursor and cursor.hex()}
+    return {"entries": entries, "scanned": scanned, "next": cursor and cursor.hex()}

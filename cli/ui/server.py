@@ -24,13 +24,13 @@ from urllib.parse import parse_qsl, urlsplit
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse
 from danube_raft.wire.limits import FRAME_BYTES
 
-from .api import Answers
+from .api import UiApi
 
 BODY_MAX_BYTES = 8 * FRAME_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
-SILENT_S = 30
+IDLE_TIMEOUT_S = 30
 _HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
-POLICY = (
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
@@ -44,15 +44,15 @@ _MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 def _static_files() -> dict[str, tuple[str, bytes]]:
     """The media type and content of each file that the browser loads, by the name in its URL."""
     files = {
-        file.name: (kind, file.read_bytes())
+        file.name: (media_type, file.read_bytes())
         for file in resources.files(__package__).iterdir()
-        if (kind := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
+        if (media_type := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
     }
     files[""] = files.pop("page.html")
     return files
 
 
-class PageServer(ThreadingMixIn, TCPServer):
+class UiServer(ThreadingMixIn, TCPServer):
     """The HTTP server. The constructor starts listening, and raises PortInUse if it cannot."""
 
     daemon_threads = True
@@ -60,12 +60,12 @@ class PageServer(ThreadingMixIn, TCPServer):
     request_queue_size = 64
     _is_closed = False
 
-    def __init__(self, port: int, answers: Answers) -> None:
+    def __init__(self, port: int, api: UiApi) -> None:
         try:
-            super().__init__(("127.0.0.1", port), _PageRequest)
+            super().__init__(("127.0.0.1", port), _RequestHandler)
         except OSError as error:
             raise PortInUse(f"cannot listen on 127.0.0.1:{port}: {error.strerror}; choose another --port") from None
-        self.answers = answers
+        self.api = api
         self.files = _static_files()
         self.token = secrets.token_urlsafe(24)
         self.address = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
@@ -83,11 +83,11 @@ class PageServer(ThreadingMixIn, TCPServer):
             super().handle_error(request, client_address)
 
 
-class _PageRequest(BaseHTTPRequestHandler):
-    server: PageServer
+class _RequestHandler(BaseHTTPRequestHandler):
+    server: UiServer
     server_version = "danube-raft"
     sys_version = ""
-    timeout = SILENT_S
+    timeout = IDLE_TIMEOUT_S
 
     def _route(self) -> tuple[str, dict[str, str]] | None:
         """Return the path after the token and the query, or None if a response has already been sent."""
@@ -108,9 +108,9 @@ class _PageRequest(BaseHTTPRequestHandler):
             case (name, _) if name in self.server.files:
                 self._send(HTTPStatus.OK, *self.server.files[name])
             case ("changes", query):
-                self._stream(query)
+                self._stream_changes(query)
             case (name, query):
-                self._answer(self.server.answers.reads.get(name), query)
+                self._dispatch(self.server.api.read_handlers.get(name), query)
 
     def do_POST(self) -> None:
         route = self._route()
@@ -125,24 +125,24 @@ class _PageRequest(BaseHTTPRequestHandler):
                 {"error": "the value is too large: the request size limit is 1.5 MiB"},
             )
         else:
-            self._answer(self.server.answers.writes.get(route[0]), self.rfile.read(int(size)))
+            self._dispatch(self.server.api.write_handlers.get(route[0]), self.rfile.read(int(size)))
 
-    def _answer(self, serve: Any, given: dict[str, str] | bytes) -> None:
-        if serve is None:
+    def _dispatch(self, handler: Any, payload: dict[str, str] | bytes) -> None:
+        if handler is None:
             self._send_json(HTTPStatus.NOT_FOUND, {"error": "unknown API endpoint"})
             return
         try:
-            found = serve(_fields(given) if isinstance(given, bytes) else given)
+            response = handler(_parse_body(payload) if isinstance(payload, bytes) else payload)
         except DanubeRaftError as error:
             self._send_json(HTTPStatus.CONFLICT, {"error": error.message, "kind": type(error).__name__})
         else:
-            self._send_json(HTTPStatus.OK, found)
+            self._send_json(HTTPStatus.OK, response)
 
-    def _stream(self, query: dict[str, str]) -> None:
+    def _stream_changes(self, query: dict[str, str]) -> None:
         """Stream changes as server-sent events. A reconnecting browser resumes from its Last-Event-ID."""
-        self._begin(HTTPStatus.OK, "text/event-stream")
+        self._send_headers(HTTPStatus.OK, "text/event-stream")
         try:
-            for revision, batch in self.server.answers.changes(query, self.headers.get("Last-Event-ID", "")):
+            for revision, batch in self.server.api.changes(query, self.headers.get("Last-Event-ID", "")):
                 self.wfile.write(f"id: {revision}\ndata: {json.dumps(batch)}\n\n".encode())
         except DanubeRaftError as error:
             self.wfile.write(f"data: {json.dumps({'error': error.message})}\n\n".encode())
@@ -150,15 +150,15 @@ class _PageRequest(BaseHTTPRequestHandler):
     def _send_json(self, status: HTTPStatus, value: Any) -> None:
         self._send(status, "application/json", json.dumps(value, separators=(",", ":")).encode())
 
-    def _send(self, status: HTTPStatus, kind: str, body: bytes, **headers: str) -> None:
-        self._begin(status, kind, **headers, **{"Content-Length": str(len(body))})
+    def _send(self, status: HTTPStatus, media_type: str, body: bytes, **headers: str) -> None:
+        self._send_headers(status, media_type, **headers, **{"Content-Length": str(len(body))})
         self.wfile.write(body)
 
-    def _begin(self, status: HTTPStatus, kind: str, **headers: str) -> None:
+    def _send_headers(self, status: HTTPStatus, media_type: str, **headers: str) -> None:
         self.send_response(status)
         headers |= {
-            "Content-Type": f"{kind}; charset=utf-8",
-            "Content-Security-Policy": POLICY,
+            "Content-Type": f"{media_type}; charset=utf-8",
+            "Content-Security-Policy": CONTENT_SECURITY_POLICY,
             "Cache-Control": "no-store",
             "Referrer-Policy": "no-referrer",
             "X-Content-Type-Options": "nosniff",
@@ -171,7 +171,7 @@ class _PageRequest(BaseHTTPRequestHandler):
         """Do not log requests, because their paths contain the token."""
 
 
-def _fields(body: bytes) -> dict[str, str]:
+def _parse_body(body: bytes) -> dict[str, str]:
     """Parse the body of a write request. Raises InvalidArgument."""
     try:
         fields = json.loads(body)

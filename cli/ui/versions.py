@@ -1,7 +1,7 @@
 """Earlier versions of a key, and deleted keys, as far as the store's history retains them.
 
-A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0: the
-current one).
+A list of versions has only previews. Each entry names a revision, `revision`, at which the whole value can be read (0:
+the current one).
 
 Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a
 counter, and it never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its
@@ -20,52 +20,52 @@ from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, InvalidArgument
 
-from ..commands.key_history import changes
+from ..commands.key_history import retained_changes
 from .fields import key_json, record_json
-from .search import matches
+from .search import key_contains
 
-VERSIONS = 200
+MAX_VERSIONS = 200
 """The most changes that are listed for one key."""
-DELETED_KEYS = 500
+MAX_DELETED_KEYS = 500
 """The most deleted keys that are listed."""
 PREVIEW_CHARACTERS = 80
 
 
-def _entry(kind: str, record: Record, at: int) -> dict[str, Any]:
-    return {"kind": kind, "at": at, **record_json(record, PREVIEW_CHARACTERS)}
+def _version_json(kind: str, record: Record, revision: int) -> dict[str, Any]:
+    return {"kind": kind, "at": revision, **record_json(record, PREVIEW_CHARACTERS)}
 
 
-def versions_of(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
+def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
     """The newest versions and deletes of a key, newest first. `ends` names the reason if older ones may be missing."""
     # This read precedes the scan, so a write in between appears among the changes.
     current = store.get(key)
-    found: deque[dict[str, Any]] = deque(maxlen=VERSIONS)
+    newest_versions: deque[dict[str, Any]] = deque(maxlen=MAX_VERSIONS)
     total = 0
-    for event in changes(store, key):
-        found.appendleft(_entry(event.kind, event.record, event.revision))
+    for event in retained_changes(store, key):
+        newest_versions.appendleft(_version_json(event.kind, event.record, event.revision))
         total += 1
-    versions = list(found)
+    versions = list(newest_versions)
     # The write of the oldest value may be compacted, while the value is still readable just before the change that
     # replaced it.
-    at = versions[-1]["at"] - 1 if versions else 0
+    revision = versions[-1]["at"] - 1 if versions else 0
     oldest = None if versions else current
-    if at:
+    if revision:
         with suppress(Compacted):
-            oldest = store.get(key, revision=at)
+            oldest = store.get(key, revision=revision)
     if oldest is not None:
-        versions.append(_entry(PUT, oldest, at))
-    is_whole = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
-    return {"versions": versions, "ends": "limit" if total > VERSIONS else "" if is_whole else "compacted"}
+        versions.append(_version_json(PUT, oldest, revision))
+    is_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
+    return {"versions": versions, "ends": "limit" if total > MAX_VERSIONS else "" if is_complete else "compacted"}
 
 
-def version_at(store: MetadataStore, key: str | bytes, at: int) -> Record:
+def version_at(store: MetadataStore, key: str | bytes, revision: int) -> Record:
     """The record at a revision (0: the current one).
 
     Raises InvalidArgument if the key did not exist then, and Compacted.
     """
-    record = store.get(key, revision=at or None)
+    record = store.get(key, revision=revision or None)
     if record is None:
-        raise InvalidArgument(f"the key does not exist at revision {at or store.revision()}")
+        raise InvalidArgument(f"the key does not exist at revision {revision or store.revision()}")
     return record
 
 
@@ -73,10 +73,10 @@ def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], text: st
     """The most recently deleted keys below the prefixes that contain `text` and have not been created again, and their total."""
     deleted: dict[str | bytes, int] = {}
     for prefix in prefixes:
-        for event in changes(store, prefix, prefix=True, keys_only=True):
+        for event in retained_changes(store, prefix, prefix=True, keys_only=True):
             if event.kind != DELETE:
                 deleted.pop(event.key, None)
-            elif matches(event.key, text):
+            elif key_contains(event.key, text):
                 deleted[event.key] = event.revision
-    newest = sorted(deleted.items(), key=lambda item: -item[1])[:DELETED_KEYS]
-    return {"entries": [{**key_json(key), "revision": at} for key, at in newest], "total": len(deleted)}
+    newest = sorted(deleted.items(), key=lambda item: -item[1])[:MAX_DELETED_KEYS]
+    return {"entries": [{**key_json(key), "revision": revision} for key, revision in newest], "total": len(deleted)}

@@ -14,24 +14,24 @@ from __future__ import annotations
 
 from danube_raft.config.addresses import WILDCARDS, is_address, is_loopback, split_address
 from danube_raft.config.checks import SEEDS_MAX
-from danube_raft.config.settings import FRAME_ROOM_BYTES, MIB, NEVER, Config, documentation
-from danube_raft.config.sources import load, named_path
+from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, MIB, NEVER, Config, setting_descriptions
+from danube_raft.config.sources import load, parse_path
 from danube_raft.config.variables import PREFIX as ENV_PREFIX
-from danube_raft.config.variables import unread as unread_variables
+from danube_raft.config.variables import unknown_variable_warnings
 
 __all__ = [
     "ENV_PREFIX",
-    "FRAME_ROOM_BYTES",
+    "FRAME_OVERHEAD_BYTES",
     "MIB",
     "NEVER",
     "SEEDS_MAX",
     "WILDCARDS",
     "Config",
-    "documentation",
     "is_address",
     "is_loopback",
     "load",
-    "named_path",
+    "parse_path",
+    "setting_descriptions",
     "split_address",
-    "unread_variables",
+    "unknown_variable_warnings",
 ]

@@ -8,7 +8,7 @@ from danube_raft.errors import ConfigInvalid
 
 WILDCARDS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be rejected
 
-_NEVER_IN_A_HOST = frozenset("/, @<>(){}$'\"")
+_INVALID_HOST_CHARS = frozenset("/, @<>(){}$'\"")
 """Characters that indicate a URL, a list, quotes, or an unexpanded placeholder."""
 
 
@@ -31,7 +31,9 @@ def is_address(address: str) -> bool:
 def split_address(name: str, address: str) -> tuple[str, int]:
     """Split `host:port`. Raises ConfigInvalid."""
     host, colon, port = address.rpartition(":")
-    odd = not host.isascii() or not _NEVER_IN_A_HOST.isdisjoint(host) or (":" in host and not host.startswith("["))
-    if not colon or not host or odd or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
+    is_malformed = (
+        not host.isascii() or not _INVALID_HOST_CHARS.isdisjoint(host) or (":" in host and not host.startswith("["))
+    )
+    if not colon or not host or is_malformed or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
         raise ConfigInvalid(f"{name} = {address!r}: expected host:port with a port from 1 to 65535")
     return host, int(port)

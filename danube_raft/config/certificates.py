@@ -10,7 +10,7 @@ from danube_raft.errors import ConfigInvalid
 
 def server_context(config: Config) -> ssl.SSLContext:
     """Load the certificate, its key and the client CA. Raises ConfigInvalid."""
-    certificate, key, authority = config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file
+    certificate, key, ca_file = config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2", "http/1.1"])
@@ -20,12 +20,12 @@ def server_context(config: Config) -> ssl.SSLContext:
     except (OSError, ValueError) as error:
         hint = "" if key else "; set etcd_key_file, unless the key is in the same file"
         raise ConfigInvalid(f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{hint}") from None
-    if authority:
+    if ca_file:
         context.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, every certificate in the file is a trust anchor, even an intermediate CA.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         try:
-            context.load_verify_locations(authority)
+            context.load_verify_locations(ca_file)
         except OSError as error:
-            raise ConfigInvalid(f"etcd_client_ca_file = {authority!r} cannot be used: {error}") from None
+            raise ConfigInvalid(f"etcd_client_ca_file = {ca_file!r} cannot be used: {error}") from None
     return context

@@ -11,54 +11,54 @@ from itertools import combinations
 from pathlib import Path
 
 from danube_raft.config.addresses import WILDCARDS, is_loopback, split_address
-from danube_raft.config.settings import FRAME_ROOM_BYTES, Config
+from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, Config
 from danube_raft.errors import ConfigInvalid
 
 SEEDS_MAX = 7
 """The maximum number of voters in a cluster."""
 
 
-def _expect(condition: object, problem: str) -> None:
+def _require(condition: object, problem: str) -> None:
     if not condition:
         raise ConfigInvalid(problem)
 
 
-def check(config: Config) -> None:
+def validate_config(config: Config) -> None:
     """Validate the settings as a whole. Raises ConfigInvalid."""
     _check_seeds(config.seed_nodes)
-    _expect(
+    _require(
         not config.join or any(seed != config.raft_address for seed in config.seed_nodes),
         "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
-    _check_key(config)
+    _check_cluster_key(config)
     _check_addresses(config)
-    for low, high in (("election_min_ms", "election_max_ms"), ("retry_min_ms", "retry_max_ms")):
-        least, most = getattr(config, low), getattr(config, high)
-        _expect(least < most, f"{low} = {least} must be below {high} = {most}")
-    _expect(
+    for low_name, high_name in (("election_min_ms", "election_max_ms"), ("retry_min_ms", "retry_max_ms")):
+        low_value, high_value = getattr(config, low_name), getattr(config, high_name)
+        _require(low_value < high_value, f"{low_name} = {low_value} must be below {high_name} = {high_value}")
+    _require(
         config.heartbeat_ms * 3 <= config.election_min_ms,
         f"heartbeat_ms = {config.heartbeat_ms} must be at most a third of election_min_ms = {config.election_min_ms}",
     )
     for name in ("consensus_stuck_ms", "kv_stuck_ms", "log_stuck_ms"):
         stuck_ms, progress_ms = getattr(config, name), config.progress_ms
-        _expect(
+        _require(
             stuck_ms >= 3 * progress_ms,
             f"{name} = {stuck_ms} must be at least three times progress_ms = {progress_ms}",
         )
     for name in ("append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"):
-        size, frame = getattr(config, name), config.peer_frame_max_bytes
-        _expect(
-            size + FRAME_ROOM_BYTES <= frame,
-            f"{name} = {size} does not fit into peer_frame_max_bytes = {frame}",
+        size, frame_bytes = getattr(config, name), config.peer_frame_max_bytes
+        _require(
+            size + FRAME_OVERHEAD_BYTES <= frame_bytes,
+            f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_bytes}",
         )
-    level, form = config.log_level, config.log_format
-    _expect(
+    level, log_format = config.log_level, config.log_format
+    _require(
         level in ("debug", "info", "warning", "error"),
         f"log_level = {level!r}: expected debug, info, warning or error",
     )
-    _expect(form in ("text", "json"), f"log_format = {form!r}: expected text or json")
-    _expect(bool(config.data_dir), "data_dir must not be empty")
-    _expect(
+    _require(log_format in ("text", "json"), f"log_format = {log_format!r}: expected text or json")
+    _require(bool(config.data_dir), "data_dir must not be empty")
+    _require(
         not (config.backup_dir and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())),
         f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another disk",
     )
@@ -66,28 +66,28 @@ def check(config: Config) -> None:
 
 def _check_seeds(seeds: tuple[str, ...]) -> None:
     for seed in seeds:
-        _expect(
+        _require(
             split_address("seed_nodes", seed)[0] not in WILDCARDS,
             f"seed_nodes = {seed!r} is a wildcard: specify the address that other nodes connect to",
         )
-        _expect(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
-    _expect(
+        _require(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
+    _require(
         len(seeds) <= SEEDS_MAX,
         f"seed_nodes lists {len(seeds)} nodes: at most {SEEDS_MAX} can bootstrap a cluster",
     )
 
 
-def _check_key(config: Config) -> None:
+def _check_cluster_key(config: Config) -> None:
     if config.cluster_key_file:
         from danube_raft.wire import credentials  # noqa: PLC0415 -- only the supervisor reads files
 
-        _expect(not config.insecure, "insecure and cluster_key_file are mutually exclusive")
+        _require(not config.insecure, "insecure and cluster_key_file are mutually exclusive")
         # A pipe can be read only once, and the node must read the cluster key at startup.
-        if not stat.S_ISFIFO(_mode("cluster_key_file", config.cluster_key_file)):
+        if not stat.S_ISFIFO(_file_mode("cluster_key_file", config.cluster_key_file)):
             credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
 
 
-def _mode(name: str, path: str) -> int:
+def _file_mode(name: str, path: str) -> int:
     """Return the mode of the file that the setting `name` specifies, or 0 if it does not exist.
 
     Raises ConfigInvalid.
@@ -109,29 +109,29 @@ def _are_installed(*modules: str) -> bool:
 
 def _check_etcd(config: Config) -> None:
     """Validate the etcd settings. The etcd port must not bypass the authentication that a cluster key enables."""
-    _expect(
+    _require(
         _are_installed("google.protobuf", "hpack", "h11"),
         "etcd_listen requires the etcd extra: pip install 'danube-raft[etcd]'",
     )
-    has_files = bool(config.etcd_cert_file)
-    _expect(
-        has_files or not (config.etcd_key_file or config.etcd_client_ca_file),
+    has_certificate = bool(config.etcd_cert_file)
+    _require(
+        has_certificate or not (config.etcd_key_file or config.etcd_client_ca_file),
         "etcd_cert_file must be set if etcd_key_file or etcd_client_ca_file is set",
     )
-    _expect(
+    _require(
         config.etcd_client_ca_file or not config.etcd_certificates_admin,
         "etcd_certificates_admin = True needs etcd_client_ca_file: the CA whose certificates get all permissions",
     )
     for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
         path = getattr(config, name)
-        _expect(not path or stat.S_ISREG(_mode(name, path)), f"{name} = {path!r}: no such file")
-    if has_files:
+        _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
+    if has_certificate:
         from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 
         server_context(config)
     host = split_address("etcd_listen", config.etcd_listen)[0]
-    _expect(
-        not config.cluster_key_file or has_files or config.etcd_plaintext_passwords or is_loopback(host),
+    _require(
+        not config.cluster_key_file or has_certificate or config.etcd_plaintext_passwords or is_loopback(host),
         f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must authenticate: set "
         "etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, or etcd_plaintext_passwords on a trusted network",
     )
@@ -142,25 +142,25 @@ def _check_addresses(config: Config) -> None:
         listen, advertise = getattr(config, f"{name}_listen"), getattr(config, f"{name}_advertise")
         host = split_address(f"{name}_listen", listen)[0]
         if advertise:
-            _expect(
+            _require(
                 split_address(f"{name}_advertise", advertise)[0] not in WILDCARDS,
                 f"{name}_advertise = {advertise!r} is a wildcard: specify the address at which this node is reachable",
             )
         else:
-            _expect(
+            _require(
                 host not in WILDCARDS,
                 f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which this node is reachable",
             )
-    listens = {"health_listen": config.health_listen} if config.health_listen else {}
-    listens |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}
+    listen_addresses = {"health_listen": config.health_listen} if config.health_listen else {}
+    listen_addresses |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}
     if config.etcd_listen:
-        listens["etcd_listen"] = config.etcd_listen
+        listen_addresses["etcd_listen"] = config.etcd_listen
         _check_etcd(config)
-    for name, address in listens.items():
-        _expect(
+    for name, address in listen_addresses.items():
+        _require(
             config.insecure or config.cluster_key_file or is_loopback(split_address(name, address)[0]),
             f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
             "insecure: true to give everyone on the network full access",
         )
-    for (one, address), (other, same) in combinations(listens.items(), 2):
-        _expect(address != same, f"{one} and {other} are both {address}")
+    for (name_a, address), (name_b, other_address) in combinations(listen_addresses.items(), 2):
+        _require(address != other_address, f"{name_a} and {name_b} are both {address}")

@@ -20,8 +20,8 @@ from danube_raft.errors import ConfigInvalid
 
 log = logging.getLogger("danube_raft.config")
 
-_LINE = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
-_CAUSES = (
+_VALID_LINE = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
+_SYNTAX_ERROR_CAUSES = (
     (re.compile("\t"), "contains a tab, but YAML allows only spaces"),
     (
         re.compile("[\u00a0\u2007\u202f\u3000]"),
@@ -43,17 +43,17 @@ class FileSettings(NamedTuple):
     lines: dict[str, int]
 
 
-def read(file: Path) -> FileSettings:
+def read_config_file(file: Path) -> FileSettings:
     """Read the file. Names and values are checked later. Raises ConfigInvalid."""
     try:
         data = file.read_bytes()
         # Tools that extract a section of a file print `null` if the section is missing.
-        empty, is_file, is_pipe = data.strip() in (b"", b"null"), file.is_file(), file.is_fifo()
+        is_empty, is_file, is_pipe = data.strip() in (b"", b"null"), file.is_file(), file.is_fifo()
     except OSError as error:
         raise ConfigInvalid(f"configuration file {file} cannot be read: {error.strerror or error}") from None
-    if empty and is_pipe:
+    if is_empty and is_pipe:
         raise ConfigInvalid(f"configuration file {file} is an empty pipe: check the command that writes to it")
-    if empty and is_file:
+    if is_empty and is_file:
         log.warning("configuration file %s is empty and specifies no settings", file)
     try:
         text = data.decode(json.detect_encoding(data))
@@ -65,47 +65,47 @@ def read(file: Path) -> FileSettings:
 def _parse(file: Path, text: str) -> FileSettings:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
-    class AsWritten(yaml.SafeLoader):  # type: ignore[misc]
+    class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
         """Resolves only nulls and merge keys. All other scalars remain text."""
 
         yaml_implicit_resolvers = {  # noqa: RUF012 -- declared by the base class
-            first: [each for each in resolvers if each[0].endswith((":null", ":merge"))]
-            for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+            first_char: [resolver for resolver in resolvers if resolver[0].endswith((":null", ":merge"))]
+            for first_char, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
         }
 
     try:
-        loader = AsWritten(text)
+        loader = TextLoader(text)
         root = loader.get_single_node()
         if root is None or root.tag.endswith(":null"):
             return FileSettings({}, {})
-        lines = _lines(file, text, root)
+        lines = _setting_lines(file, text, root)
         content = loader.construct_document(root)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         if not isinstance(error, yaml.composer.ComposerError):
             # The start of the unterminated construct.
             mark = getattr(error, "context_mark", None) or mark
-        said = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
-        cause = _cause(text, said, mark and mark.describe + 1)
+        problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
+        cause = _explain_syntax_error(text, problem, mark and mark.describe + 1)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
-    return FileSettings({setting_name(name): value for name, value in content.items()}, lines)
+    return FileSettings({normalize_setting_name(name): value for name, value in content.items()}, lines)
 
 
-def setting_name(written: str) -> str:
+def normalize_setting_name(raw_name: str) -> str:
     """Normalize a setting name to lowercase with underscores."""
-    return values.plain(written).lower().replace("-", "_")
+    return values.strip_quotes(raw_name).lower().replace("-", "_")
 
 
-def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
+def _setting_lines(file: Path, text: str, root: Any) -> dict[str, int]:
     """Return the line of each setting. Raises ConfigInvalid for a duplicate, or if `root` is not a mapping of names."""
     pairs = root.value if root.id == "mapping" else [(root, root)]
     lines: dict[str, int] = {}
     for key, _ in pairs:
         if key.tag.endswith(":merge"):
             continue
-        name, line = setting_name(key.value) if key.id == "scalar" else "", key.start_mark.describe + 1
+        name, line = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.describe + 1
         if root.id != "mapping" or not name.isidentifier():
-            cause = _cause(text, "unexpected syntax", line)
+            cause = _explain_syntax_error(text, "unexpected syntax", line)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
         if name in lines:
             raise ConfigInvalid(
@@ -115,13 +115,13 @@ def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
     return lines
 
 
-def _cause(text: str, said: str, number: int | None) -> str:
-    """Explain a syntax error in line `number`, where the parser stopped, or in the first malformed line before it."""
-    lines = text.splitlines()[:number]
-    number = next((at for at, line in enumerate(lines, 1) if not _LINE.fullmatch(line)), number)
-    if not number or not lines:
-        return said
-    line = lines[min(number, len(lines)) - 1]
-    return f"line {number} " + next(
-        (cause for mark, cause in _CAUSES if mark.search(line)), f"({line.strip()}): {said}"
+def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> str:
+    """Explain a syntax error in line `line_number`, where the parser stopped, or in the first malformed line before it."""
+    lines = text.splitlines()[:line_number]
+    line_number = next((index for index, line in enumerate(lines, 1) if not _VALID_LINE.fullmatch(line)), line_number)
+    if not line_number or not lines:
+        return problem
+    line = lines[min(line_number, len(lines)) - 1]
+    return f"line {line_number} " + next(
+        (cause for pattern, cause in _SYNTAX_ERROR_CAUSES if pattern.search(line)), f"({line.strip()}): {problem}"
     )

@@ -31,7 +31,7 @@ MIB = 1 << 20
 NEVER = 1 << 62
 """A time in ms that is never reached."""
 
-FRAME_ROOM_BYTES = 64 << 10
+FRAME_OVERHEAD_BYTES = 64 << 10
 """Space reserved in a peer message for everything except its entries."""
 
 
@@ -212,7 +212,7 @@ class Config:
         doc="Maximum size of a frame received on the client port.")
     body_max_requests: int = setting(REQUESTS, FRAME_REQUESTS, low=FRAME_REQUESTS, high=1_000_000,
         doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
-    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=REQUEST_BYTES + FRAME_ROOM_BYTES, high=256 * MIB,
+    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
             "`snapshot_chunk_bytes` by at least 64 KiB.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
@@ -325,6 +325,6 @@ class Config:
         return Config(**values)
 
 
-def documentation() -> dict[str, str]:
+def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting, by name."""
     return {f.name: str(f.metadata["doc"]) for f in fields(Config)}

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft.config import values, variables
-from danube_raft.config.checks import check
-from danube_raft.config.file import FileSettings, read
+from danube_raft.config.checks import validate_config
+from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 
@@ -29,87 +29,89 @@ def load(
     A flag whose value is None is treated as unset. `defaults` override the declared defaults. Raises ConfigInvalid
     with one line that names the setting, its value and the allowed values.
     """
-    path = None if file is None else named_path("configuration file", file)
-    written = FileSettings({}, {}) if path is None else read(path)
-    found = dict(written.values)
-    places = {name: f"line {line} of {path}" for name, line in written.lines.items()}
+    path = None if file is None else parse_path("configuration file", file)
+    file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
+    raw_values = dict(file_settings.values)
+    origins = {name: f"line {line} of {path}" for name, line in file_settings.lines.items()}
     for variable, value in os.environ.items():
-        name = variables.setting_of(variable)
+        name = variables.setting_for_variable(variable)
         if name:
-            found[name], places[name] = value, f"environment variable {variable}"
+            raw_values[name], origins[name] = value, f"environment variable {variable}"
     for name, value in (flags or {}).items():
         if value is not None:
-            found[name] = value
-            places.pop(name, None)
+            raw_values[name] = value
+            origins.pop(name, None)
     try:
-        config = Config(**{**(defaults or {}), **_read_all(found, places)})
-        _check(config, places)
+        config = Config(**{**(defaults or {}), **_parse_values(raw_values, origins)})
+        _validate(config, origins)
     except ConfigInvalid as error:
         # A misspelled environment variable may be the cause.
-        raise ConfigInvalid("; ".join([error.message, *variables.unread(os.environ)])) from None
+        raise ConfigInvalid("; ".join([error.message, *variables.unknown_variable_warnings(os.environ)])) from None
     return config
 
 
-def named_path(what: str, text: str | Path) -> Path:
-    """Parse a user-supplied path such as `~/node.yaml`. Raises ConfigInvalid, which names the path as `what`."""
+def parse_path(label: str, text: str | Path) -> Path:
+    """Parse a user-supplied path such as `~/node.yaml`. Raises ConfigInvalid, which names the path as `label`."""
     try:
-        return Path(values.path(text))
+        return Path(values.expand_path(text))
     except ValueError as error:
-        raise ConfigInvalid(f"{what} {str(text)!r}: {error}") from None
+        raise ConfigInvalid(f"{label} {str(text)!r}: {error}") from None
 
 
-def _check(config: Config, places: Mapping[str, str]) -> None:
-    """Run `check` and add the source of the offending setting, whose name is the first word of the error."""
+def _validate(config: Config, origins: Mapping[str, str]) -> None:
+    """Run `validate_config` and add the source of the offending setting, whose name is the first word of the error."""
     try:
-        check(config)
+        validate_config(config)
     except ConfigInvalid as error:
-        place = places.get(error.message.partition(" ")[0])
-        raise ConfigInvalid(f"{error.message} ({place})" if place else error.message) from None
+        origin = origins.get(error.message.partition(" ")[0])
+        raise ConfigInvalid(f"{error.message} ({origin})" if origin else error.message) from None
 
 
-def _read_all(found: Mapping[str, Any], places: Mapping[str, str]) -> dict[str, Any]:
+def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> dict[str, Any]:
     """Convert each value to the type of its setting. Raises ConfigInvalid, which lists every invalid value."""
     settings = {setting.name: setting for setting in fields(Config)}
     result: dict[str, Any] = {}
     problems = []
-    for name, value in found.items():
-        place = places.get(name)
+    for name, value in raw_values.items():
+        origin = origins.get(name)
         setting = settings.get(name)
         if setting is None:
-            problems.append(f"unknown setting {name!r}" + (f" in {place}" if place else "") + _hint(name, value))
+            problems.append(
+                f"unknown setting {name!r}" + (f" in {origin}" if origin else "") + _unknown_setting_hint(name, value)
+            )
             continue
         try:
-            result[name] = _read_one(setting, value)
+            result[name] = _parse_value(setting, value)
         except ValueError as error:
             subject = f"{name} has no value" if value is None else f"{name} = {value!r}"
-            context = _summary(setting) + (f"; {place}" if place else "")
+            context = _short_description(setting) + (f"; {origin}" if origin else "")
             problems.append(f"{subject}: {error} ({context})")
     if problems:
         raise ConfigInvalid("; ".join(problems))
     return result
 
 
-def _summary(setting: Field[Any]) -> str:
+def _short_description(setting: Field[Any]) -> str:
     """Return the first sentence of the description of a setting, for use inside an error message."""
     sentence = str(setting.metadata["doc"]).partition(". ")[0].removesuffix(".")
-    first = sentence.split()[0]
-    return sentence if first.isupper() or first == "Raft" else sentence[0].lower() + sentence[1:]
+    first_word = sentence.split()[0]
+    return sentence if first_word.isupper() or first_word == "Raft" else sentence[0].lower() + sentence[1:]
 
 
-def _hint(name: str, value: Any) -> str:
+def _unknown_setting_hint(name: str, value: Any) -> str:
     """Return a hint about what an unknown setting name may have meant."""
     if isinstance(value, dict):
         return ": settings cannot be nested"
-    meant = variables.nearest(name)
-    return f": did you mean {meant}?" if meant else ""
+    suggestion = variables.closest_name(name)
+    return f": did you mean {suggestion}?" if suggestion else ""
 
 
-def _read_one(setting: Field[Any], value: Any) -> Any:
+def _parse_value(setting: Field[Any], value: Any) -> Any:
     """Parse a value and check its range. Raises ValueError, which describes the allowed values."""
-    found = values.read(setting.name, str(setting.type), value)
+    parsed = values.parse_setting(setting.name, str(setting.type), value)
     low, high = setting.metadata["low"], setting.metadata["high"]
-    if (low is None or found >= low) and (high is None or found <= high):
-        return found
+    if (low is None or parsed >= low) and (high is None or parsed <= high):
+        return parsed
     unit = setting.name.rpartition("_")[2].replace("max", "").replace("keep", "")
     allowed = f"at least {low:,} {unit}" if high is None else f"{low:,} to {high:,} {unit}"
     raise ValueError(f"expected {allowed.strip()}")

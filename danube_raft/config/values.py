@@ -22,16 +22,16 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-TIMES = {"ms": 1, "s": 1_000, "sec": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
-SIZES = {"b": 1} | {
-    f"{letter}{ending}": base**power
+DURATION_UNITS = {"ms": 1, "s": 1_000, "sec": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
+SIZE_UNITS = {"b": 1} | {
+    f"{letter}{suffix}": base**power
     for power, letter in enumerate("kmgt", 1)
-    for ending, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
+    for suffix, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
 }
 
 _NUMBER = re.compile(r"([+-]?[0-9][0-9.,_'’\s]*(?:[eE][+-]?[0-9]{1,2})?)([a-zA-Z]*)")
 _DECIMAL = re.compile(r"[+-]?[0-9]+(_[0-9]+)*(\.[0-9]*)?([eE][+-]?[0-9]+)?")
-_IN_GROUPS = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
+_GROUPED_DIGITS = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
 _AMBIGUOUS = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
 _QUOTES = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
 _INVISIBLE = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
@@ -41,7 +41,7 @@ _TRUE, _FALSE = (
     frozenset(("true", "yes", "on", "t", "y", "1")),
     frozenset(("false", "no", "off", "f", "n", "0")),
 )
-PATHS = (
+PATH_SETTINGS = (
     "data_dir",
     "cluster_key_file",
     "backup_dir",
@@ -50,26 +50,26 @@ PATHS = (
     "etcd_client_ca_file",
 )
 """The settings that name a file or a directory."""
-_LEVELS = {"warn": "warning", "err": "error"}
+_LOG_LEVEL_ALIASES = {"warn": "warning", "err": "error"}
 
 
-def read(name: str, kind: str, value: Any) -> Any:
-    """Read a value of the setting `name`, whose declared type is `kind`. None is an empty value in a file."""
+def parse_setting(name: str, type_name: str, value: Any) -> Any:
+    """Read a value of the setting `name`, whose declared type is `type_name`. None is an empty value in a file."""
     if value is None:
-        return _empty(name)
-    if kind == "int":
-        return _whole_number(name, value)
-    if kind == "bool":
-        return _truth(value)
-    if name in PATHS:
-        return path(value)
+        return _parse_empty(name)
+    if type_name == "int":
+        return _parse_int(name, value)
+    if type_name == "bool":
+        return _parse_bool(value)
+    if name in PATH_SETTINGS:
+        return expand_path(value)
     if name in ("log_level", "log_format"):
-        text = _text(value).lower()
-        return _LEVELS.get(text, text)
-    return _addresses(value) if kind.startswith("tuple") else _text(value)
+        text = _parse_text(value).lower()
+        return _LOG_LEVEL_ALIASES.get(text, text)
+    return _parse_addresses(value) if type_name.startswith("tuple") else _parse_text(value)
 
 
-def _empty(name: str) -> str:
+def _parse_empty(name: str) -> str:
     """Parse `name:` without a value. Most settings reject it, because a template may have dropped the value."""
     if name in ("health_listen", "raft_advertise", "client_advertise"):
         return ""
@@ -81,14 +81,14 @@ def _empty(name: str) -> str:
     raise ValueError(fixes.get(name, "specify a value, or remove the setting"))
 
 
-def path(value: Any) -> str:
+def expand_path(value: Any) -> str:
     """Parse a path. `~` expands to the home directory, unless the literal path exists."""
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     # Release 0.1.0 did not expand `~`, so a node may have its data in a directory with that name.
     if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110 -- Path.exists raises for odd names
         return value
-    text = _text(value)
+    text = _parse_text(value)
     if not text.startswith("~"):
         return text
     try:
@@ -97,81 +97,81 @@ def path(value: Any) -> str:
         raise ValueError("cannot determine the home directory: specify an absolute path") from None
 
 
-def plain(text: str) -> str:
+def strip_quotes(text: str) -> str:
     """Strip surrounding whitespace, invisible characters and quotes."""
     text = text.strip().strip(_INVISIBLE).strip()
     return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
 
 
-def _text(value: Any) -> str:
+def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
-    text = plain(value)
+    text = strip_quotes(value)
     if _PLACEHOLDER.search(text):
         raise ValueError("contains an unexpanded placeholder: specify the actual value")
     return text
 
 
-def _truth(value: Any) -> bool:
+def _parse_bool(value: Any) -> bool:
     # Some templates write 1.0 for 1.
-    text = plain(str(value)).lower().removesuffix(".0")
+    text = strip_quotes(str(value)).lower().removesuffix(".0")
     if text not in _TRUE | _FALSE:
         raise ValueError("expected true or false")
     return text in _TRUE
 
 
-def _addresses(value: Any) -> tuple[str, ...]:
+def _parse_addresses(value: Any) -> tuple[str, ...]:
     """Parse a list, or a comma-separated string."""
     if isinstance(value, str):
-        text = _text(value)
-        return tuple(map(_text, text.split(","))) if text else ()
+        text = _parse_text(value)
+        return tuple(map(_parse_text, text.split(","))) if text else ()
     if not isinstance(value, Collection) or isinstance(value, Mapping | bytes):
         raise ValueError("expected a list of host:port")  # noqa: TRY004 -- see above
     if any(isinstance(item, dict) for item in value):
         raise ValueError("write host:port without a space after the colon")
-    return tuple(map(_text, value))
+    return tuple(map(_parse_text, value))
 
 
-def _whole_number(name: str, value: Any) -> int:
-    units, example = _units(name)
+def _parse_int(name: str, value: Any) -> int:
+    units, example = _accepted_units(name)
     if not isinstance(value, str):
         with suppress(TypeError, ValueError, OverflowError):
             if int(value) == value:
                 return int(value)
         raise ValueError(f"expected {example}")
-    text = plain(value)
+    text = strip_quotes(value)
     # Release 0.1.0 read these words as 0 in files, because YAML treats them as false.
     if text.lower() in ("no", "off", "false"):
         return 0
     if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):
         return int(text.replace("_", ""), 0)
-    found = _NUMBER.fullmatch(text)
-    if found is None:
+    match = _NUMBER.fullmatch(text)
+    if match is None:
         raise ValueError(f"expected {example}")
-    digits, unit = found[1].strip(), found[2]
-    if units is SIZES and f"{unit}ib".lower() in units:
-        step = unit.upper()
-        raise ValueError(f"ambiguous unit: use {digits}{step}iB (binary) or {digits}{step}B (decimal)")
+    digits, unit = match[1].strip(), match[2]
+    if units is SIZE_UNITS and f"{unit}ib".lower() in units:
+        unit_prefix = unit.upper()
+        raise ValueError(f"ambiguous unit: use {digits}{unit_prefix}iB (binary) or {digits}{unit_prefix}B (decimal)")
     if unit and unit.lower() not in units:
         raise ValueError(f"expected {example}")
     if _AMBIGUOUS.fullmatch(digits):
-        one, thousand = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
-        raise ValueError(f"ambiguous number: use {one}{unit} or {thousand}{unit}")
-    if not unit and _IN_GROUPS.fullmatch(digits):
+        as_decimal, as_grouped = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
+        raise ValueError(f"ambiguous number: use {as_decimal}{unit} or {as_grouped}{unit}")
+    if not unit and _GROUPED_DIGITS.fullmatch(digits):
         digits = re.sub(r"[^0-9+-]", "", digits)
     if not _DECIMAL.fullmatch(digits):
         raise ValueError(f"expected {example}")
     number = Decimal(digits.replace("_", "")) * units.get(unit.lower(), 1)
     # A fraction of a byte can be dropped. A duration is never rounded, because 0 often has a special meaning.
-    if number != int(number) and not (units is SIZES and number > 1):
+    if number != int(number) and not (units is SIZE_UNITS and number > 1):
         raise ValueError(f"expected {example}")
     return int(number)
 
 
-def _units(name: str) -> tuple[dict[str, int], str]:
+def _accepted_units(name: str) -> tuple[dict[str, int], str]:
     """Return the units that a setting accepts, and a description of valid values for error messages."""
     if name.endswith("_ms"):
-        return TIMES, "a duration such as 500ms, 10s or 5m, or a whole number of milliseconds"
+        return DURATION_UNITS, "a duration such as 500ms, 10s or 5m, or a whole number of milliseconds"
     if name.endswith("_bytes"):
-        return SIZES, "a size such as 64MiB, or a whole number of bytes"
+        return SIZE_UNITS, "a size such as 64MiB, or a whole number of bytes"
     return {}, "a whole number"

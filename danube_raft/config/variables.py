@@ -11,11 +11,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 
-from danube_raft.config.settings import documentation
+from danube_raft.config.settings import setting_descriptions
 
 PREFIX = "DANUBE_RAFT_"
 
-OTHERS = frozenset(
+CLI_VARIABLES = frozenset(
     """
     CONFIG ENDPOINTS KEY KEY_FILE OUTPUT PROGRESS TIMEOUT VERSION INSTALL_COMPLETION SHOW_COMPLETION
     EVENT EVENT_KEY EVENT_REVISION LOCK_KEY LOCK_TOKEN
@@ -34,41 +34,43 @@ OTHERS = frozenset(
 )
 """Environment variables that the command line reads, or sets for its child processes."""
 
-_OF_A_SERVICE = re.compile(r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)")
-_PORT_OF_A_SERVICE = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
+_SERVICE_VARIABLE = re.compile(
+    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
+)
+_SERVICE_PORT_VARIABLE = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
 
 
-def is_of_a_service(name: str, value: str = "tcp://") -> bool:
+def is_service_variable(name: str, value: str = "tcp://") -> bool:
     """Whether Kubernetes sets this variable for a service. `name` is what follows the prefix."""
-    return bool(_OF_A_SERVICE.fullmatch(name) or _PORT_OF_A_SERVICE.fullmatch(f"{name}={value}"))
+    return bool(_SERVICE_VARIABLE.fullmatch(name) or _SERVICE_PORT_VARIABLE.fullmatch(f"{name}={value}"))
 
 
-def setting_of(variable: str) -> str | None:
+def setting_for_variable(variable: str) -> str | None:
     """Return the name of the setting that this environment variable specifies, if any."""
     name = variable.lower().removeprefix(PREFIX.lower())
-    return name if len(name) < len(variable) and name in documentation() else None
+    return name if len(name) < len(variable) and name in setting_descriptions() else None
 
 
-def nearest(name: str, among: Collection[str] = (), likeness: float = 0.6) -> str | None:
-    """Return the name in `among` (by default, all settings) that is most similar to `name`, if any is similar."""
+def closest_name(name: str, candidates: Collection[str] = (), min_similarity: float = 0.6) -> str | None:
+    """Return the name in `candidates` (by default, all settings) that is most similar to `name`, if any is similar."""
     from difflib import get_close_matches  # noqa: PLC0415 -- only mistakes need it
 
-    return next(iter(get_close_matches(name.lower(), among or documentation(), 1, likeness)), None)
+    return next(iter(get_close_matches(name.lower(), candidates or setting_descriptions(), 1, min_similarity)), None)
 
 
-def unread(environment: Mapping[str, str], likeness: float = 0.0) -> list[str]:
+def unknown_variable_warnings(environment: Mapping[str, str], min_similarity: float = 0.0) -> list[str]:
     """Return a warning for each unrecognized `DANUBE_RAFT_*` variable.
 
-    If `likeness` is set, only variables that are at least that similar to a known name are reported.
+    If `min_similarity` is set, only variables that are at least that similar to a known name are reported.
     """
-    known = [*documentation(), *map(str.lower, OTHERS)]
-    found = []
+    known_names = [*setting_descriptions(), *map(str.lower, CLI_VARIABLES)]
+    warnings = []
     for variable, value in sorted(environment.items()):
         name = variable.lower().removeprefix(PREFIX.lower())
-        if name == variable.lower() or name in known or is_of_a_service(name.upper(), value):
+        if name == variable.lower() or name in known_names or is_service_variable(name.upper(), value):
             continue
-        meant = nearest(name.replace("-", "_"), known, likeness or 0.6)
-        hint = f"did you mean {PREFIX}{meant.upper()}?" if meant else "see danube-raft node start --help"
-        if meant or not likeness:
-            found.append(f"environment variable {variable} has no effect because it matches no setting: {hint}")
-    return found
+        suggestion = closest_name(name.replace("-", "_"), known_names, min_similarity or 0.6)
+        hint = f"did you mean {PREFIX}{suggestion.upper()}?" if suggestion else "see danube-raft node start --help"
+        if suggestion or not min_similarity:
+            warnings.append(f"environment variable {variable} has no effect because it matches no setting: {hint}")
+    return warnings

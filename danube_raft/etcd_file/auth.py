@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.buckets import shown
+from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import NO_END, ROOT, Account, Accounts, Permission
 from danube_raft.kv.permissions import Paths
@@ -47,7 +47,7 @@ class RecordedUser(NamedTuple):
     """Empty: the user has no paths."""
 
 
-def _merged(permissions: Iterable[Permission]) -> tuple[Permission, ...]:
+def _merge_permissions(permissions: Iterable[Permission]) -> tuple[Permission, ...]:
     """Sorted, with one permission for each range."""
     by_range: dict[tuple[bytes, bytes], str] = {}
     for key, end, access in permissions:
@@ -55,22 +55,22 @@ def _merged(permissions: Iterable[Permission]) -> tuple[Permission, ...]:
     return tuple(sorted(Permission(*span, access) for span, access in by_range.items()))
 
 
-def _of_paths(user: User) -> tuple[Permission, ...]:
+def _path_permissions(user: User) -> tuple[Permission, ...]:
     permissions = []
     for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
         for start, end in Paths(paths).spans():
             key, range_end = key_bytes(start), NO_END if end is None else key_bytes(end)
             is_one_key = key and range_end == key + b"\0"
             permissions.append(Permission(key or b"\0", b"" if is_one_key else range_end, access))
-    return _merged(permissions)
+    return _merge_permissions(permissions)
 
 
 # ---------------------------------------------------------------- writing
 
 
-def as_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
-    """All users as accounts whose roles include their paths and admin flags, and what `from_roles` needs to reverse that."""
-    accounts, recorded = Accounts(), []
+def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
+    """All users as accounts whose roles include their paths and admin flags, and what `restore_paths_from_roles` needs to reverse that."""
+    accounts, recorded_users = Accounts(), []
     accounts.by_name, accounts.roles = dict(users.accounts.by_name), dict(users.accounts.roles)
     accounts.is_enabled, accounts.revision = users.accounts.is_enabled, users.accounts.revision
     for name, user in sorted(users.by_name.items()):
@@ -81,23 +81,23 @@ def as_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
             paths_role = PATHS_ROLE_PREFIX + name
             while paths_role in accounts.roles:
                 paths_role += "+"
-            accounts.roles[paths_role] = _of_paths(user)
+            accounts.roles[paths_role] = _path_permissions(user)
             roles.add(paths_role)
         added_root = user.admin and ROOT not in roles
         if added_root:
             roles.add(ROOT)
-        recorded.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
+        recorded_users.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
         accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
-    return accounts, recorded
+    return accounts, recorded_users
 
 
-def write_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+def encode_auth_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `auth`."""
     yield buckets.AUTH_ENABLED, bytes((accounts.is_enabled,))
     yield buckets.AUTH_REVISION, accounts.revision.to_bytes(8)
 
 
-def write_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+def encode_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authUsers`."""
     for name, (password_hash, _, roles) in sorted(accounts.by_name.items()):
         options = protobuf.encode(password_hash is None)
@@ -105,7 +105,7 @@ def write_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
         yield name.encode(), protobuf.encode(name.encode(), password_hash or b"", names, [options])
 
 
-def write_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+def encode_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authRoles`."""
     for name, permissions in sorted(accounts.roles.items()):
         packed = [protobuf.encode(ACCESS_TYPES.index(access), key, end) for key, end, access in permissions]
@@ -123,16 +123,16 @@ def read_accounts(file: BoltReader, unsupported: list[str]) -> Accounts:
     accounts.revision = max(1, int.from_bytes(state.get(buckets.AUTH_REVISION, b"")))
     if enabled not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
         raise Corrupt("the authentication flag or revision is invalid")
-    for name, data in _named(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported):
-        accounts.roles[name] = _permissions(name, data, unsupported)
-    for name, data in _named(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported):
-        accounts.by_name[name] = _account(name, data, accounts.roles, unsupported)
+    for name, data in _supported_items(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported):
+        accounts.roles[name] = _decode_permissions(name, data, unsupported)
+    for name, data in _supported_items(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported):
+        accounts.by_name[name] = _decode_account(name, data, accounts.roles, unsupported)
     if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
         raise Corrupt("authentication is enabled, but there is no user root with the role root")
     return accounts
 
 
-def _named(
+def _supported_items(
     items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported: list[str]
 ) -> Iterator[tuple[str, bytes]]:
     """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
@@ -140,63 +140,68 @@ def _named(
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
         name = to_key(key)
         if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
-            unsupported.append(f"{kind} {shown(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes")
+            unsupported.append(
+                f"{kind} {quote_name(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes"
+            )
         elif count == limit:
-            unsupported.append(f"{kind} {shown(key)}: the limit is {limit} {kind}s")
+            unsupported.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
         else:
             count += 1
             yield name, data
 
 
-def _limited(items: list[T], limit: int, what: str, unsupported: list[str]) -> list[T]:
+def _truncate(items: list[T], limit: int, description: str, unsupported: list[str]) -> list[T]:
     if len(items) > limit:
-        unsupported.append(f"the last {len(items) - limit} {what}: the limit is {limit}")
+        unsupported.append(f"the last {len(items) - limit} {description}: the limit is {limit}")
     return items[:limit]
 
 
-def _permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permission, ...]:
-    owner, permissions = f"of role {shown(role.encode())}", []
+def _decode_permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permission, ...]:
+    owner, permissions = f"of role {quote_name(role.encode())}", []
     for packed in protobuf.decode(data, b"", [])[1]:
         kind, key, end = protobuf.decode(packed, 0, b"", b"")
         if kind >= len(ACCESS_TYPES):
-            unsupported.append(f"permission {shown(key)} {owner}: its type is unknown")
+            unsupported.append(f"permission {quote_name(key)} {owner}: its type is unknown")
         elif max(len(key), len(end)) > MAX_BOUND_BYTES:
-            unsupported.append(f"permission {shown(key)} {owner}: it is longer than {MAX_BOUND_BYTES} bytes")
+            unsupported.append(f"permission {quote_name(key)} {owner}: it is longer than {MAX_BOUND_BYTES} bytes")
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
             permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[kind]))
-    merged = list(_merged(permissions))
-    return tuple(_limited(merged, limits.MAX_PERMISSIONS, f"permissions {owner}", unsupported))
+    merged = list(_merge_permissions(permissions))
+    return tuple(_truncate(merged, limits.MAX_PERMISSIONS, f"permissions {owner}", unsupported))
 
 
-def _account(name: str, data: bytes, known: Mapping[str, object], unsupported: list[str]) -> Account:
+def _decode_account(name: str, data: bytes, known_roles: Mapping[str, object], unsupported: list[str]) -> Account:
     _, password_hash, names, options = protobuf.decode(data, b"", b"", [], b"")
-    owner = f"of user {shown(name.encode())}"
+    owner = f"of user {quote_name(name.encode())}"
     if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
         unsupported.append(f"the password {owner}: it is not a bcrypt hash")
         password_hash = b""
     roles = []
     for key in sorted(set(names), key=lambda key: (key != ROOT.encode(), key)):
         role = to_key(key)
-        if isinstance(role, str) and (role == ROOT or role in known):
+        if isinstance(role, str) and (role == ROOT or role in known_roles):
             roles.append(role)
         else:
-            unsupported.append(f"role {shown(key)} {owner}: the role is missing")
-    roles = _limited(roles, limits.MAX_USER_ROLES, f"roles {owner}", unsupported)
+            unsupported.append(f"role {quote_name(key)} {owner}: the role is missing")
+    roles = _truncate(roles, limits.MAX_USER_ROLES, f"roles {owner}", unsupported)
     (has_no_password,) = protobuf.decode(options, 0)
     secret = secrets.token_bytes(SECRET_BYTES)
     return Account(None if has_no_password else password_hash, secret, tuple(sorted(roles)))
 
 
-def from_roles(accounts: Accounts, recorded: Iterable[RecordedUser]) -> dict[str, User | None]:
-    """Reverse `as_roles` in `accounts`. Returns the record of each user; None: the user was deleted in etcd."""
+def restore_paths_from_roles(accounts: Accounts, recorded_users: Iterable[RecordedUser]) -> dict[str, User | None]:
+    """Reverse `convert_paths_to_roles` in `accounts`.
+
+    Returns the record of each user; None: the user was deleted in etcd.
+    """
     users: dict[str, User | None] = {}
-    generated = set()
-    for name, record, had_account, added_root, paths_role in recorded:
+    generated_roles = set()
+    for name, record, had_account, added_root, paths_role in recorded_users:
         user, account = User.from_json(record), accounts.by_name.get(name)
-        is_unchanged = accounts.roles.get(paths_role) == _of_paths(user)
+        is_unchanged = accounts.roles.get(paths_role) == _path_permissions(user)
         if is_unchanged:
-            generated.add(paths_role)
+            generated_roles.add(paths_role)
         if account is None:
             users[name] = None
             continue
@@ -212,6 +217,6 @@ def from_roles(accounts: Accounts, recorded: Iterable[RecordedUser]) -> dict[str
             accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
         else:
             del accounts.by_name[name]
-    for role in generated.difference(*[account.roles for account in accounts.by_name.values()]):
+    for role in generated_roles.difference(*[account.roles for account in accounts.by_name.values()]):
         del accounts.roles[role]
     return users

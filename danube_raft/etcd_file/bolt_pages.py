@@ -47,7 +47,7 @@ class BoltMeta(NamedTuple):
     root: int
     sequence: int
     freelist: int
-    pages: int
+    page_count: int
     """The number of pages in use. The file may be longer."""
     transaction: int
 

@@ -44,27 +44,30 @@ def is_bolt_file(head: bytes) -> bool:
 
 
 class BoltReader:
-    """An open file. `report` is called with the percentage of the pages that were read. Raises Corrupt or OSError."""
+    """An open file.
 
-    def __init__(self, descriptor: int, report: Callable[[int], None] = lambda _: None) -> None:
+    `on_progress` is called with the percentage of the pages that were read. Raises Corrupt or OSError.
+    """
+
+    def __init__(self, descriptor: int, on_progress: Callable[[int], None] = lambda _: None) -> None:
         self._descriptor = descriptor
-        self._report = report
+        self._on_progress = on_progress
         self.size = os.fstat(descriptor).st_size
-        metas = self._metas()
+        metas = self._read_meta_pages()
         self.has_both_metas = len(metas) == 2
         self.meta = max(metas, key=lambda meta: meta.transaction)
-        needed, rest = self.meta.pages * self.meta.page_bytes, self.size % self.meta.page_bytes
-        if self.size < needed:
-            raise Corrupt(f"the file is truncated: it has {self.size} of at least {needed} bytes")
-        if rest not in (0, HASH_BYTES):
-            raise Corrupt(f"the file is truncated or has trailing data: {rest} bytes follow its last page")
-        self.sha256 = self._verified_hash() if rest else b""
+        min_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
+        if self.size < min_bytes:
+            raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_bytes} bytes")
+        if trailing_bytes not in (0, HASH_BYTES):
+            raise Corrupt(f"the file is truncated or has trailing data: {trailing_bytes} bytes follow its last page")
+        self.sha256 = self._verify_hash() if trailing_bytes else b""
         """Empty: the file has no checksum."""
-        self._visited = bytearray(self.meta.pages)
+        self._visited = bytearray(self.meta.page_count)
         self._pages_read = 0
-        self._buckets = {name: value for flags, name, value in self._tree(self.meta.root) if flags & IS_BUCKET}
+        self._buckets = {name: value for flags, name, value in self._walk_tree(self.meta.root) if flags & IS_BUCKET}
 
-    def _metas(self) -> list[BoltMeta]:
+    def _read_meta_pages(self) -> list[BoltMeta]:
         metas = []
         for start in (0, *PAGE_SIZES):
             meta = BoltMeta.unpack(os.pread(self._descriptor, META_BYTES, start + PAGE.size))
@@ -76,7 +79,7 @@ class BoltReader:
             raise Corrupt("both meta pages are corrupt or missing")
         return metas
 
-    def _verified_hash(self) -> bytes:
+    def _verify_hash(self) -> bytes:
         end, digest = self.size - HASH_BYTES, hashlib.sha256()
         for start in range(0, end, READ_BYTES):
             digest.update(self._read(start, min(READ_BYTES, end - start)))
@@ -90,7 +93,7 @@ class BoltReader:
             raise Corrupt(f"cannot read {size} bytes at offset {start}")
         return data
 
-    def has(self, bucket: bytes) -> bool:
+    def has_bucket(self, bucket: bytes) -> bool:
         """Whether the bucket exists."""
         return bucket in self._buckets
 
@@ -106,59 +109,59 @@ class BoltReader:
             raise Corrupt(f"the header of bucket {bucket!r} is truncated")
         root, _ = BUCKET.unpack_from(header)
         previous = b""
-        for flags, key, value in self._tree(root) if root else _leaf(header[BUCKET.size :]):
+        for flags, key, value in self._walk_tree(root) if root else _leaf_items(header[BUCKET.size :]):
             if flags or key <= previous:
                 raise Corrupt(f"bucket {bucket!r} has a nested bucket or keys out of order")
             previous = key
             yield key, value
 
-    def _tree(self, root: int) -> Iterator[tuple[int, bytes, bytes]]:
+    def _walk_tree(self, root: int) -> Iterator[tuple[int, bytes, bytes]]:
         pending = [root]
         while pending:
-            page = self._page(pending.pop())
+            page = self._read_page(pending.pop())
             if PAGE.unpack_from(page)[1] == BRANCH:
-                children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_elements(page))]
+                children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_element_table(page))]
                 if not children:
                     raise Corrupt("a branch page is empty")
                 pending += reversed(children)
             else:
-                yield from _leaf(page)
+                yield from _leaf_items(page)
 
-    def _page(self, number: int) -> bytes:
+    def _read_page(self, page_number: int) -> bytes:
         """Read a page with its overflow pages."""
-        size, pages = self.meta.page_bytes, self.meta.pages
-        if not 2 <= number < pages:
-            raise Corrupt(f"a reference to page {number} is outside the {pages} pages of the file")
-        page = self._read(number * size, size)
-        own_number, _, _, overflow = PAGE.unpack_from(page)
-        end = number + 1 + overflow
-        if own_number != number or end > pages:
-            raise Corrupt(f"page {number} has an invalid header")
-        if any(self._visited[number:end]):
-            raise Corrupt(f"page {number} is referenced twice")
-        self._visited[number:end] = b"\1" * (end - number)
-        self._pages_read += end - number
-        self._report(100 * self._pages_read // pages)
-        return page + self._read((number + 1) * size, overflow * size) if overflow else page
+        page_bytes, page_count = self.meta.page_bytes, self.meta.page_count
+        if not 2 <= page_number < page_count:
+            raise Corrupt(f"a reference to page {page_number} is outside the {page_count} pages of the file")
+        page = self._read(page_number * page_bytes, page_bytes)
+        header_number, _, _, overflow = PAGE.unpack_from(page)
+        end = page_number + 1 + overflow
+        if header_number != page_number or end > page_count:
+            raise Corrupt(f"page {page_number} has an invalid header")
+        if any(self._visited[page_number:end]):
+            raise Corrupt(f"page {page_number} is referenced twice")
+        self._visited[page_number:end] = b"\1" * (end - page_number)
+        self._pages_read += end - page_number
+        self._on_progress(100 * self._pages_read // page_count)
+        return page + self._read((page_number + 1) * page_bytes, overflow * page_bytes) if overflow else page
 
 
-def _elements(page: bytes) -> bytes:
+def _element_table(page: bytes) -> bytes:
     end = PAGE.size + PAGE.unpack_from(page)[2] * ELEMENT_BYTES
     if end > len(page):
         raise Corrupt("a page has more elements than fit into it")
     return page[PAGE.size : end]
 
 
-def _leaf(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """The flags, key and value of each element."""
     if len(page) < PAGE.size or PAGE.unpack_from(page)[1] != LEAF:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
-    elements = _elements(page)
-    element, end = PAGE.size, PAGE.size + len(elements)
+    elements = _element_table(page)
+    element_start, end = PAGE.size, PAGE.size + len(elements)
     for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(elements):
-        start = element + offset
-        middle = start + key_bytes
-        if start < end or middle + value_bytes > len(page):
+        start = element_start + offset
+        value_start = start + key_bytes
+        if start < end or value_start + value_bytes > len(page):
             raise Corrupt("an element overlaps another element or exceeds its page")
-        element, end = element + ELEMENT_BYTES, middle + value_bytes
-        yield flags, page[start:middle], page[middle:end]
+        element_start, end = element_start + ELEMENT_BYTES, value_start + value_bytes
+        yield flags, page[start:value_start], page[value_start:end]

@@ -41,18 +41,18 @@ Buckets: TypeAlias = Mapping[bytes, Callable[[], Iterable[Item]]]
 
 def write_bolt(buckets: Buckets) -> tuple[int, Iterator[bytes]]:
     """The size of the database in bytes, and the parts of the file: the database, then its SHA-256."""
-    counted = _Pages()
-    deque(counted.of_buckets(buckets), maxlen=0)
-    meta = BoltMeta(MAGIC, VERSION, PAGE_BYTES, 0, counted.root, 0, _FREELIST_PAGE, counted.next, 0)
+    counting_pass = _PageGenerator()
+    deque(counting_pass.bucket_pages(buckets), maxlen=0)
+    meta = BoltMeta(MAGIC, VERSION, PAGE_BYTES, 0, counting_pass.root, 0, _FREELIST_PAGE, counting_pass.next_page, 0)
     head = [
-        _page(0, META, 0, meta.pack()),
-        _page(1, META, 0, meta._replace(transaction=INITIAL_TRANSACTION).pack()),
-        _page(_FREELIST_PAGE, FREELIST, 0, b""),
+        _pack_page(0, META, 0, meta.pack()),
+        _pack_page(1, META, 0, meta._replace(transaction=INITIAL_TRANSACTION).pack()),
+        _pack_page(_FREELIST_PAGE, FREELIST, 0, b""),
     ]
-    return counted.next * PAGE_BYTES, _hashed(chain(head, _Pages().of_buckets(buckets)))
+    return counting_pass.next_page * PAGE_BYTES, _append_sha256(chain(head, _PageGenerator().bucket_pages(buckets)))
 
 
-def _hashed(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:
     digest = hashlib.sha256()
     for part in parts:
         digest.update(part)
@@ -60,69 +60,69 @@ def _hashed(parts: Iterable[bytes]) -> Iterator[bytes]:
     yield digest.digest()
 
 
-def _page(number: int, kind: int, elements: int, body: bytes) -> bytes:
+def _pack_page(page_number: int, kind: int, element_count: int, body: bytes) -> bytes:
     overflow = (PAGE.size + len(body) - 1) // PAGE_BYTES
-    return (PAGE.pack(number, kind, elements, overflow) + body).ljust((1 + overflow) * PAGE_BYTES, b"\0")
+    return (PAGE.pack(page_number, kind, element_count, overflow) + body).ljust((1 + overflow) * PAGE_BYTES, b"\0")
 
 
-def _groups(items: Iterable[Item]) -> Iterator[list[Item]]:
+def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
     """Split items into pages.
 
     A page has at least two if there are two, because bbolt panics when it rebalances an only child.
     """
-    full: list[Item] = []
+    previous_group: list[Item] = []
     group: list[Item] = []
-    used = PAGE.size
+    used_bytes = PAGE.size
     for item in items:
         size = ELEMENT_BYTES + len(item[0]) + len(item[1])
-        if used + size > PAGE_BYTES and len(group) >= 2:
-            if full:
-                yield full
-            full, group, used = group, [], PAGE.size
+        if used_bytes + size > PAGE_BYTES and len(group) >= 2:
+            if previous_group:
+                yield previous_group
+            previous_group, group, used_bytes = group, [], PAGE.size
         group.append(item)
-        used += size
-    if full and len(group) >= 2:
-        yield from (full, group)
+        used_bytes += size
+    if previous_group and len(group) >= 2:
+        yield from (previous_group, group)
     else:
-        yield full + group
+        yield previous_group + group
 
 
-class _Pages:
+class _PageGenerator:
     """Generates pages, and numbers them in that order."""
 
     def __init__(self) -> None:
-        self.next = _FREELIST_PAGE + 1
+        self.next_page = _FREELIST_PAGE + 1
         self.root = 0
 
-    def of_buckets(self, buckets: Buckets) -> Iterator[bytes]:
+    def bucket_pages(self, buckets: Buckets) -> Iterator[bytes]:
         headers = []
         for name in sorted(buckets):
-            root = yield from self._tree(buckets[name](), 0)
+            root = yield from self._tree_pages(buckets[name](), 0)
             headers.append((name, BUCKET.pack(root, 0)))
-        self.root = yield from self._tree(headers, IS_BUCKET)
+        self.root = yield from self._tree_pages(headers, IS_BUCKET)
 
-    def _tree(self, items: Iterable[Item], flags: int) -> Generator[bytes, None, int]:
+    def _tree_pages(self, items: Iterable[Item], flags: int) -> Generator[bytes, None, int]:
         """Yield the pages of a tree, and return the number of its root."""
         level: list[tuple[bytes, int]] = []
-        for group in _groups(items):
-            level.append((group[0][0] if group else b"", self.next))
+        for group in _split_into_pages(items):
+            level.append((group[0][0] if group else b"", self.next_page))
             elements, offset = [], ELEMENT_BYTES * len(group)
             for key, value in group:
                 elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
                 offset += len(key) + len(value) - ELEMENT_BYTES
-            yield self._numbered(LEAF, elements, chain.from_iterable(group))
+            yield self._pack_next_page(LEAF, elements, chain.from_iterable(group))
         while len(level) > 1:
             children, level = dict(level), []
-            for group in _groups((key, b"") for key in children):
-                level.append((group[0][0], self.next))
+            for group in _split_into_pages((key, b"") for key in children):
+                level.append((group[0][0], self.next_page))
                 elements, offset = [], ELEMENT_BYTES * len(group)
                 for key, _ in group:
                     elements.append(BRANCH_ELEMENT.pack(offset, len(key), children[key]))
                     offset += len(key) - ELEMENT_BYTES
-                yield self._numbered(BRANCH, elements, chain.from_iterable(group))
+                yield self._pack_next_page(BRANCH, elements, chain.from_iterable(group))
         return level[0][1]
 
-    def _numbered(self, kind: int, elements: list[bytes], data: Iterable[bytes]) -> bytes:
-        page = _page(self.next, kind, len(elements), b"".join([*elements, *data]))
-        self.next += len(page) // PAGE_BYTES
+    def _pack_next_page(self, kind: int, elements: list[bytes], data: Iterable[bytes]) -> bytes:
+        page = _pack_page(self.next_page, kind, len(elements), b"".join([*elements, *data]))
+        self.next_page += len(page) // PAGE_BYTES
         return page

@@ -22,7 +22,7 @@ AUTH: Final = b"auth"
 USERS: Final = b"authUsers"
 ROLES: Final = b"authRoles"
 ALARMS: Final = b"alarm"
-OF_MEMBERS: Final = (ALARMS, b"cluster", b"members", b"members_removed")
+MEMBERSHIP_BUCKETS: Final = (ALARMS, b"cluster", b"members", b"members_removed")
 """Buckets that describe the members of one cluster. They are never converted."""
 
 INDEX: Final = b"consistent_index"
@@ -35,7 +35,7 @@ AUTH_REVISION: Final = b"authRevision"
 
 REVISION: Final = struct.Struct(">QcQ")
 TOMBSTONE: Final = b"t"
-SHOWN_BYTES: Final = 100
+MAX_QUOTED_BYTES: Final = 100
 
 
 def pack_revision(main: int, position: int = 0) -> bytes:
@@ -43,6 +43,6 @@ def pack_revision(main: int, position: int = 0) -> bytes:
     return REVISION.pack(main, b"_", position)
 
 
-def shown(name: bytes) -> str:
+def quote_name(name: bytes) -> str:
     """A key or name from a file, quoted and shortened for a message."""
-    return repr(name[:SHOWN_BYTES])[1:] + ("…" if len(name) > SHOWN_BYTES else "")
+    return repr(name[:MAX_QUOTED_BYTES])[1:] + ("…" if len(name) > MAX_QUOTED_BYTES else "")

@@ -21,41 +21,41 @@ def decode(data: bytes, *defaults: int | bytes | list[bytes]) -> list[Any]:
     Raises Corrupt, also for an unknown field: its meaning would be lost.
     """
     fields: list[Any] = list(defaults)
-    place, size = 0, len(data)
+    offset, size = 0, len(data)
     try:
-        while place < size:
-            tag, number = data[place], data[place + 1]
-            place += 2
+        while offset < size:
+            tag, number = data[offset], data[offset + 1]
+            offset += 2
             if number > 0x7F:
-                number, place = _long_varint(data, place, number)
-            slot = (tag >> 3) - 1
-            kind = type(fields[slot])
-            if slot < 0 or tag & 7 != (_VARINT if kind is int else _BYTES):
+                number, offset = _decode_long_varint(data, offset, number)
+            field_index = (tag >> 3) - 1
+            kind = type(fields[field_index])
+            if field_index < 0 or tag & 7 != (_VARINT if kind is int else _BYTES):
                 raise Corrupt("a protobuf field has the wrong type")
             if kind is int:
-                fields[slot] = number
+                fields[field_index] = number
                 continue
-            value = data[place : place + number]
-            place += number
+            value = data[offset : offset + number]
+            offset += number
             if kind is list:
-                fields[slot].append(value)
+                fields[field_index].append(value)
             else:
-                fields[slot] = value
+                fields[field_index] = value
     except IndexError:
         raise Corrupt("a protobuf message is truncated or has an unknown field") from None
-    if place != size:
+    if offset != size:
         raise Corrupt("a protobuf message is truncated")
     return fields
 
 
-def _long_varint(data: bytes, place: int, first: int) -> tuple[int, int]:
-    number = first & 0x7F
+def _decode_long_varint(data: bytes, offset: int, first_byte: int) -> tuple[int, int]:
+    number = first_byte & 0x7F
     for shift in range(7, 70, 7):
-        byte = data[place]
-        place += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return number & _LOW_64_BITS, place
+            return number & _LOW_64_BITS, offset
     raise Corrupt("a protobuf varint is too long")
 
 
@@ -68,15 +68,15 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
         if not field:
             continue
         if isinstance(field, int):
-            _append(data, tag | _VARINT, field)
+            _append_varint(data, tag | _VARINT, field)
             continue
         for item in field if isinstance(field, list) else (field,):
-            _append(data, tag | _BYTES, len(item))
+            _append_varint(data, tag | _BYTES, len(item))
             data += item
     return bytes(data)
 
 
-def _append(data: bytearray, tag: int, number: int) -> None:
+def _append_varint(data: bytearray, tag: int, number: int) -> None:
     data.append(tag)
     while number > 0x7F:
         data.append(number & 0x7F | 0x80)

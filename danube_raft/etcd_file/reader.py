@@ -21,8 +21,8 @@ from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_pages import INITIAL_TRANSACTION
 from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.buckets import shown
-from danube_raft.etcd_file.revisions import RevisionReader, shrink
+from danube_raft.etcd_file.buckets import quote_name
+from danube_raft.etcd_file.revisions import RevisionReader, shrink_history
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
 from danube_raft.etcd_file.writer import MAX_TTL_S, ttl_seconds
 from danube_raft.kv import limits
@@ -61,8 +61,8 @@ class EtcdFile(NamedTuple):
     unsupported_keys: frozenset[bytes]
 
 
-def read_etcd_file(descriptor: int, report: Callable[[int], None] = lambda _: None) -> EtcdFile:
-    """Read an open file, which stays locked against etcd until it is closed. `report` gets the progress in percent.
+def read_etcd_file(descriptor: int, on_progress: Callable[[int], None] = lambda _: None) -> EtcdFile:
+    """Read an open file, which stays locked against etcd until it is closed. `on_progress` gets the progress in percent.
 
     Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
     """
@@ -72,10 +72,10 @@ def read_etcd_file(descriptor: int, report: Callable[[int], None] = lambda _: No
         raise DataDirInUse(
             "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
         ) from None
-    return _Reading(BoltReader(descriptor, report)).run()
+    return _MachineBuilder(BoltReader(descriptor, on_progress)).build()
 
 
-def _integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
+def _read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
     """An index, a term, or the main part of a revision; 0 if it is missing."""
     number = int.from_bytes(meta.get(name, b"")[:8])
     if number > MAX_INTEGER // 2:
@@ -84,54 +84,57 @@ def _integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
 
 
 def _check_version(meta: Mapping[bytes, bytes]) -> None:
-    found = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION, b""))
-    if found and (int(found[1]), int(found[2])) > NEWEST_STORAGE_VERSION:
+    match = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION, b""))
+    if match and (int(match[1]), int(match[2])) > NEWEST_STORAGE_VERSION:
         newest = ".".join(map(str, NEWEST_STORAGE_VERSION))
         raise NewerFormat(
-            f"it has etcd storage version {found[0].decode()}, but this release reads only up to {newest}"
+            f"it has etcd storage version {match[0].decode()}, but this release reads only up to {newest}"
         )
 
 
-class _Reading:
+class _MachineBuilder:
     def __init__(self, file: BoltReader) -> None:
-        if not (file.has(buckets.KEYS) and file.has(buckets.META)):
+        if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
         self._file = file
-        has_supplement = file.has(supplement.BUCKET)
-        self._extra = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
+        has_supplement = file.has_bucket(supplement.BUCKET)
+        self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_original = has_supplement and file.meta.transaction <= INITIAL_TRANSACTION
         self._machine = Machine()
         self._unsupported: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
 
-    def run(self) -> EtcdFile:
-        file, machine, extra = self._file, self._machine, self._extra
+    def build(self) -> EtcdFile:
+        file, machine, saved_state = self._file, self._machine, self._supplement
         self._warn_about_file()
         meta = dict(file.items(buckets.META))
         _check_version(meta)
-        machine.applied_index = max(1, _integer(meta, buckets.INDEX))
-        machine.applied_term = max(1, _integer(meta, buckets.TERM))
-        machine.cluster_ms = extra.cluster_ms
+        machine.applied_index = max(1, _read_meta_integer(meta, buckets.INDEX))
+        machine.applied_term = max(1, _read_meta_integer(meta, buckets.TERM))
+        machine.cluster_ms = saved_state.cluster_ms
         machine.use_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
-        oldest = max(_integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION))
-        floor = extra.compaction_revision if self._is_original else max(0, oldest - 1)
-        machine.history = self._history(floor)
-        self._adjust_revisions(oldest)
+        etcd_compaction = max(
+            _read_meta_integer(meta, buckets.FINISHED_COMPACTION),
+            _read_meta_integer(meta, buckets.SCHEDULED_COMPACTION),
+        )
+        compaction_revision = saved_state.compaction_revision if self._is_original else max(0, etcd_compaction - 1)
+        machine.history = self._read_history(compaction_revision)
+        self._adjust_revisions(etcd_compaction)
         self._warn_about_large_values()
-        accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
+        accounts, leases = auth.read_accounts(file, self._unsupported), self._read_leases()
         self._warn_about_passwords(accounts)
-        self._repair(auth.from_roles(accounts, extra.users), leases)
+        self._repair_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
         machine.users = Users.of(machine.history, USERS_PREFIX)
         machine.users.use_accounts(accounts)
-        self._attach(leases)
+        self._attach_keys_to_leases(leases)
         if self._is_original:
             machine.sessions = Sessions.restore(
-                (owner, used_ms, low, dict(results)) for owner, used_ms, low, results in extra.sessions
+                (owner, used_ms, low, dict(results)) for owner, used_ms, low, results in saved_state.sessions
             )
-        self._fit_quota(floor)
-        cluster_id = extra.cluster_id if self._is_original else 0
+        self._fit_quota(compaction_revision)
+        cluster_id = saved_state.cluster_id if self._is_original else 0
         return EtcdFile(
             machine,
             cluster_id,
@@ -159,12 +162,12 @@ class _Reading:
         for name, account in accounts.by_name.items():
             if account.password_hash and not is_usable(account.password_hash):
                 self._warnings.append(
-                    f"user {shown(name.encode())} cannot log in, because its password hash is not bcrypt with a cost of "
+                    f"user {quote_name(name.encode())} cannot log in, because its password hash is not bcrypt with a cost of "
                     f"at most {COST_MAX}; set a new password with `danube-raft user password set`"
                 )
 
     def _warn_about_large_values(self) -> None:
-        large = sorted(
+        oversized = sorted(
             (key_bytes(key), len(value))
             for key, record in self._machine.history.records.items()
             if len(value := record[VALUE] or b"") + len(key_bytes(key)) > REWRITABLE_BYTES
@@ -172,92 +175,95 @@ class _Reading:
         consequence = (
             f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
         )
-        for key, size in large[:LISTED_KEYS]:
-            self._warnings.append(f"the value of key {shown(key)} has {size} bytes: it {consequence}")
-        if len(large) > LISTED_KEYS:
-            self._warnings.append(f"the values of {len(large) - LISTED_KEYS} more keys {consequence}")
+        for key, size in oversized[:LISTED_KEYS]:
+            self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {consequence}")
+        if len(oversized) > LISTED_KEYS:
+            self._warnings.append(f"the values of {len(oversized) - LISTED_KEYS} more keys {consequence}")
 
-    def _history(self, compaction_revision: int) -> History:
-        reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms))
+    def _read_history(self, compaction_revision: int) -> History:
+        reader = RevisionReader(self._supplement.revision, dict(self._supplement.created_ms))
         history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_original)
-        self._unsupported += [f"key {shown(key)}: {reason}" for key, reason in reader.unsupported.items()]
+        self._unsupported += [f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported.items()]
         self._unsupported_keys = frozenset(reader.unsupported)
-        if past := reader.skipped_versions - len(reader.unsupported):
-            self._warnings.append(f"the history lacks {past} past versions of oversized or reserved keys")
+        if skipped_count := reader.skipped_versions - len(reader.unsupported):
+            self._warnings.append(f"the history lacks {skipped_count} past versions of oversized or reserved keys")
         return history
 
-    def _adjust_revisions(self, oldest: int) -> None:
-        """Apply etcd's compaction revision `oldest`. For a node's file, this reverses `etcd_compaction_revision`."""
-        history = self._machine.history
-        history.revision = self._extra.revision if self._is_original else max(history.revision, oldest)
-        if self._is_original and oldest > history.events_after + 1:
-            history.gap_revision = max(history.gap_revision, min(oldest, history.revision))
+    def _adjust_revisions(self, etcd_compaction: int) -> None:
+        """Apply etcd's compaction revision `etcd_compaction`.
 
-    def _leases(self) -> dict[int, LeaseState]:
-        details = {each.id: each for each in self._extra.leases}
+        For a node's file, this reverses `etcd_compaction_revision`.
+        """
+        history = self._machine.history
+        history.revision = self._supplement.revision if self._is_original else max(history.revision, etcd_compaction)
+        if self._is_original and etcd_compaction > history.events_after + 1:
+            history.gap_revision = max(history.gap_revision, min(etcd_compaction, history.revision))
+
+    def _read_leases(self) -> dict[int, LeaseState]:
+        saved_leases = {each.id: each for each in self._supplement.leases}
         now_ms, leases = self._machine.cluster_ms, {}
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
             if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_TTL_S:
                 raise Corrupt(f"lease {key[:8].hex()} has an invalid ID or TTL")
             lease = LeaseState(lease_id, ttl_s * 1_000, 0, private=False)
-            known = details.get(lease_id)
-            if known is not None and ttl_seconds(known.ttl_ms) == ttl_s:
-                lease.ttl_ms, lease.owner = known.ttl_ms, known.owner
+            saved_lease = saved_leases.get(lease_id)
+            if saved_lease is not None and ttl_seconds(saved_lease.ttl_ms) == ttl_s:
+                lease.ttl_ms, lease.owner = saved_lease.ttl_ms, saved_lease.owner
             lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
-            if known is not None and self._is_original:
-                lease.deadline_ms = known.deadline_ms
+            if saved_lease is not None and self._is_original:
+                lease.deadline_ms = saved_lease.deadline_ms
             lease.indexed_ms = lease.deadline_ms
             leases[lease_id] = lease
         return leases
 
-    def _attach(self, leases: dict[int, LeaseState]) -> None:
+    def _attach_keys_to_leases(self, leases: dict[int, LeaseState]) -> None:
         for key, record in self._machine.history.records.items():
             if record[LEASE]:
                 leases[record[LEASE]].keys[key] = None
-        for known in self._extra.leases:
-            lease = leases.get(known.id)
+        for saved_lease in self._supplement.leases:
+            lease = leases.get(saved_lease.id)
             if lease is not None and len(lease.keys) == 1:
-                lease.private = known.is_private_to(key_bytes(min(lease.keys)))
-        self._machine.leases = Leases.restore(self._extra.next_lease_id, list(leases.values()))
+                lease.private = saved_lease.is_private_to(key_bytes(min(lease.keys)))
+        self._machine.leases = Leases.restore(self._supplement.next_lease_id, list(leases.values()))
 
-    def _repair(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
+    def _repair_keys(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
         """Rewrite reserved keys that differ from the supplement, and keys whose lease is missing, in one revision."""
         history = self._machine.history
-        wanted: dict[AnyKey, bytes | None] = {}
+        repairs: dict[AnyKey, bytes | None] = {}
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
-                wanted[key] = record[VALUE]
+                repairs[key] = record[VALUE]
                 self._warnings.append(
-                    f"key {shown(key_bytes(key))} is rewritten without its lease, which etcd has lost"
+                    f"key {quote_name(key_bytes(key))} is rewritten without its lease, which etcd has lost"
                 )
-        for name, last_id in self._extra.counters:
+        for name, last_id in self._supplement.counters:
             counter = history.records.get(COUNTERS_PREFIX + name)
             value = b"" if counter is None else counter[VALUE] or b""
-            found = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
-            wanted[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, found), MAX_INTEGER)
-            wanted[COUNTER_MARKS_PREFIX + name] = b""
+            stored_id = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
+            repairs[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, stored_id), MAX_INTEGER)
+            repairs[COUNTER_MARKS_PREFIX + name] = b""
         for name, user in users.items():
             for key in keys_to_write(history, name):
-                wanted[key] = None if user is None else user.to_json()
-        self._check_reserved(wanted)
+                repairs[key] = None if user is None else user.to_json()
+        self._check_reserved(repairs)
         revision = history.revision + 1
-        for key, new in wanted.items():
-            old = history.records.get(key)
-            if new is None:
-                history.delete(() if old is None else (key,), revision)
-            elif old is None or (old[VALUE], old[LEASE]) != (new, 0):
-                history.put(old, successor(old, key, new, revision, 0, 0))
+        for key, new_value in repairs.items():
+            old_record = history.records.get(key)
+            if new_value is None:
+                history.delete(() if old_record is None else (key,), revision)
+            elif old_record is None or (old_record[VALUE], old_record[LEASE]) != (new_value, 0):
+                history.put(old_record, successor(old_record, key, new_value, revision, 0, 0))
 
-    def _check_reserved(self, known: Mapping[AnyKey, object]) -> None:
+    def _check_reserved(self, expected_keys: Mapping[AnyKey, object]) -> None:
         for prefix in (USERS_PREFIX, COUNTER_MARKS_PREFIX):
             for key in self._machine.history.keys(*prefix_range(prefix)):
-                if key not in known:
-                    raise Corrupt(f"the reserved key {shown(key_bytes(key))} belongs to no user or counter")
+                if key not in expected_keys:
+                    raise Corrupt(f"the reserved key {quote_name(key_bytes(key))} belongs to no user or counter")
 
     def _fit_quota(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
-        shrink(history, limits.MAX_STATE_BYTES - (machine.state_bytes - history.state_bytes))
+        shrink_history(history, limits.MAX_STATE_BYTES - (machine.state_bytes - history.state_bytes))
         # A full store of danube-raft may exceed the quota slightly, and its backup must still be restorable.
         if machine.state_bytes >= limits.MAX_STATE_BYTES and not self._is_original:
             raise NoSpace(

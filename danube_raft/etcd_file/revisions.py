@@ -20,7 +20,7 @@ from typing import Final
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import protobuf
-from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, shown
+from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, quote_name
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.record import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION, Record, tombstone
@@ -36,10 +36,10 @@ They are kept as long as a transaction can return them.
 _RESERVED: Final = tuple(map(str.encode, RESERVED_PREFIXES))
 
 
-def _in_order(history: History) -> Iterator[Record]:
-    floor = history.compaction_revision
-    oldest = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
-    compacted = [version for version in oldest if version[MOD_REVISION] <= floor]
+def _versions_in_order(history: History) -> Iterator[Record]:
+    compaction_revision = history.compaction_revision
+    base_versions = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
+    compacted = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
     return chain(sorted(compacted, key=itemgetter(MOD_REVISION)), history.events)
 
 
@@ -53,22 +53,22 @@ def etcd_compaction_revision(history: History) -> int:
     return max(history.events_after and history.events_after + 1, history.gap_revision)
 
 
-def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
+def encode_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket."""
-    last = position = 0
-    for key, value, created, revision, version, lease, _ in _in_order(history):
-        position = position + 1 if revision == last else 0
-        last = revision
-        place = pack_revision(revision, position)
+    last_revision = position = 0
+    for key, value, create_revision, revision, version, lease, _ in _versions_in_order(history):
+        position = position + 1 if revision == last_revision else 0
+        last_revision = revision
+        revision_key = pack_revision(revision, position)
         if value is None:
-            yield place + TOMBSTONE, protobuf.encode(key_bytes(key))
+            yield revision_key + TOMBSTONE, protobuf.encode(key_bytes(key))
         else:
-            yield place, protobuf.encode(key_bytes(key), created, revision, version, value, lease)
-    newest = max(history.revision, etcd_compaction_revision(history))
-    if newest > max(last, 1):
+            yield revision_key, protobuf.encode(key_bytes(key), create_revision, revision, version, value, lease)
+    newest_revision = max(history.revision, etcd_compaction_revision(history))
+    if newest_revision > max(last_revision, 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
         # item.
-        yield pack_revision(newest), b""
+        yield pack_revision(newest_revision), b""
 
 
 class RevisionReader:
@@ -93,63 +93,63 @@ class RevisionReader:
         self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int, is_original: bool = False
     ) -> History:
         """Build the history. `is_original` means that etcd has never opened the file. Raises Corrupt."""
-        versions = self._versions(items)
+        versions = self._decode_versions(items)
         records: dict[AnyKey, Record] = {}
         # etcd has dropped the versions that its oldest events replaced, so those events cannot be replayed.
-        oldest: dict[AnyKey, Record] = {}
+        oldest_events: dict[AnyKey, Record] = {}
         for version in versions:
             if version[MOD_REVISION] > compaction_revision + 1:
                 versions = chain((version,), versions)
                 break
             if version[MOD_REVISION] > compaction_revision:
-                oldest[version[KEY]] = version
+                oldest_events[version[KEY]] = version
             elif version[VALUE] is None:
                 records.pop(version[KEY], None)
             else:
                 records[version[KEY]] = version
-        chains = {key: [records.pop(key)] for key in oldest if key in records}
-        for key, event in oldest.items():
+        chains = {key: [records.pop(key)] for key in oldest_events if key in records}
+        for key, event in oldest_events.items():
             if event[VALUE] is None:
                 chains.setdefault(key, []).append(event)
             else:
                 records[key] = event
-        revision = max(1, compaction_revision + bool(oldest))
-        history = History.restore(revision, compaction_revision, records, chains, list(oldest.values()))
+        revision = max(1, compaction_revision + bool(oldest_events))
+        history = History.restore(revision, compaction_revision, records, chains, list(oldest_events.values()))
         _replay(history, versions)
         history.revision = max(history.revision, self._revision)
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
-        is_imported = any(event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest.values())
+        is_imported = any(event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest_events.values())
         if compaction_revision and (is_imported or not is_original):
             history.gap_revision = min(compaction_revision + 1, history.revision)
         history.gap_revision = max(history.gap_revision, self._gap_revision)
         return history
 
-    def _versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
-        for place, data in items:
-            if len(place) < REVISION.size or place[REVISION.size :] not in (b"", TOMBSTONE):
-                raise Corrupt(f"{shown(place)} is not a revision")
-            revision, _, _ = REVISION.unpack_from(place)
+    def _decode_versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
+        for revision_key, data in items:
+            if len(revision_key) < REVISION.size or revision_key[REVISION.size :] not in (b"", TOMBSTONE):
+                raise Corrupt(f"{quote_name(revision_key)} is not a revision")
+            revision, _, _ = REVISION.unpack_from(revision_key)
             if not self._revision <= revision <= MAX_INTEGER // 2:
                 raise Corrupt(f"revision {revision} is out of range")
             self._revision = revision
             if not data:
                 continue
-            key, created, modified, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
+            key, create_revision, mod_revision, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
             if self.unsupported and self.unsupported.pop(key, None) == _oversized_reason():
                 self._gap_revision = revision
-            if len(place) > REVISION.size:
+            if len(revision_key) > REVISION.size:
                 yield tombstone(to_key(key), revision)
-            elif not (key and 0 < created <= modified == revision and 0 < version <= MAX_INTEGER):
+            elif not (key and 0 < create_revision <= mod_revision == revision and 0 < version <= MAX_INTEGER):
                 raise Corrupt(f"the key at revision {revision} is empty or has invalid revisions")
-            elif reason := self._why_unsupported(key, value, revision):
+            elif reason := self._unsupported_reason(key, value, revision):
                 self.unsupported[key] = reason
                 self.skipped_versions += 1
                 yield tombstone(to_key(key), revision)
             else:
-                created_ms = self._created_ms.get(created, 0)
-                yield to_key(key), value, created, revision, version, lease, created_ms
+                created_ms = self._created_ms.get(create_revision, 0)
+                yield to_key(key), value, create_revision, revision, version, lease, created_ms
 
-    def _why_unsupported(self, key: bytes, value: bytes, revision: int) -> str:
+    def _unsupported_reason(self, key: bytes, value: bytes, revision: int) -> str:
         if len(key) > MAX_KEY_BYTES:
             return f"it is longer than {MAX_KEY_BYTES} bytes"
         if len(value) > MAX_VALUE_BYTES:
@@ -164,15 +164,15 @@ def _oversized_reason() -> str:
 
 
 def _replay(history: History, versions: Iterable[Record]) -> None:
-    changed: set[AnyKey] = set()
+    changed_keys: set[AnyKey] = set()
     has_duplicate = False
     for version in versions:
         key, revision = version[KEY], version[MOD_REVISION]
         if revision > history.revision:
             if has_duplicate:
                 history.compact(history.revision)
-            shrink(history, limits.MAX_STATE_BYTES)
-            changed.clear()
+            shrink_history(history, limits.MAX_STATE_BYTES)
+            changed_keys.clear()
             has_duplicate = False
         old = history.records.get(key)
         if version[VALUE] is not None:
@@ -181,13 +181,13 @@ def _replay(history: History, versions: Iterable[Record]) -> None:
             history.delete((key,), revision)
         else:
             continue
-        has_duplicate |= key in changed
-        changed.add(key)
+        has_duplicate |= key in changed_keys
+        changed_keys.add(key)
     if has_duplicate:
         history.compact(history.revision)
 
 
-def shrink(history: History, max_bytes: int) -> None:
+def shrink_history(history: History, max_bytes: int) -> None:
     """Compact the older half of the events until the history is smaller than `max_bytes` or has no events."""
     while history.state_bytes >= max_bytes and history.events:
         history.compact(history.events[len(history.events) // 2][MOD_REVISION])

@@ -27,7 +27,7 @@ from danube_raft.wire import codec
 BUCKET: Final = b"danube-raft"
 FORMAT: Final = 1
 BLOCK_ITEMS: Final = 1_000
-_INTEGERS: Final = 5
+_HEADER_FIELDS: Final = 5
 
 
 class LeaseDetails(NamedTuple):
@@ -72,7 +72,7 @@ class Supplement(NamedTuple):
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
-        sections: list[Any] = [(FORMAT, *self[:_INTEGERS]), *self[_INTEGERS:]]
+        sections: list[Any] = [(FORMAT, *self[:_HEADER_FIELDS]), *self[_HEADER_FIELDS:]]
         for section, items in enumerate(sections):
             for block, start in enumerate(range(0, len(items), BLOCK_ITEMS)):
                 data = codec.pack(items[start : start + BLOCK_ITEMS])
@@ -81,7 +81,7 @@ class Supplement(NamedTuple):
 
 def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
     """Decode the bucket. Raises Corrupt or NewerFormat."""
-    sections: list[list[Any]] = [[] for _ in range(1 + len(Supplement._fields) - _INTEGERS)]
+    sections: list[list[Any]] = [[] for _ in range(1 + len(Supplement._fields) - _HEADER_FIELDS)]
     try:
         for key, value in items:
             codec.expect(crc32(value[4:]).to_bytes(4) == value[:4], "checksum mismatch")
@@ -93,9 +93,9 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
                     f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to {FORMAT}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
-        _, cluster_id, revision, floor, cluster_ms, next_lease_id = header
+        _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id = header
         return Supplement(
-            cluster_id, revision, floor, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
+            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
             list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)), sessions,
         )  # fmt: skip
     except (ValueError, TypeError, LookupError) as error:

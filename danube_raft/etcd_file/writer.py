@@ -16,7 +16,7 @@ from typing import Final
 
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
-from danube_raft.etcd_file.revisions import etcd_compaction_revision, write_revisions
+from danube_raft.etcd_file.revisions import encode_revisions, etcd_compaction_revision
 from danube_raft.etcd_file.supplement import LeaseDetails, Supplement, hash_key
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
@@ -35,16 +35,16 @@ def write_etcd_file(machine: Machine, cluster_id: int) -> tuple[int, Iterator[by
 
     The machine must not change until the last part is taken.
     """
-    accounts, recorded = auth.as_roles(machine.users)
+    accounts, recorded_users = auth.convert_paths_to_roles(machine.users)
     content: Buckets = {
-        **dict.fromkeys(buckets.OF_MEMBERS, tuple),
-        buckets.KEYS: partial(write_revisions, machine.history),
-        buckets.LEASES: partial(_leases, machine),
-        buckets.META: partial(_meta, machine),
-        buckets.AUTH: partial(auth.write_state, accounts),
-        buckets.USERS: partial(auth.write_users, accounts),
-        buckets.ROLES: partial(auth.write_roles, accounts),
-        supplement.BUCKET: _supplement(machine, cluster_id, recorded).items,
+        **dict.fromkeys(buckets.MEMBERSHIP_BUCKETS, tuple),
+        buckets.KEYS: partial(encode_revisions, machine.history),
+        buckets.LEASES: partial(_encode_leases, machine),
+        buckets.META: partial(_encode_meta, machine),
+        buckets.AUTH: partial(auth.encode_auth_state, accounts),
+        buckets.USERS: partial(auth.encode_users, accounts),
+        buckets.ROLES: partial(auth.encode_roles, accounts),
+        supplement.BUCKET: _build_supplement(machine, cluster_id, recorded_users).items,
     }
     return write_bolt(content)
 
@@ -54,15 +54,15 @@ def ttl_seconds(ttl_ms: int) -> int:
     return min(-(-ttl_ms // 1_000), MAX_TTL_S)
 
 
-def _leases(machine: Machine) -> Iterator[Item]:
+def _encode_leases(machine: Machine) -> Iterator[Item]:
     for lease in machine.leases.all():
         yield lease.id.to_bytes(8), protobuf.encode(lease.id, ttl_seconds(lease.ttl_ms))
 
 
-def _meta(machine: Machine) -> list[Item]:
+def _encode_meta(machine: Machine) -> list[Item]:
     items = {buckets.INDEX: machine.applied_index.to_bytes(8), buckets.TERM: machine.applied_term.to_bytes(8)}
-    if oldest := etcd_compaction_revision(machine.history):
-        revision = buckets.pack_revision(oldest)
+    if compaction_revision := etcd_compaction_revision(machine.history):
+        revision = buckets.pack_revision(compaction_revision)
         items |= {buckets.FINISHED_COMPACTION: revision, buckets.SCHEDULED_COMPACTION: revision}
     return sorted(items.items())
 
@@ -80,10 +80,10 @@ def _redact(result: Result) -> Result:
     return without_records(result) if any(records_in(result[2])) else result
 
 
-def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
+def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
     history = machine.history
     versions = chain(history.records.values(), chain.from_iterable(history.chains.values()))
-    created_ms = {each[CREATE_REVISION]: each[CREATED_AT_MS] for each in versions}
+    created_ms = {version[CREATE_REVISION]: version[CREATED_AT_MS] for version in versions}
     counters = [
         (str(key).removeprefix(COUNTERS_PREFIX), int(history.records[key][VALUE] or 0))
         for key in history.keys(*prefix_range(COUNTERS_PREFIX))

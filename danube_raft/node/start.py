@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft import errors
-from danube_raft.config import Config, split_address, unread_variables
-from danube_raft.config.values import PATHS
+from danube_raft.config import Config, split_address, unknown_variable_warnings
+from danube_raft.config.values import PATH_SETTINGS
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import resolve_for_bind
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
@@ -111,7 +111,7 @@ def ensure_cluster(
     """
     identity = data_dir.identity()
     assert identity is not None, "the directory has an identity as long as it is held"
-    for warning in unread_variables(os.environ):
+    for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
     if identity.cluster_id:
         return True
@@ -155,7 +155,9 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     descriptors = (stop_request.descriptor,)
     systemd = Systemd(embedded=application_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
-    paths: dict[str, Any] = {name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))}
+    paths: dict[str, Any] = {
+        name: str(Path(path).absolute()) for name in PATH_SETTINGS if (path := getattr(config, name))
+    }
     config = replace(config, **paths)
     check_libzmq()
     cluster_keys = read_cluster_keys(config)

@@ -50,7 +50,7 @@ _ENCRYPTED: Final = 0x1
 """A flag of a zip entry."""
 
 
-class Content(NamedTuple):
+class ContentType(NamedTuple):
     """A kind of file that a command reads."""
 
     name: str
@@ -67,14 +67,14 @@ def _is_snapshot(head: bytes) -> bool:
     return head.startswith(MAGIC) or (is_bolt_file(head) and not _detect_format(head))
 
 
-SNAPSHOT: Final = Content(
+SNAPSHOT: Final = ContentType(
     "a snapshot",
     _is_snapshot,
     16 << 30,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )
 """The limit is twice the largest database size that etcd recommends."""
-DUMP: Final = Content(
+DUMP: Final = ContentType(
     "JSON",
     lambda head: head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
     1 << 30,
@@ -83,7 +83,7 @@ DUMP: Final = Content(
 """The limit is lower, because a dump is held in memory."""
 
 
-def extract(source: IO[bytes], name: str, expected: Content) -> Iterator[bytes] | None:
+def extract(source: IO[bytes], name: str, expected: ContentType) -> Iterator[bytes] | None:
     """Return the decompressed chunks of the seekable file `source`, or None if the file is no archive.
 
     `name` is the file's name in messages. The call and the iteration raise Corrupt, InvalidArgument or OSError.
@@ -93,12 +93,12 @@ def extract(source: IO[bytes], name: str, expected: Content) -> Iterator[bytes] 
     # The keys and values in an uncompressed file could imitate the signature of tar.
     if expected.matches(head):
         return None
-    found = _detect_format(head)
-    if found in (GZIP, ZIP):
-        return _decompress(source, name, found, expected)
-    if found:
+    file_format = _detect_format(head)
+    if file_format in (GZIP, ZIP):
+        return _decompress(source, name, file_format, expected)
+    if file_format:
         raise InvalidArgument(
-            f"cannot read {name}: its format is {found}, but only gzip and zip are supported; unpack the file first"
+            f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file first"
         )
     if expected is DUMP and SNAPSHOT.matches(head):
         raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT.command}")
@@ -109,11 +109,11 @@ def _detect_format(head: bytes) -> str:
     return next((name for name, offset, magic in _SIGNATURES if head.startswith(magic, offset)), "")
 
 
-def _decompress(source: IO[bytes], name: str, kind: str, expected: Content) -> Iterator[bytes]:
-    archive = f"the {kind} file {name}"
+def _decompress(source: IO[bytes], name: str, file_format: str, expected: ContentType) -> Iterator[bytes]:
+    archive = f"the {file_format} file {name}"
     with (
         _report_corruption(archive),
-        gzip.GzipFile(fileobj=source, mode="rb") if kind == GZIP else _open_entry(source, archive) as content,
+        gzip.GzipFile(fileobj=source, mode="rb") if file_format == GZIP else _open_entry(source, archive) as content,
     ):
         chunk, size = content.read(CHUNK_BYTES), 0
         _check_content(chunk, archive, expected)
@@ -127,25 +127,27 @@ def _decompress(source: IO[bytes], name: str, kind: str, expected: Content) -> I
             chunk = content.read(CHUNK_BYTES)
 
 
-def _check_content(head: bytes, archive: str, expected: Content) -> None:
+def _check_content(head: bytes, archive: str, expected: ContentType) -> None:
     """Raise an error unless `head` is the start of the expected content."""
     if expected.matches(head):
         return
-    if inner := _detect_format(head):
-        raise InvalidArgument(f"{archive} contains a file in the format {inner}; unpack both layers first")
-    for other in (SNAPSHOT, DUMP):
-        if other.matches(head):
-            raise InvalidArgument(f"{archive} contains {other.name}, not {expected.name}: load it with {other.command}")
+    if inner_format := _detect_format(head):
+        raise InvalidArgument(f"{archive} contains a file in the format {inner_format}; unpack both layers first")
+    for other_type in (SNAPSHOT, DUMP):
+        if other_type.matches(head):
+            raise InvalidArgument(
+                f"{archive} contains {other_type.name}, not {expected.name}: load it with {other_type.command}"
+            )
     raise Corrupt(f"{archive} does not contain {expected.name}" if head else f"{archive} has no content")
 
 
 @contextmanager
 def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
     """Open the only file in a zip file. Directories and the metadata that macOS adds do not count."""
-    with zipfile.ZipFile(source) as opened:
+    with zipfile.ZipFile(source) as zip_file:
         entries = [
             entry
-            for entry in opened.infolist()
+            for entry in zip_file.infolist()
             if not entry.filename.endswith("/") and not entry.filename.startswith("__MACOSX/")
         ]
         if len(entries) != 1:
@@ -160,7 +162,7 @@ def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
             raise InvalidArgument(
                 f"{archive} uses compression method {entry.compress_type}, but only deflate is supported; unpack it first"
             )
-        with opened.open(entry) as content:
+        with zip_file.open(entry) as content:
             yield content
 
 

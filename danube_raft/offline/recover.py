@@ -1,4 +1,4 @@
-"""`danube-raft node recover`: creates a new single-node cluster from the latest surviving state of an old cluster.
+"""`danube-raft identity recover`: creates a new single-node cluster from the latest surviving state of an old cluster.
 
 - The state comes from a stopped node's data directory or from a saved snapshot. In a data directory, it is the newest
   intact snapshot plus all intact log entries that follow it. All of these entries are treated as committed, because it
@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd_file.buckets import shown
+from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv.accounts import NO_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATED_AT_MS, VALUE, successor
 from danube_raft.kv.relocation import STEP, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
-from danube_raft.offline.saved_snapshot import LoadedSnapshot, load, load_any
+from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_any, load_native
 from danube_raft.offline.state_time import StateTime
 from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
@@ -44,23 +44,23 @@ from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardState, Member, pack_configuration
 from danube_raft.wire.limits import MAX_INTEGER
 
-_OTHER_WAYS = "Use the data directory of another node, or a snapshot (--from)"
+_ALTERNATIVES = "Use the data directory of another node, or a snapshot (--from)"
 _ACCESS_WARNING = (
     "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants these permissions, "
     "even if they were removed or replaced later. Repeat those changes after the node has started"
 )
 
 
-class Left(NamedTuple):
+class SurvivingState(NamedTuple):
     """The surviving state of a cluster, as of the entry at `point`.
 
-    `left_out` describes the data that could not be used.
+    `omissions` describes the data that could not be used.
     """
 
     machine: Machine
     point: Point
     time: StateTime
-    left_out: tuple[str, ...] = ()
+    omissions: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     keeps_revisions: bool = False
     """Whether the new cluster continues at the revision of this state, with its history."""
@@ -73,7 +73,7 @@ class Left(NamedTuple):
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
             *_describe_access(self.machine.users),
-            *[f"left out: {text}" for text in self.left_out],
+            *[f"left out: {text}" for text in self.omissions],
             *[f"warning: {text}" for text in self.warnings],
         ]
 
@@ -110,51 +110,51 @@ def _describe_user(user: User, account: Account) -> str:
 def _describe_permission(permission: Permission) -> str:
     key, range_end, access = permission
     if not range_end:
-        return f"{access} {shown(key)}"
-    return f"{access} from {shown(key)}" + ("" if range_end == NO_END else f" to {shown(range_end)}")
+        return f"{access} {quote_name(key)}"
+    return f"{access} from {quote_name(key)}" + ("" if range_end == NO_END else f" to {quote_name(range_end)}")
 
 
-def read_snapshot(file: Path, bump_revision: bool = False) -> Left:
+def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
     With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`.
     """
     loaded = load_any(file)
-    return _left_by(loaded)._replace(
-        left_out=loaded.unsupported,
+    return _state_from_snapshot(loaded)._replace(
+        omissions=loaded.unsupported,
         warnings=loaded.warnings,
         keeps_revisions=loaded.is_from_etcd and not bump_revision,
     )
 
 
-def _left_by(loaded: LoadedSnapshot) -> Left:
+def _state_from_snapshot(loaded: LoadedSnapshot) -> SurvivingState:
     meta = loaded.meta
-    return Left(loaded.machine, Point(meta.index, meta.term, meta.chain), loaded.time())
+    return SurvivingState(loaded.machine, Point(meta.index, meta.term, meta.chain), loaded.time())
 
 
-def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
-    """Read the latest usable state from the locked data directory of the stopped node `node`.
+def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
+    """Read the latest usable state from the locked data directory of the stopped node `identity`.
 
     Corrupt parts are skipped. Raises Corrupt if no state remains. Also raises NewerFormat or DiskFailed.
     """
-    if node is None:
-        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_OTHER_WAYS}")
-    left_out: list[str] = []
-    machine, point, time, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
+    if identity is None:
+        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_ALTERNATIVES}")
+    omissions: list[str] = []
+    machine, point, time, *_ = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
     if is_directory(path / "log"):
         try:
-            for entry, place in entries_after(path / "log", point):
+            for entry, entry_point in entries_after(path / "log", point):
                 machine.apply(entry)
-                point, time = place, time.after(entry.wall_ms)
+                point, time = entry_point, time.after_entry(entry.wall_ms)
         except Corrupt as error:
-            left_out.append(f"{error.message}; using the log up to entry {point.index}")
+            omissions.append(f"{error.message}; using the log up to entry {point.index}")
     mark = MarkFile(path / durable_mark.NAME).known()
     if mark is not None and mark.point.index > point.index:
-        left_out.append(f"entries up to {mark.point.index}, which this node had stored but has lost")
+        omissions.append(f"entries up to {mark.point.index}, which this node had stored but has lost")
     if not point.index:
-        reasons = "; ".join(["", *left_out])
-        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_OTHER_WAYS}")
-    return Left(machine, point, time, tuple(left_out), _divergence_warnings(path, node.cluster_id))
+        reasons = "; ".join(["", *omissions])
+        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_ALTERNATIVES}")
+    return SurvivingState(machine, point, time, tuple(omissions), _divergence_warnings(path, identity.cluster_id))
 
 
 def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
@@ -164,21 +164,21 @@ def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
     return (f"the digest at entry {index} found that this state differs from the state of the other nodes",)
 
 
-def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> Left:
+def _load_newest_snapshot(directory: Path, cluster_id: int, omissions: list[str]) -> SurvivingState:
     """Load the newest intact snapshot, or return an empty state if there is none."""
     with guarded(directory, "read"):
         names = [file.name for file in directory.iterdir()] if is_directory(directory) else []
     for name in sorted(filter(NAME.fullmatch, names), reverse=True):
         try:
-            return _left_by(LoadedSnapshot(*load(directory / name, cluster_id)))
+            return _state_from_snapshot(LoadedSnapshot(*load_native(directory / name, cluster_id)))
         except Corrupt as error:
-            left_out.append(error.message)
-    return Left(Machine(), Point(), StateTime())
+            omissions.append(error.message)
+    return SurvivingState(Machine(), Point(), StateTime())
 
 
-def begin_cluster(
+def create_cluster(
     data_dir: RecoveredDir,
-    left: Left,
+    state: SurvivingState,
     raft_address: str,
     client_address: str,
     random_below: Callable[[int], int],
@@ -189,26 +189,26 @@ def begin_cluster(
     Raises InvalidArgument or DiskFailed, in which case nothing has changed.
     """
     with data_dir.replaced() as path:
-        new = DataDir(path)
-        new.acquire()
+        new_dir = DataDir(path)
+        new_dir.acquire()
         try:
-            node_id, *_, key = new.load_or_create_identity(random_below)
+            node_id, *_, key = new_dir.load_or_create_identity(random_below)
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
             members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
-            new.promise(FoundingRecord(cluster_id, node_id, members, left.time.wall_ms))
-            identity = new.join_cluster(cluster_id)
-            if left.keeps_revisions:
-                _take_over(left.machine, members)
+            new_dir.promise(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
+            identity = new_dir.join_cluster(cluster_id)
+            if state.keeps_revisions:
+                _continue_etcd_revisions(state.machine, members)
             else:
-                relocate(left.machine, members)
-            _write_snapshot(path, left, cluster_id)
-            _write_log(path, left, identity)
-            AuthMarker(path).write(left.machine.users.accounts.is_enabled)
+                relocate(state.machine, members)
+            _write_snapshot(path, state, cluster_id)
+            _write_log(path, state, identity)
+            AuthMarker(path).write(state.machine.users.accounts.is_enabled)
         finally:
-            new.release()
+            new_dir.release()
 
 
-def _take_over(machine: Machine, configuration: bytes) -> None:
+def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
     """Continue the revisions of an etcd cluster.
 
     If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that
@@ -225,22 +225,22 @@ def _take_over(machine: Machine, configuration: bytes) -> None:
     machine.configuration = configuration
 
 
-def _write_snapshot(path: Path, left: Left, cluster_id: int) -> None:
+def _write_snapshot(path: Path, state: SurvivingState, cluster_id: int) -> None:
     store = SnapshotDir(path / SNAPSHOTS_DIR, cluster_id)
     store.open()
-    writer = store.writer(*left.point)
-    for chunk in encode(left.machine):
+    writer = store.writer(*state.point)
+    for chunk in encode(state.machine):
         writer.write(chunk)
     writer.commit()
     # Verify the new file, because the operator may delete the old files afterwards.
     snapshot_file.verify(writer.path, cluster_id)
 
 
-def _write_log(path: Path, left: Left, identity: SavedIdentity) -> None:
+def _write_log(path: Path, state: SurvivingState, identity: SavedIdentity) -> None:
     """Write a log that starts after the snapshot, and a matching durable mark."""
     with closing(RocksLogStore(path / "log")) as log:
         log.open()
-        log.write([local.Write(1, 0, (), HardState(left.point.term))])
-        log.install_point(*left.point, Beginning(left.machine.cluster_ms, left.machine.configuration))
-    with closing(RocksLogStore(path / "log")) as log, closing(MarkFile(path / durable_mark.NAME)) as slots:
-        MarkKeeper(slots, log, 0, identity.node_id, identity.cluster_id).replace(log.open())
+        log.write([local.Write(1, 0, (), HardState(state.point.term))])
+        log.install_point(*state.point, Beginning(state.machine.cluster_ms, state.machine.configuration))
+    with closing(RocksLogStore(path / "log")) as log, closing(MarkFile(path / durable_mark.NAME)) as mark_file:
+        MarkKeeper(mark_file, log, 0, identity.node_id, identity.cluster_id).replace(log.open())

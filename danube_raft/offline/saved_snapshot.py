@@ -4,7 +4,7 @@ The whole file is read, because an operator who checks a file needs to know whet
 is valid only if every checksum matches, the state machine can be restored from it, and the header and the state agree
 on the last entry.
 
-`load` reads the native format. `load_any` also reads etcd's format (`etcd_file/`).
+`load_native` reads the native format. `load_any` also reads etcd's format (`etcd_file/`).
 
 `snapshot status`, `node recover` and `node verify` use this module. It never writes.
 """
@@ -22,7 +22,7 @@ from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
-from danube_raft.offline.state_time import StateTime, time_of
+from danube_raft.offline.state_time import StateTime, derive_state_time
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.files import guarded
 from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -53,11 +53,11 @@ class LoadedSnapshot(NamedTuple):
 
     def time(self) -> StateTime:
         """The time of the last entry, as far as the content shows it. etcd records no time."""
-        return StateTime() if self.is_from_etcd else time_of(self.machine, members(self.machine))
+        return StateTime() if self.is_from_etcd else derive_state_time(self.machine, read_configuration(self.machine))
 
     def summary(self) -> dict[str, Any]:
         """The time and the result of `summary`, with additional fields for etcd's format."""
-        fields = summary(self.meta, self.machine) | self.time().fields()
+        fields = summarize(self.meta, self.machine) | self.time().fields()
         if self.has_etcd_format:
             users = self.machine.users
             fields |= {
@@ -70,42 +70,42 @@ class LoadedSnapshot(NamedTuple):
         return fields
 
 
-def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
-    """Read and verify a snapshot of danube-raft or etcd, or etcd's `member/snap/db`. `report` gets the progress in percent.
+def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
+    """Read and verify a snapshot of danube-raft or etcd, or etcd's `member/snap/db`. `on_progress` gets the progress in percent.
 
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
     path.
     """
-    with guarded(path, "read"), path.open("rb") as file, _named(path), collector_paused():
+    with guarded(path, "read"), path.open("rb") as file, _add_path_to_errors(path), collector_paused():
         head = file.read(HEAD_BYTES)
         if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
-            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), report)
+            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), on_progress)
             meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
             return LoadedSnapshot(meta, machine, True, unsupported, warnings, keys)
-    return LoadedSnapshot(*load(path, report=report))
+    return LoadedSnapshot(*load_native(path, on_progress=on_progress))
 
 
-def load(
-    path: Path, cluster_id: int | None = None, report: Callable[[int], None] = lambda _: None
+def load_native(
+    path: Path, cluster_id: int | None = None, on_progress: Callable[[int], None] = lambda _: None
 ) -> tuple[SnapshotMeta, Machine]:
-    """Read and verify a snapshot file, and restore its state. `report` receives the progress in percent.
+    """Read and verify a snapshot file, and restore its state. `on_progress` receives the progress in percent.
 
     Raises Corrupt, NewerFormat or DiskFailed, with the file's path.
     """
     meta = snapshot_file.glance(path, cluster_id)
-    with _named(path), collector_paused():
+    with _add_path_to_errors(path), collector_paused():
         # The file is fully verified only at the end of the iteration, which `restore` reaches.
-        machine = restore(snapshot_file.read(path, cluster_id), report)
+        machine = restore(snapshot_file.read(path, cluster_id), on_progress)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(
                 f"its header says that the last entry is {meta.index} of term {meta.term}, but its state ends at entry "
                 f"{machine.applied_index} of term {machine.applied_term}"
             )
-        members(machine)
+        read_configuration(machine)
     return meta, machine
 
 
-def members(machine: Machine) -> Configuration:
+def read_configuration(machine: Machine) -> Configuration:
     """The cluster configuration in a state; empty if it has none yet. Raises Corrupt."""
     if not machine.configuration:
         return Configuration()
@@ -115,7 +115,7 @@ def members(machine: Machine) -> Configuration:
         raise Corrupt(f"its cluster configuration is corrupt: {error}") from None
 
 
-def summary(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
+def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
     """Summarise a snapshot as a map of names to values.
 
     Sizes are in bytes. `state_bytes` is the size that counts against the limit of a store.
@@ -131,7 +131,7 @@ def summary(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
         "events": len(history.events),
         "leases": len(machine.leases),
         "sessions": len(machine.sessions),
-        "members": [member.raft_addr for member in members(machine).members],
+        "members": [member.raft_addr for member in read_configuration(machine).members],
         "cluster_ms": machine.cluster_ms,
         "state_bytes": machine.state_bytes,
         "size_bytes": meta.size,
@@ -140,7 +140,7 @@ def summary(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
 
 
 @contextmanager
-def _named(path: Path) -> Iterator[None]:
+def _add_path_to_errors(path: Path) -> Iterator[None]:
     """Add the file's path to errors that lack it."""
     try:
         yield

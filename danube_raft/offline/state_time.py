@@ -33,7 +33,7 @@ class StateTime(NamedTuple):
     is_exact: bool = False
     """False: `wall_ms` is only a lower bound."""
 
-    def after(self, entry_wall_ms: int) -> StateTime:
+    def after_entry(self, entry_wall_ms: int) -> StateTime:
         """The time after one more entry is applied."""
         return StateTime(entry_wall_ms, True) if entry_wall_ms else StateTime(self.wall_ms)
 
@@ -41,7 +41,7 @@ class StateTime(NamedTuple):
         """The time as text for an operator."""
         if not self.wall_ms:
             return "unknown"
-        text = self._formatted("%Y-%m-%d %H:%M:%S UTC")
+        text = self._format("%Y-%m-%d %H:%M:%S UTC")
         return text if self.is_exact else f"unknown, but not before {text}"
 
     def fields(self) -> dict[str, str | None]:
@@ -49,21 +49,21 @@ class StateTime(NamedTuple):
 
         In that case `not_before` has the lower bound, if there is one.
         """
-        text = self._formatted("%Y-%m-%dT%H:%M:%SZ")
+        text = self._format("%Y-%m-%dT%H:%M:%SZ")
         if self.is_exact:
             return {"time": text}
         return {"time": None, "not_before": text} if self.wall_ms else {"time": None}
 
-    def _formatted(self, pattern: str) -> str:
+    def _format(self, pattern: str) -> str:
         return time.strftime(pattern, time.gmtime(self.wall_ms // 1000))
 
 
-def time_of(machine: Machine, configuration: Configuration) -> StateTime:
+def derive_state_time(machine: Machine, configuration: Configuration) -> StateTime:
     """The time of a state that danube-raft wrote. `configuration` is the state's membership."""
     if machine.wall_ms:
         return StateTime(machine.wall_ms, True)
     versions = chain(machine.history.records.values(), machine.history.events)
     # Reserved keys do not count, because the reader of etcd's format may have created them just now.
-    created = (each[CREATED_AT_MS] for each in versions if not has_prefix(each[KEY], RESERVED_PREFIXES))
-    changed = (change.wall_ms for change in configuration.history)
-    return StateTime(max(chain((0,), created, changed)))
+    key_times = (version[CREATED_AT_MS] for version in versions if not has_prefix(version[KEY], RESERVED_PREFIXES))
+    membership_times = (change.wall_ms for change in configuration.history)
+    return StateTime(max(chain((0,), key_times, membership_times)))

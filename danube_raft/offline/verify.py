@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, Fatal, NewerFormat
-from danube_raft.offline.saved_snapshot import load
+from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.storage import durable_mark
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.durable_mark import Mark, MarkFile
@@ -29,16 +29,16 @@ from danube_raft.storage.recovery import Point, Recovery
 from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, SnapshotMeta
 from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_IS_LEFT, UNREADABLE_IS_LEFT
 
-_RENEWED = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
+_IDENTITY_PARTS = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is corrupt, the node gets a new ID at its next start."""
-_WAY_OUT = (
+_REJOIN_ADVICE = (
     "start the node, and it will rejoin its cluster under a new node ID; if the cluster has no leader "
     "without it, see `danube-raft node recover`"
 )
 
 READ_BYTES = 1 << 20
 
-_DAMAGE = (Corrupt, DiskFailed, NewerFormat)
+_PART_ERRORS = (Corrupt, DiskFailed, NewerFormat)
 """The errors that a part can have, most severe first."""
 
 _DIVERGED = (
@@ -47,21 +47,26 @@ _DIVERGED = (
 )
 
 
-class Finding(NamedTuple):
+class PartReport(NamedTuple):
     """The result for one part: a description, or the error that the node would raise at startup."""
 
     part: str
-    said: str
+    detail: str
     error: Fatal | None = None
 
 
-def exit_code(findings: list[Finding]) -> int:
+def exit_code(reports: list[PartReport]) -> int:
     """Exit code of the most severe error, or 0 if all parts are intact."""
-    codes = [kind.exit_code for kind in _DAMAGE for each in findings if isinstance(each.error, kind)]
+    codes = [
+        error_type.exit_code
+        for error_type in _PART_ERRORS
+        for report in reports
+        if isinstance(report.error, error_type)
+    ]
     return codes[0] if codes else 0
 
 
-def check(path: Path, report: Callable[[], None] = lambda: None) -> list[Finding]:
+def verify_data_dir(path: Path, on_progress: Callable[[], None] = lambda: None) -> list[PartReport]:
     """Check everything in the data directory.
 
     Raises ConfigInvalid, DataDirInUse, DiskFailed or Corrupt if the directory cannot be read at all.
@@ -69,206 +74,212 @@ def check(path: Path, report: Callable[[], None] = lambda: None) -> list[Finding
     data_dir = InspectedDir(path)
     data_dir.acquire_to_read()
     try:
-        return _Check(data_dir, report).run()
+        return _Verifier(data_dir, on_progress).run()
     finally:
         data_dir.release()
 
 
-class _Check:
+class _Verifier:
     """One check of one directory."""
 
-    def __init__(self, data_dir: InspectedDir, report: Callable[[], None]) -> None:
+    def __init__(self, data_dir: InspectedDir, on_progress: Callable[[], None]) -> None:
         self._data_dir = data_dir
-        self._report = report
-        self._findings: list[Finding] = []
+        self._on_progress = on_progress
+        self._reports: list[PartReport] = []
         self._cluster_id: int | None = None
-        self._started = True
-        self._node_id = self._boot_epoch = self._newest_start = 0
-        self._good: list[SnapshotMeta] = []
-        self._last = (0, 0)
+        self._was_started = True
+        self._node_id = self._boot_epoch = self._max_logged_boot_epoch = 0
+        self._intact_snapshots: list[SnapshotMeta] = []
+        self._last_entry = (0, 0)
         """(term, index) of the last entry of the log."""
-        self._newer = ""
+        self._newer_format_snapshot = ""
         """Name of the newest snapshot that only a later version can read."""
-        self._unreadable = ""
+        self._unreadable_snapshot = ""
         """Name of the newest snapshot that the disk could not read."""
 
-    def run(self) -> list[Finding]:
+    def run(self) -> list[PartReport]:
         """Check all parts, in the order in which a starting node needs them."""
-        with self._part("format"):
+        with self._checking("format"):
             self._data_dir.check_format()
-        self._identity()
-        self._snapshots()
-        self._log()
+        self._check_identity()
+        self._check_snapshots()
+        self._check_log()
         # Among several nodes, the most up-to-date node has the highest term here, and then the highest index.
-        term, index = max([self._last, *[(meta.term, meta.index) for meta in self._good]])
+        term, index = max([self._last_entry, *[(meta.term, meta.index) for meta in self._intact_snapshots]])
         if index:
-            self._say("last entry", f"{index} of term {term}")
+            self._report_ok("last entry", f"{index} of term {term}")
         # A node increments its boot epoch before it writes anything.
-        if 0 < self._boot_epoch < self._newest_start:
-            self._bad(
+        if 0 < self._boot_epoch < self._max_logged_boot_epoch:
+            self._report_error(
                 "boot epoch",
                 Corrupt(
                     f"boot_epoch.json is stale: it has boot epoch {self._boot_epoch}, but the log was written in boot epoch "
-                    f"{self._newest_start}"
+                    f"{self._max_logged_boot_epoch}"
                 ),
             )
-        return self._findings
+        return self._reports
 
-    def _identity(self) -> None:
-        known = False
-        with self._part("identity"):
-            found = self._data_dir.identity()
-            if found is None:
-                self._say("identity", "none yet: the node was never started")
-                self._started = False
+    def _check_identity(self) -> None:
+        has_identity = False
+        with self._checking("identity"):
+            identity = self._data_dir.identity()
+            if identity is None:
+                self._report_ok("identity", "none yet: the node was never started")
+                self._was_started = False
                 return
-            known = True
-            self._cluster_id = found.cluster_id or None
-            cluster = f"of cluster {found.cluster_id}" if found.cluster_id else "(not in a cluster yet)"
-            self._say("identity", f"node {found.node_id} {cluster}")
-            self._node_id = found.node_id
-        if known:
-            with self._part("node key"):
+            has_identity = True
+            self._cluster_id = identity.cluster_id or None
+            cluster = f"of cluster {identity.cluster_id}" if identity.cluster_id else "(not in a cluster yet)"
+            self._report_ok("identity", f"node {identity.node_id} {cluster}")
+            self._node_id = identity.node_id
+        if has_identity:
+            with self._checking("node key"):
                 self._data_dir.secret_key()
-                self._say("node key", "belongs to this node")
-        with self._part("boot epoch"):
+                self._report_ok("node key", "belongs to this node")
+        with self._checking("boot epoch"):
             self._boot_epoch = self._data_dir.boot_epoch()
-            self._say("boot epoch", f"starts so far: {self._boot_epoch}")
-        with self._part("founding"):
+            self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
+        with self._checking("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
-            there = known or exists(self._data_dir.path / "founding.json")
-            promise = self._data_dir.founding() if there else None
-            if promise is not None:
-                self._say(
+            should_check = has_identity or exists(self._data_dir.path / "founding.json")
+            bootstrap_record = self._data_dir.founding() if should_check else None
+            if bootstrap_record is not None:
+                self._report_ok(
                     "founding",
-                    f"agreed to bootstrap cluster {promise.cluster_id} with node {promise.initialiser}",
+                    f"agreed to bootstrap cluster {bootstrap_record.cluster_id} with node {bootstrap_record.initialiser}",
                 )
 
-    def _snapshots(self) -> None:
+    def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR
         names: list[str] = []
-        with self._part(SNAPSHOTS_DIR), guarded(directory, "read"), suppress(FileNotFoundError):
+        with self._checking(SNAPSHOTS_DIR), guarded(directory, "read"), suppress(FileNotFoundError):
             names = sorted((file.name for file in directory.iterdir()), reverse=True)
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
             if name.endswith(UNFINISHED_SUFFIX):
-                self._say(part, "incomplete; the node deletes it at its next start")
+                self._report_ok(part, "incomplete; the node deletes it at its next start")
             elif DIVERGED_NAME.fullmatch(name):
-                self._bad(part, Corrupt(_DIVERGED))
+                self._report_error(part, Corrupt(_DIVERGED))
             elif not NAME.fullmatch(name):
-                self._say(part, "not a snapshot file name; the node ignores this file")
+                self._report_ok(part, "not a snapshot file name; the node ignores this file")
             else:
-                self._snapshot(part, directory / name)
+                self._check_snapshot(part, directory / name)
 
-    def _snapshot(self, part: str, path: Path) -> None:
-        self._report()
-        with self._part(part):
+    def _check_snapshot(self, part: str, path: Path) -> None:
+        self._on_progress()
+        with self._checking(part):
             try:
-                meta, machine = load(path, self._cluster_id)
+                meta, machine = load_native(path, self._cluster_id)
             except NewerFormat:
-                self._newer = self._newer or path.name
+                self._newer_format_snapshot = self._newer_format_snapshot or path.name
                 raise
             except DiskFailed:
-                self._unreadable = self._unreadable or path.name
+                self._unreadable_snapshot = self._unreadable_snapshot or path.name
                 raise
-            self._newest_start = max(self._newest_start, machine.origins.get(self._node_id, (0, 0))[0])
+            self._max_logged_boot_epoch = max(
+                self._max_logged_boot_epoch, machine.origins.get(self._node_id, (0, 0))[0]
+            )
             keys, revision = len(machine.history.records), machine.revision
-            self._say(
+            self._report_ok(
                 part,
                 f"entries up to {meta.index} of term {meta.term}, revision {revision}, {keys} keys, {meta.size} bytes, "
                 f"SHA-256 {meta.sha256.hex()}",
             )
-            self._good.append(meta)
+            self._intact_snapshots.append(meta)
 
-    def _log(self) -> None:
+    def _check_log(self) -> None:
         if not is_directory(self._data_dir.log_path):
-            self._no_log()
+            self._check_missing_log()
             return
-        with closing(InspectedLog(self._data_dir.log_path, self._report)) as log, self._part("log"):
-            found = log.open()
-            purged, last, (term, vote) = found.purged, found.last, found.hard_state
-            self._last = last.term, last.index
+        with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._checking("log"):
+            recovery = log.open()
+            purged, last, (term, vote) = recovery.purged, recovery.last, recovery.hard_state
+            self._last_entry = last.term, last.index
             entries = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
-            behind = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
-            self._say(
+            purge_text = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
+            self._report_ok(
                 "log",
-                f"{entries}{behind}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
+                f"{entries}{purge_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
-            with self._part("mark"):
-                self._mark(found, log)
-            self._look_for_starts(found, log)
-            with self._part("start"):
-                self._say("start", self._beginning(found, log))
+            with self._checking("mark"):
+                self._check_mark(recovery, log)
+            self._scan_boot_epochs(recovery, log)
+            with self._checking("start"):
+                self._report_ok("start", self._describe_startup(recovery, log))
 
-    def _look_for_starts(self, found: Recovery, log: InspectedLog) -> None:
+    def _scan_boot_epochs(self, recovery: Recovery, log: InspectedLog) -> None:
         """Find the highest boot epoch of this node among the origins of the log entries."""
-        index = found.purged.index + 1
-        while index <= found.last.index:
-            self._report()
-            entries = log.read(index, found.last.index, READ_BYTES)
-            own = [boot for node, boot, _ in (each.origin for each in entries) if node == self._node_id]
-            self._newest_start = max(self._newest_start, *own, 0)
+        index = recovery.purged.index + 1
+        while index <= recovery.last.index:
+            self._on_progress()
+            entries = log.read(index, recovery.last.index, READ_BYTES)
+            boot_epochs = [
+                boot_epoch for node, boot_epoch, _ in (each.origin for each in entries) if node == self._node_id
+            ]
+            self._max_logged_boot_epoch = max(self._max_logged_boot_epoch, *boot_epochs, 0)
             index += len(entries)
 
-    def _no_log(self) -> None:
-        known = Mark()
-        with self._part("mark"):
-            known = self._known_mark() if self._started else Mark()
-        if known != Mark():
-            self._bad("log", Corrupt("is missing, but the durable mark shows that it held entries"))
-        elif self._good:
-            self._bad("log", Corrupt("is missing, but there are snapshots"))
+    def _check_missing_log(self) -> None:
+        mark = Mark()
+        with self._checking("mark"):
+            mark = self._read_mark() if self._was_started else Mark()
+        if mark != Mark():
+            self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
+        elif self._intact_snapshots:
+            self._report_error("log", Corrupt("is missing, but there are snapshots"))
         else:
-            self._say("log", "none yet: the node has written nothing")
+            self._report_ok("log", "none yet: the node has written nothing")
 
-    def _known_mark(self) -> Mark:
+    def _read_mark(self) -> Mark:
         """Read the durable mark. Raises Corrupt, NewerFormat or DiskFailed."""
         file = self._data_dir.path / durable_mark.NAME
-        known = MarkFile(file).known()
-        if known is None:
+        mark = MarkFile(file).known()
+        if mark is None:
             raise Corrupt(UNREADABLE if exists(file) else MISSING)
-        return known
+        return mark
 
-    def _mark(self, found: Recovery, log: InspectedLog) -> None:
+    def _check_mark(self, recovery: Recovery, log: InspectedLog) -> None:
         """Compare mark and log as the log-writer does. Raises Corrupt, NewerFormat or DiskFailed."""
-        mark = self._known_mark()
-        lost = judge(mark, found, log)
-        if lost:
-            raise Corrupt(lost)
-        (index, term, _), (own_term, vote) = mark.point, mark.hard_state
-        self._say(
+        mark = self._read_mark()
+        loss = judge(mark, recovery, log)
+        if loss:
+            raise Corrupt(loss)
+        (index, term, _), (current_term, vote) = mark.point, mark.hard_state
+        self._report_ok(
             "mark",
-            f"covers entries up to {index} of term {term}; records term {own_term} and vote {vote or 'none'}",
+            f"covers entries up to {index} of term {term}; records term {current_term} and vote {vote or 'none'}",
         )
 
-    def _beginning(self, found: Recovery, log: InspectedLog) -> str:
+    def _describe_startup(self, recovery: Recovery, log: InspectedLog) -> str:
         """Describe the snapshot and the entries that the node would start from.
 
         Raises Corrupt if the node cannot start. Raises NewerFormat or DiskFailed if a matching snapshot might be
         readable with a newer version or a repaired disk.
         """
-        for meta in self._good:
-            if not found.purged.index <= meta.index <= found.last.index:
-                newer = meta.index > found.last.index
-                where = "after the last entry of the log" if newer else "before the start of the log"
-                self._say(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {where}")
+        for meta in self._intact_snapshots:
+            if not recovery.purged.index <= meta.index <= recovery.last.index:
+                is_after_log = meta.index > recovery.last.index
+                position = "after the last entry of the log" if is_after_log else "before the start of the log"
+                self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position}")
                 continue
-            here = log.point(meta.index)
-            if here == Point(meta.index, meta.term, meta.chain):
-                return f"from the snapshot at entry {meta.index}, replaying {found.last.index - meta.index} log entries"
-            self._bad(
+            log_point = log.point(meta.index)
+            if log_point == Point(meta.index, meta.term, meta.chain):
+                return (
+                    f"from the snapshot at entry {meta.index}, replaying {recovery.last.index - meta.index} log entries"
+                )
+            self._report_error(
                 f"{SNAPSHOTS_DIR}/{meta.name}",
                 Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}"),
             )
-        if found.purged.index == 0:
-            return f"from an empty store, replaying {found.last.index} log entries"
-        if self._unreadable:
-            raise DiskFailed(UNREADABLE_IS_LEFT.format(index=found.purged.index, name=self._unreadable))
-        if self._newer:
-            raise NewerFormat(NEWER_IS_LEFT.format(index=found.purged.index, newer=self._newer))
+        if recovery.purged.index == 0:
+            return f"from an empty store, replaying {recovery.last.index} log entries"
+        if self._unreadable_snapshot:
+            raise DiskFailed(UNREADABLE_IS_LEFT.format(index=recovery.purged.index, name=self._unreadable_snapshot))
+        if self._newer_format_snapshot:
+            raise NewerFormat(NEWER_IS_LEFT.format(index=recovery.purged.index, newer=self._newer_format_snapshot))
         raise Corrupt(
-            f"the log is purged up to entry {found.purged.index}, and no intact snapshot matches it. If the other "
+            f"the log is purged up to entry {recovery.purged.index}, and no intact snapshot matches it. If the other "
             "nodes have a leader, start the node, and it will load the leader's snapshot. Otherwise, see "
             "`danube-raft node recover`"
         )
@@ -276,18 +287,18 @@ class _Check:
     # ---------------------------------------------------------------- findings
 
     @contextmanager
-    def _part(self, part: str) -> Iterator[None]:
+    def _checking(self, part: str) -> Iterator[None]:
         try:
             yield
-        except _DAMAGE as error:
-            self._bad(part, error)
+        except _PART_ERRORS as error:
+            self._report_error(part, error)
         except ConfigInvalid as error:
-            self._bad(part, DiskFailed(error.message))
+            self._report_error(part, DiskFailed(error.message))
 
-    def _say(self, part: str, said: str) -> None:
-        self._findings.append(Finding(part, said))
+    def _report_ok(self, part: str, detail: str) -> None:
+        self._reports.append(PartReport(part, detail))
 
-    def _bad(self, part: str, error: Fatal) -> None:
-        if part in _RENEWED and isinstance(error, Corrupt):
-            error = Corrupt(f"{error.message}; {_WAY_OUT}")
-        self._findings.append(Finding(part, error.message, error))
+    def _report_error(self, part: str, error: Fatal) -> None:
+        if part in _IDENTITY_PARTS and isinstance(error, Corrupt):
+            error = Corrupt(f"{error.message}; {_REJOIN_ADVICE}")
+        self._reports.append(PartReport(part, error.message, error))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from danube_raft_cli import main
-from danube_raft_cli.options import hide_variables
+from danube_raft_cli.options import hide_env_variables
 from scripts.reference.markdown import code, escape, table
 
 INTRODUCTION = """\
@@ -19,7 +19,7 @@ and exit codes."""
 
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
-    root = hide_variables(main.get_command(main.app))
+    root = hide_env_variables(main.get_command(main.app))
     contexts = list(_contexts(root, None, main.NAME))
     shared = {tuple(option.opts): option.help for option in root.params}
     yield from ("# Command reference", INTRODUCTION)

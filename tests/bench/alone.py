@@ -15,7 +15,7 @@ from real_cluster import waited
 from real_node import RealNode
 
 from danube_raft.client.core.keyring import Keyring
-from danube_raft_cli.bench.load import Load as Connections
+from danube_raft_cli.bench.load import LoadGenerator as Connections
 from tests.bench.clients import GO, Load, fill, run
 from tests.bench.danube import Danube
 from tests.bench.systems import Figures, Scale
@@ -67,7 +67,7 @@ def _watching(nodes: Danube, count: int) -> Iterator[None]:
         Connections(nodes.cluster.endpoints, WATCHER_CONNECTIONS, OPEN_MS, Keyring(key_file=""))
     ) as connections:
         connections.watch([f"/idle/{number}/" for number in range(count)])
-        keeper = threading.Thread(target=connections.collect, args=(ended.is_set, math.inf))
+        keeper = threading.Thread(target=connections.receive_events, args=(ended.is_set, math.inf))
         keeper.start()
         try:
             yield

@@ -38,8 +38,8 @@ from real_node import until
 
 from danube_raft import AsyncMetadataStore, AsyncMirror, AsyncWatch, Event, Key, Record, errors, when
 from danube_raft.client.core.keyring import Keyring
-from danube_raft_cli.bench.cpu_time import ProcessorTime, node_processes
-from danube_raft_cli.bench.load import Load
+from danube_raft_cli.bench.cpu_time import CpuMeter, node_processes
+from danube_raft_cli.bench.load import LoadGenerator
 from tests.bench.bystanders import LONG_S, Program
 from tests.bench.promises import BrokenPromise
 from tests.bench.systems import Scale
@@ -259,10 +259,10 @@ class Readers:
     """
 
     def __init__(self, endpoints: list[str], mirrors: int) -> None:
-        self._load = Load(endpoints, mirrors, TIMEOUT_MS, Keyring())
+        self._load = LoadGenerator(endpoints, mirrors, TIMEOUT_MS, Keyring())
         self._load.watch(["/"] * mirrors)
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._load.collect, args=(self._ended.is_set, LONG_S))
+        self._thread = threading.Thread(target=self._load.receive_events, args=(self._ended.is_set, LONG_S))
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -361,7 +361,7 @@ class Trial:
         """Let them work for a while."""
         lasts_s = REPORT_S / self._speed
         before = self._measured()
-        with ProcessorTime(self._nodes) as cost:
+        with CpuMeter(self._nodes) as cost:
             waited(lasts_s)
         found = self._measured()
         assert cost.nodes_s is not None, "a process of a node restarted"

@@ -15,7 +15,7 @@ from pipe import Pipe
 from real_cluster import ClusterNode, RealCluster
 from real_node import PROCESSES, RealNode, until
 
-from danube_raft_cli.bench.cpu_time import ProcessorTime
+from danube_raft_cli.bench.cpu_time import CpuMeter
 from tests.bench.systems import Scale
 
 MIB = 1 << 20
@@ -118,7 +118,7 @@ def _written(
     """Writes all of them, and tells at what rate, and what a put costs the nodes and the load generator. `looks` go on
     meanwhile in this process, and are no part of the load."""
     children = [node.child(name) for node in nodes for name in PROCESSES]
-    cost = ProcessorTime([child for child in children if child is not None])
+    cost = CpuMeter([child for child in children if child is not None])
     began = time.monotonic()
     with closing(Pipe(endpoint)) as pipe, cost:
         count = pipe.write(puts)

@@ -19,7 +19,7 @@ from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
-from danube_raft_cli.migrate.etcd_grpc import Grpc
+from danube_raft_cli.migrate.etcd_grpc import GrpcTransport
 from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, Server
 from tests.bench.promises import BrokenPromise
 from tests.bench.scenarios import Measure
@@ -46,7 +46,7 @@ class Load:
         self._endpoints = cluster.endpoints
         self._addresses = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
         hosts = [address.split(":") for address in self._addresses]
-        self._etcd = [Grpc(Server(host, int(port), None), 30) for host, port in hosts]
+        self._etcd = [GrpcTransport(Server(host, int(port), None), 30) for host, port in hosts]
         self._ticks = itertools.count()
         self.latencies = defaultdict(list)
         self.errors = []

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft_cli.options import unicode_of, variable_of
-from danube_raft_cli.output import accept_any_text, line
+from danube_raft_cli.options import key_to_env_value, parse_text_argument
+from danube_raft_cli.output import configure_stdout_encoding, print_line
 
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 """A locale without UTF-8, which every system has."""
@@ -60,15 +60,15 @@ def test_the_help_can_be_read_in_every_locale(node):
 def test_a_terminal_shows_what_it_lacks_as_json_does(encoding, shown, monkeypatch):
     written = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", Terminal(written, encoding=encoding))
-    accept_any_text()
-    line(TEXT)
+    configure_stdout_encoding()
+    print_line(TEXT)
     assert written.getvalue() == f"{shown}\n".encode(encoding)
 
 
 def test_other_programs_get_keys_in_utf_8():
-    assert os.fsencode(variable_of("/é€")) == "/é€".encode()
-    assert unicode_of(variable_of("/é€")) == "/é€"
-    assert unicode_of("no \udcff text") == "no \udcff text"
+    assert os.fsencode(key_to_env_value("/é€")) == "/é€".encode()
+    assert parse_text_argument(key_to_env_value("/é€")) == "/é€"
+    assert parse_text_argument("no \udcff text") == "no \udcff text"
 
 
 def test_ls_takes_a_path_that_is_no_text(tell, live):

@@ -8,7 +8,7 @@ from real_node import until
 
 from danube_raft.errors import NoLeader
 from danube_raft_cli import progress
-from danube_raft_cli.progress import CLEAR, ProgressBar
+from danube_raft_cli.progress import CLEAR_LINE, ProgressBar
 
 
 class Screen(io.StringIO):
@@ -23,7 +23,7 @@ def screen(monkeypatch):
     """Call it in the test: pytest sets stderr anew when that begins."""
     monkeypatch.delenv("DANUBE_RAFT_PROGRESS")
     monkeypatch.setenv("TERM", "xterm")
-    for name in ("QUIET_S", "BAR_S", "LINE_S"):
+    for name in ("INITIAL_DELAY_S", "BAR_INTERVAL_S", "LINE_INTERVAL_S"):
         monkeypatch.setattr(progress, name, 0.01)
 
     def make(is_terminal):
@@ -37,12 +37,12 @@ def screen(monkeypatch):
 def test_a_terminal_gets_a_bar_that_is_gone_at_the_end(screen):
     shown = screen(True)
     with ProgressBar("deleting", 2_000, "keys") as bar:
-        bar.reach(500)
+        bar.set_done(500)
         until(
             lambda: "deleting: [####------------] 25 %, 500 of 2,000 keys" in shown.getvalue(),
             "the bar",
         )
-    assert shown.getvalue().endswith(CLEAR)
+    assert shown.getvalue().endswith(CLEAR_LINE)
     assert "\n" not in shown.getvalue()
 
 
@@ -62,7 +62,7 @@ def test_a_log_gets_lines_also_when_the_store_cannot_count(screen):
 
 def test_short_work_shows_nothing(screen, monkeypatch):
     shown = screen(True)
-    monkeypatch.setattr(progress, "QUIET_S", 60)
+    monkeypatch.setattr(progress, "INITIAL_DELAY_S", 60)
     with ProgressBar("deleting"):
         pass
     assert not shown.getvalue()
@@ -71,4 +71,4 @@ def test_short_work_shows_nothing(screen, monkeypatch):
 @pytest.mark.parametrize(("value", "is_wanted"), [("", True), ("off", False), ('"Off"', False), ("0", False)])
 def test_it_can_be_switched_off(monkeypatch, value, is_wanted):
     monkeypatch.setenv("DANUBE_RAFT_PROGRESS", value)
-    assert progress.is_wanted() == is_wanted
+    assert progress.is_progress_enabled() == is_wanted

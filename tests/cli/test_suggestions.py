@@ -6,7 +6,7 @@ import pytest
 from typer.main import get_command
 
 from danube_raft_cli.main import app
-from danube_raft_cli.suggestions import HABITS
+from danube_raft_cli.suggestions import COMMAND_SUGGESTIONS
 
 COMMANDS = get_command(app)
 
@@ -48,7 +48,7 @@ def test_an_option_of_etcdctl_is_answered_with_the_one_here(run):
 
 
 def test_no_habit_hides_a_command_and_each_leads_to_one():
-    for typed, meant in HABITS.items():
+    for typed, meant in COMMAND_SUGGESTIONS.items():
         assert command_of(typed.split()) != typed
         words = list(takewhile(lambda word: word.islower() and word[0] != "-", meant.split()))
         assert command_of(words) == " ".join(words), meant

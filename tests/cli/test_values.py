@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from danube_raft.client.value import JSON, are_equal
-from danube_raft_cli.commands.kv import stored
-from danube_raft_cli.output import json_text, plain_value, text_value
+from danube_raft_cli.commands.kv import encode_value_argument
+from danube_raft_cli.output import compact_json, format_value, value_to_json
 
 
 @pytest.mark.parametrize(
@@ -27,9 +27,9 @@ from danube_raft_cli.output import json_text, plain_value, text_value
     ],
 )
 def test_numbers_keep_the_digits_that_were_typed(typed):
-    data = stored(typed)
+    data = encode_value_argument(typed)
     assert data == typed.encode()
-    assert text_value(data) == json_text(plain_value(data)) == typed
+    assert format_value(data) == compact_json(value_to_json(data)) == typed
     assert JSON.decode(data) == json.loads(typed)
 
 
@@ -37,8 +37,8 @@ def test_numbers_keep_the_digits_that_were_typed(typed):
     "typed", ["007", "1_000", "+5", ".5", "5.", "0x10", "NaN", "Infinity", "1,5", "True", "nul", " a b "]
 )
 def test_what_is_no_json_is_text(typed):
-    assert text_value(stored(typed)) == f'"{typed}"'
-    assert JSON.decode(stored(typed)) == typed
+    assert format_value(encode_value_argument(typed)) == f'"{typed}"'
+    assert JSON.decode(encode_value_argument(typed)) == typed
 
 
 @pytest.mark.parametrize(
@@ -50,29 +50,29 @@ def test_what_is_no_json_is_text(typed):
     ids=repr,
 )  # fmt: skip
 def test_what_get_prints_is_an_equal_value_on_one_line(data):
-    printed = text_value(data)
+    printed = format_value(data)
     assert printed.isprintable()
     if data != b"[1e999]":  # which no program could read
-        again = stored(printed)
+        again = encode_value_argument(printed)
         assert are_equal(JSON, again, data)
-        assert stored(text_value(again)) == again
+        assert encode_value_argument(format_value(again)) == again
 
 
 def test_digits_are_kept_at_any_depth_that_python_reads():
     """One value that cannot be printed would end a whole listing."""
     deep = "[" * 700 + "1.10" + "]" * 700
-    assert json_text(plain_value(stored(deep))) == deep
+    assert compact_json(value_to_json(encode_value_argument(deep))) == deep
 
 
 def test_the_line_end_behind_a_json_value_is_not_printed():
     """Scripts compare what `get` prints: `echo 5 | danube-raft put k - --raw` has stored one."""
-    assert text_value(b"5\n") == "5"
-    assert text_value(b'{\n  "a": 1\n}\n') == '{   "a": 1 }'
+    assert format_value(b"5\n") == "5"
+    assert format_value(b'{\n  "a": 1\n}\n') == '{   "a": 1 }'
 
 
 def test_json_output_is_json_whatever_is_stored():
     for data, shown in ((b"NaN", '"NaN"'), (b"[1e999]", "[1e999]"), (b'"\\ud800"', r'"\ud800"')):
-        assert json_text(plain_value(data)) == shown
+        assert compact_json(value_to_json(data)) == shown
         json.loads(shown, parse_constant=pytest.fail)
 
 
@@ -85,4 +85,4 @@ def test_a_file_from_windows_is_the_text_that_it_shows(encoding, monkeypatch):
         ("5", "5"),
     ):
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode(encoding))))
-        assert stored("-") == data.encode()
+        assert encode_value_argument("-") == data.encode()

@@ -5,10 +5,10 @@ set by Kubernetes do not interfere.
 import pytest
 from typer.main import get_command
 
-from danube_raft.config import unread_variables
-from danube_raft.config.variables import PREFIX, is_of_a_service
-from danube_raft_cli.main import CONTEXT, app
-from danube_raft_cli.options import duration_ms
+from danube_raft.config import unknown_variable_warnings
+from danube_raft.config.variables import PREFIX, is_service_variable
+from danube_raft_cli.main import CONTEXT_SETTINGS, app
+from danube_raft_cli.options import parse_duration_ms
 
 
 def commands(command, words=()):
@@ -22,7 +22,7 @@ def variables():
     """Those that set an option, named as typer does it."""
     found = set()
     for words, command in commands(get_command(app)):
-        start = "_".join([CONTEXT["auto_envvar_prefix"], *words]).upper().replace("-", "_")
+        start = "_".join([CONTEXT_SETTINGS["auto_envvar_prefix"], *words]).upper().replace("-", "_")
         for option in command.params:
             if option.param_type_name == "option" and (option.envvar or option.allow_from_autoenv):
                 found.add(option.envvar or f"{start}_{option.name.upper()}")
@@ -56,11 +56,11 @@ def test_a_node_knows_the_variables_of_all_options():
     """If this fails, add the new ones to OTHERS in danube_raft/config/variables.py: a node would call them misspelt."""
     found = variables()
     assert f"{PREFIX}GET_LIMIT" in found
-    assert unread_variables(dict.fromkeys(found, "1")) == []
+    assert unknown_variable_warnings(dict.fromkeys(found, "1")) == []
 
 
 def test_no_option_has_a_variable_that_kubernetes_sets():
-    assert [name for name in variables() if is_of_a_service(name.removeprefix(PREFIX))] == []
+    assert [name for name in variables() if is_service_variable(name.removeprefix(PREFIX))] == []
 
 
 def test_the_configuration_file_may_be_named_by_a_variable(run, tmp_path, monkeypatch):
@@ -82,7 +82,7 @@ def test_a_check_names_the_variable_that_it_ignores(run, tmp_path, monkeypatch):
     ("text", "ms"), [("5S", 5_000), ("250 ms", 250), (" 2m ", 120_000), ("1.5", 1_500), ("7d", 604_800_000)]
 )
 def test_a_time_may_be_written_with_capitals_and_blanks(text, ms):
-    assert duration_ms("--ttl", text) == ms
+    assert parse_duration_ms("--ttl", text) == ms
 
 
 def test_choices_may_be_written_with_capitals(ask, monkeypatch):

@@ -4,12 +4,12 @@ from dataclasses import fields
 
 import pytest
 
-from danube_raft.config import Config, documentation, load
+from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
 
 
 def test_every_setting_has_its_own_description_in_full_sentences():
-    descriptions = list(documentation().values())
+    descriptions = list(setting_descriptions().values())
     assert len(set(descriptions)) == len(descriptions)
     assert [text for text in descriptions if not (text[0].isupper() and text.endswith("."))] == []
 

@@ -8,7 +8,7 @@ import pytest
 from cluster_keys import ClusterKeys
 
 from danube_raft import Node
-from danube_raft.config import Config, documentation, load
+from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.credentials import UserKey, to_line
 
@@ -39,8 +39,8 @@ def test_a_child_process_gets_the_same_settings():
 
 def test_every_setting_is_documented_and_its_default_is_allowed():
     assert load() == Config()
-    assert set(documentation()) == set(asdict(Config()))
-    assert all(documentation().values())
+    assert set(setting_descriptions()) == set(asdict(Config()))
+    assert all(setting_descriptions().values())
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_random_settings_are_taken_or_refused_in_one_line():
     values = [0, -1, 1, 1 << 40, "x", "", "7", None, True, 1.5, [], {}, b"x", "\ud800"]
     said = []
     for _ in range(300):
-        flags = {chance.choice(list(documentation())): chance.choice(values) for _ in range(2)}
+        flags = {chance.choice(list(setting_descriptions())): chance.choice(values) for _ in range(2)}
         try:
             load(None, flags)
         except ConfigInvalid as error:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from danube_raft.config import Config, documentation, load, unread_variables
-from danube_raft.config.variables import OTHERS, is_of_a_service
+from danube_raft.config import Config, load, setting_descriptions, unknown_variable_warnings
+from danube_raft.config.variables import CLI_VARIABLES, is_service_variable
 from danube_raft.errors import ConfigInvalid
 
 SERVICE = {
@@ -30,33 +30,33 @@ SERVICE = {
     ],
 )
 def test_an_unknown_variable_is_named_with_the_nearest_setting(variable, meant):
-    (said,) = unread_variables({variable: "7650", "PATH": "/bin"})
+    (said,) = unknown_variable_warnings({variable: "7650", "PATH": "/bin"})
     assert said.startswith(f"environment variable {variable} has no effect")
     assert said.endswith(f"did you mean DANUBE_RAFT_{meant}?")
 
 
 @pytest.mark.parametrize("variable", ["DANUBE_RAFT_XYZZY", "DANUBE_RAFT_CLIENT_PORT"])
 def test_an_unknown_variable_is_named_whatever_it_resembles(variable):
-    (said,) = unread_variables({variable: "7750"})
+    (said,) = unknown_variable_warnings({variable: "7750"})
     assert f"{variable} has no effect" in said
 
 
 def test_variables_that_count_are_not_named():
-    known = [*documentation(), *OTHERS, "lock_ttl", "version"]
-    assert unread_variables({f"DANUBE_RAFT_{name.upper()}": "1" for name in known}) == []
+    known = [*setting_descriptions(), *CLI_VARIABLES, "lock_ttl", "version"]
+    assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known}) == []
 
 
 @pytest.mark.parametrize("service", ["DANUBE_RAFT", "DANUBE_RAFT_HEADLESS", "DANUBE_RAFT_CLIENT"])
 def test_the_variables_of_a_service_are_neither_named_nor_read(service, monkeypatch):
     variables = {f"{service}_{name}": value for name, value in SERVICE.items()}
-    assert unread_variables(variables) == []
+    assert unknown_variable_warnings(variables) == []
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert load() == Config()
 
 
 def test_no_setting_has_a_name_that_kubernetes_gives_to_a_variable():
-    assert not [name for name in documentation() if is_of_a_service(name.upper())]
+    assert not [name for name in setting_descriptions() if is_service_variable(name.upper())]
 
 
 def test_an_error_names_the_unknown_variable_that_may_be_its_cause(monkeypatch):

@@ -20,8 +20,8 @@ import danube_raft_cli.migrate
 from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
 from danube_raft_cli.migrate import live_import
-from danube_raft_cli.migrate.etcd_copy import Copy
-from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, server_at
+from danube_raft_cli.migrate.etcd_copy import KeyCopy
+from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, parse_server
 from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.user_copy import UserCopy
@@ -152,8 +152,8 @@ def follow(here):
 
         def prepare(source):
             stack.enter_context(closing(source))
-            copy = Copy(source, here, stack.enter_context(LeaseCopy(source, here)), ProgressBar(""))
-            return stack.enter_context(closing(live_import.Follower(source, copy)))
+            copy = KeyCopy(source, here, stack.enter_context(LeaseCopy(source, here)), ProgressBar(""))
+            return stack.enter_context(closing(live_import.EtcdFollower(source, copy)))
 
         yield prepare
 
@@ -182,17 +182,17 @@ def test_a_lock_keeps_its_order_in_every_phase(start_etcd, transport, here, foll
 
     etcd.grant(0x10, 0x20, 0x30)
     enqueue(0x20, 0x10)
-    follow(etcd).complete()
+    follow(etcd).complete_copy()
     assert queue_of(here) == [0x20, 0x10]
     enqueue(0x20)
     second_run = follow(etcd)
-    second_run.complete()
+    second_run.complete_copy()
     assert queue_of(here) == [0x10, 0x20]
     enqueue(0x30, 0x10)
-    second_run.complete()
+    second_run.complete_copy()
     assert queue_of(here) == [0x20, 0x30, 0x10]
     etcd.call(REVOKE, ID=str(0x20))
-    second_run.complete()
+    second_run.complete_copy()
     assert queue_of(here) == [0x30, 0x10]
     assert [lease.lease for lease in here.lease_list()] == [0x10, 0x30]
 
@@ -236,7 +236,7 @@ def test_a_compaction_during_the_first_copy_is_survived(start_etcd, transport, h
 
     monkeypatch.setattr(etcd, "pages", pages_then_compaction)
     monkeypatch.setattr(etcd, "watch", late_watch)
-    follow(etcd).complete()
+    follow(etcd).complete_copy()
     assert here.keys("k/") == ["k/new"]
 
 
@@ -244,10 +244,10 @@ def test_a_write_of_a_client_here_fails_the_import_and_is_kept(start_etcd, here,
     etcd = start_etcd()
     etcd.put(b"k/a")
     follower = follow(etcd)
-    follower.complete()
+    follower.complete_copy()
     here.put("k/a", b"newer")
     with pytest.raises(EtcdFailed, match="another client changed copied keys"):
-        follower.complete()
+        follower.complete_copy()
     assert here.get("k/a").raw == b"newer"
 
 
@@ -257,7 +257,7 @@ def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
     for value in (b"a", b"b"):
         for number in range(6):
             etcd.put(b"k/%d" % number, value * 1_000_000)
-        follower.complete()
+        follower.complete_copy()
         follower.close()
         assert [record.raw == value * 1_000_000 for record in here.get_prefix("k/")] == [True] * 6
 
@@ -268,7 +268,7 @@ def test_a_negative_lease_id_is_kept(start_etcd, transport, here, follow):
     etcd.put(b"k/a", lease=-5)
     ((change,),) = etcd.pages()
     assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
-    follow(etcd).complete()
+    follow(etcd).complete_copy()
     assert [record.lease for record in here.get_prefix("k/")] == [2**64 - 5]
 
 
@@ -342,7 +342,7 @@ def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkey
     etcd.put(b"k/a")
     etcd.enable_users()
     assert run_import(node, etcd)["keys"] == here.count("k/") == 1
-    assert not server_at(etcd.address, etcd.variables).tls.verify_flags & ssl.VERIFY_X509_STRICT
+    assert not parse_server(etcd.address, etcd.variables).tls.verify_flags & ssl.VERIFY_X509_STRICT
     authority = {"ETCDCTL_CACERT": etcd.variables["ETCDCTL_CACERT"]}
     for address, variables, cause in (
         (etcd.address, {}, "cannot verify the certificate"),
@@ -393,7 +393,7 @@ def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path,
     with pytest.raises(EtcdFailed, match="set ETCDCTL_USER"):
         etcd.revision()
     follower = follow(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
-    follower.complete()
+    follower.complete_copy()
     follower.close()
     # A password change invalidates simple tokens, and makes the revision in a JWT stale.
     command = [
@@ -408,7 +408,7 @@ def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path,
     ]
     subprocess.run(command, input=b"secret\n", check=True, capture_output=True, timeout=60)
     etcd.ctl("--user=root:secret", "put", "k/a", "1")
-    follower.complete()
+    follower.complete_copy()
     assert here.keys("k/") == ["k/a"]
 
 
@@ -421,6 +421,6 @@ def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
         etcd.put(b"k/%d" % lease, lease=lease)
     ttl_s = etcd.lease_ttl_s
     monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
-    follow(etcd).complete()
+    follow(etcd).complete_copy()
     assert [lease.ttl_ms for lease in here.lease_list()] == [5_000] * 2_000
     assert here.count("k/") == 100

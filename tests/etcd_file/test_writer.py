@@ -7,7 +7,7 @@ from kv_replica import entries
 from kv_snapshots import whole
 
 from danube_raft.etcd_file import buckets, protobuf, writer
-from danube_raft.etcd_file.auth import as_roles
+from danube_raft.etcd_file.auth import convert_paths_to_roles
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.bolt_writer import write_bolt
 from danube_raft.kv.accounts import Account, Permission
@@ -104,7 +104,7 @@ def test_private_lease_of_release_0_3_0_stays_private(tmp_path, machine, monkeyp
 
 
 def test_paths_and_admin_flags_become_roles(machine):
-    accounts, _ = as_roles(machine.users)
+    accounts, _ = convert_paths_to_roles(machine.users)
     assert accounts.by_name["broker"] == Account(b"", b"", ("danube-raft:broker",))
     assert accounts.roles["danube-raft:broker"] == (
         Permission(b"/cluster", b"/clustes", "readwrite"),

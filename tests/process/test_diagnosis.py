@@ -13,7 +13,7 @@ from real_cluster import RealCluster
 from real_node import RealNode, until
 
 from danube_raft import MetadataStore
-from danube_raft_cli.diagnostics.checks import run_all
+from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
 
 pytestmark = pytest.mark.process
@@ -44,7 +44,7 @@ def samples(node):
 def doctor(*endpoints, timeout_ms=2_000):
     """The problems and warnings as (check, finding and advice)."""
     with MetadataStore(list(endpoints), timeout_ms=timeout_ms) as store:
-        results = run_all(Surveyor(store, ",".join(endpoints)).take())
+        results = run_checks(Surveyor(store, ",".join(endpoints)).collect())
     return [(each.check, f"{each.text} -> {each.step}") for each in results if each.level in ("problem", "warning")]
 
 

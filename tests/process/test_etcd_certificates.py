@@ -92,8 +92,8 @@ def test_admin_certificates_metrics_and_a_rotation_on_a_running_node(tmp_path):
             return connection.sock.getpeercert()["subject"][0][0][1], connection.getresponse().read()
 
     def verdicts():
-        survey = Surveyor(store, node.endpoint).take()
-        return [each.level for each in checks.certificates(survey)]
+        survey = Surveyor(store, node.endpoint).collect()
+        return [each.level for each in checks.check_certificates(survey)]
 
     with node, node.store(key_file=tmp_path / "admin.key") as store:
         status, put = ask(port, tmp_path, "kv/put", key=text64("/a"), value=text64("1"))

@@ -16,8 +16,8 @@ from real_node import own_node
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
-from danube_raft_cli.ui.api import Answers
-from danube_raft_cli.ui.server import PageServer
+from danube_raft_cli.ui.api import UiApi
+from danube_raft_cli.ui.server import UiServer
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 360, "height": 720}
@@ -39,7 +39,7 @@ def served(tmp_path_factory):
     with (
         own_node(tmp_path_factory.mktemp("browser") / "data") as node,
         MetadataStore(node.endpoint, raw=True) as store,
-        PageServer(0, Answers(store, node.endpoint)) as server,
+        UiServer(0, UiApi(store, node.endpoint)) as server,
     ):
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield store, server.address

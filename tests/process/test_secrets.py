@@ -14,8 +14,8 @@ from real_node import RealNode, until
 from danube_raft import Prefix, when
 from danube_raft.client.core.operation import Request
 from danube_raft.errors import DanubeRaftError
-from danube_raft.offline.saved_snapshot import load
-from danube_raft_cli.ui.api import Answers
+from danube_raft.offline.saved_snapshot import load_native
+from danube_raft_cli.ui.api import UiApi
 from tests.etcd.gateway import ask, leader_of
 
 pytestmark = pytest.mark.process
@@ -72,8 +72,10 @@ def native_outputs(store, endpoint, accounts):
         yield dict(mirror)
     yield store.txn(when().then(Prefix("/").get()))
     yield store.status(), store.diagnostics(), store.usage(), store.users(), store.roles(), store.whoami()
-    page = Answers(store, endpoint)
-    yield [read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in page.reads.values()]
+    page = UiApi(store, endpoint)
+    yield [
+        read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in page.read_handlers.values()
+    ]
     yield list(islice(page.changes({}, "0"), 1))
     password_hash, secret, _ = accounts["app"]
     for op, *arguments in (
@@ -118,7 +120,7 @@ def test_no_output_contains_a_secret(tmp_path):
         store.enable_auth()
         tokens = [ask(etcd, "auth/authenticate", name=name, password=each)["token"] for name, each in PASSWORDS.items()]
         node.run("snapshot", "save", str(tmp_path / "saved.snap"), check=True, **client)
-        accounts = load(tmp_path / "saved.snap", None)[1].users.accounts.by_name
+        accounts = load_native(tmp_path / "saved.snap", None)[1].users.accounts.by_name
 
         outputs = [body for token in tokens for body in etcd_outputs(f"http://{etcd}", token)]
         outputs += [repr(each).encode() for each in native_outputs(store, node.endpoint, accounts)]

@@ -9,7 +9,7 @@ from data_dirs import CLUSTER, NODE, made
 from other_user import USER, as_user, needs_root, public_directory
 
 from danube_raft.errors import ConfigInvalid, DiskFailed
-from danube_raft.offline.recover import begin_cluster, read_data_dir
+from danube_raft.offline.recover import create_cluster, read_data_dir
 from danube_raft.storage import ownership
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.log_store import RocksLogStore
@@ -100,7 +100,7 @@ def test_recovery_as_root_gives_all_files_to_the_owner_of_the_directory(path):
     directory.hold(empty=False)
     try:
         left = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
-        begin_cluster(directory, left, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
+        create_cluster(directory, left, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
     finally:
         directory.release()
     assert (path / "set-aside").is_dir()

@@ -99,7 +99,7 @@ def attempt(trial, origin, others, scratch):
 def _verified(path):
     """The findings of `node verify`, or "" if the directory is intact."""
     try:
-        return "; ".join(each.said for each in verify.check(path) if each.error is not None)
+        return "; ".join(each.detail for each in verify.verify_data_dir(path) if each.error is not None)
     except Fatal as error:
         return error.message
 

@@ -44,7 +44,7 @@ class Edited(dict):
     def __init__(self, path):
         with path.open("rb") as file:
             reader = BoltReader(file.fileno())
-            names = filter(reader.has, (*BUCKETS, supplement.BUCKET))
+            names = filter(reader.has_bucket, (*BUCKETS, supplement.BUCKET))
             super().__init__({name: dict(reader.items(name)) for name in names})
         self.path = path.with_name("edited.db")
         self.revision = int.from_bytes(max(self[buckets.KEYS])[:8])

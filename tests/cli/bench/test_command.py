@@ -15,8 +15,8 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import REQUEST_BYTES
-from danube_raft_cli.bench.command import At, _places
-from danube_raft_cli.bench.load import Load
+from danube_raft_cli.bench.command import TargetNodes, _select_endpoints
+from danube_raft_cli.bench.load import LoadGenerator
 
 FIGURES = {
     "system",
@@ -43,7 +43,7 @@ def no_lookup(monkeypatch):
     """A fake node has no processes, and its script is for the load."""
     monkeypatch.setattr("danube_raft_cli.bench.cpu_time.node_processes", lambda _: None)
     monkeypatch.setattr(
-        "danube_raft_cli.commands.node.ask_all", lambda _, names: [[{"endpoint": name} for name in names]]
+        "danube_raft_cli.commands.node.query_statuses", lambda _, names: [[{"endpoint": name} for name in names]]
     )
 
 
@@ -128,7 +128,7 @@ def test_keys_that_cannot_be_deleted_are_named(ask, node):
 
 
 def test_an_interrupted_run_does_not_wait_for_nodes_that_do_not_answer(ask, node, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.bench.keyspace.HURRY_MS", 50)
+    monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_MS", 50)
     node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [LOST] * 999
     done = bench(ask, "put", "--timeout", "1h")
     assert (done.code, done.out) == (130, "")
@@ -204,7 +204,7 @@ def test_every_watcher_sees_every_put(run):
 
 def test_the_watches_of_a_connection_leave_in_one_message():
     """A socket queues only a thousand messages, and `bench` takes a full queue for a lost connection."""
-    with Telling() as node, contextlib.closing(Load([node.endpoint], 1, 2_000, Keyring(key_file=""))) as load:
+    with Telling() as node, contextlib.closing(LoadGenerator([node.endpoint], 1, 2_000, Keyring(key_file=""))) as load:
         load.watch(["/topics/"] * 50)
         assert len(node.of("watch")) == 50
         assert len(node.bodies) == 2  # before them, a read of the revision
@@ -339,7 +339,7 @@ def test_the_load_goes_where_it_is_sent(monkeypatch):
         "d:1": {"role": "candidate", "leader_id": 0},
     }
     monkeypatch.setattr(
-        "danube_raft_cli.commands.node.ask_all",
+        "danube_raft_cli.commands.node.query_statuses",
         lambda _, names: [[{"endpoint": name, **statuses[name]} for name in names]],
     )
 
@@ -347,11 +347,11 @@ def test_the_load_goes_where_it_is_sent(monkeypatch):
         def members(self):
             return [{"client_addr": name} for name in ("a:1", "b:1")]
 
-    places = {at.value: _places(Store(), "a:1,c:1", at) for at in At}
+    places = {at.value: _select_endpoints(Store(), "a:1,c:1", at) for at in TargetNodes}
     assert places == {
         "all": (("a:1", "c:1"), None),
         "leader": (["b:1"], "b:1"),
         "follower": (["a:1"], "b:1"),
     }
     with pytest.raises(errors.NoLeader, match="d:1 has no leader"):
-        _places(Store(), "d:1", At.ALL)
+        _select_endpoints(Store(), "d:1", TargetNodes.ALL)

@@ -57,7 +57,7 @@ def test_the_time_of_the_nodes_is_what_their_processes_used(run, tmp_path):
     ],
 )
 def test_what_cannot_be_known_is_said_to_be_unknown(run, monkeypatch, address, pids):
-    monkeypatch.setattr(cpu_time, "ANSWER_MS", 250)
+    monkeypatch.setattr(cpu_time, "STATUS_TIMEOUT_MS", 250)
     with Member() as node:
         node.address, node.pids = address, pids
         arguments = ("bench", "put", "--total", "10", "--endpoints", node.endpoint)

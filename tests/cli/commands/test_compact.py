@@ -12,7 +12,7 @@ def live(undisturbed):
 
 
 def test_the_past_goes_and_the_present_stays(live, tell, monkeypatch):
-    monkeypatch.setattr(compact, "AT_ONCE", 3)  # several requests
+    monkeypatch.setattr(compact, "BATCH_REVISIONS", 3)  # several requests
     with MetadataStore(live.endpoint) as store:
         revisions = [store.put("/compact", number).revision for number in range(10)]
         done = tell("compact", str(revisions[5]))

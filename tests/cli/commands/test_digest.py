@@ -48,7 +48,7 @@ class Store:
 
 @pytest.fixture
 def asked(run, monkeypatch):
-    monkeypatch.setattr(digest, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(digest, "POLL_INTERVAL_S", 0)
 
     def call(store, *arguments):
         monkeypatch.setattr(Settings, "store", lambda _: store)

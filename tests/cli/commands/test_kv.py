@@ -211,7 +211,7 @@ def test_ls_lists_children_and_skips_what_is_below_them(ask, node, monkeypatch):
     below = [f"/t/a/{number}" for number in range(50)]
     for key in ("/t", "/t/a", "/t/a-b", *below, "/t/b", "/t0", "plain", "x/y"):
         node.records[key] = (key, b"1", 1, 1, 1, 0, 0)
-    monkeypatch.setattr("danube_raft_cli.commands.kv.LS_KEYS", 3)
+    monkeypatch.setattr("danube_raft_cli.commands.kv.LS_PAGE_KEYS", 3)
     for path in ("/t", "/t/"):
         assert ask("ls", path).out == "/t/a/\n/t/a-b\n/t/b\n"
     assert len(node.of("range")) == 4

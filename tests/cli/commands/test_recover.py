@@ -17,9 +17,9 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.relocation import STEP
 from danube_raft.kv.snapshot import encode
-from danube_raft.offline.recover import begin_cluster, read_data_dir
-from danube_raft.offline.saved_snapshot import load, members
-from danube_raft.offline.verify import check, exit_code
+from danube_raft.offline.recover import create_cluster, read_data_dir
+from danube_raft.offline.saved_snapshot import load_native, read_configuration
+from danube_raft.offline.verify import exit_code, verify_data_dir
 from danube_raft.storage import inspection
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.inspection import InspectedLog
@@ -56,10 +56,10 @@ def recovered(run, path):
 
 def sound(path):
     """The state with which a node would start on `path`, which has to be whole."""
-    findings = check(path)
+    findings = verify_data_dir(path)
     assert exit_code(findings) == 0, findings
     (file,) = (path / "snapshots").iterdir()
-    return load(file)[1]
+    return load_native(file)[1]
 
 
 def identity(path):
@@ -92,7 +92,7 @@ def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, kept, killed):
     new = identity(path)
     assert new.node_id != NODE
     assert new.cluster_id != CLUSTER
-    assert members(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
+    assert read_configuration(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
     assert read_data_dir(path / "set-aside", OLD).machine.revision == state().revision
 
 
@@ -106,7 +106,7 @@ def test_the_log_begins_behind_the_snapshot(run, tmp_path):
     assert (found.hard_state.term, found.hard_state.vote) == (3, 0)
     assert found.last_stamp_ms == machine.cluster_ms
     index, payload = found.configurations[-1]
-    assert (index, unpack_configuration(payload)) == (40, members(machine))
+    assert (index, unpack_configuration(payload)) == (40, read_configuration(machine))
 
 
 def test_a_damaged_snapshot_is_left_out(run, tmp_path):
@@ -199,7 +199,7 @@ def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
     assert (old.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
     assert machine.revision == old.revision + STEP + 1
     new = identity(path)
-    assert members(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
+    assert read_configuration(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
     with closing(InspectedLog(path / "log")) as log:
         assert log.open().last == Point(old.applied_index, 2, CHAIN)
     again = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
@@ -272,7 +272,7 @@ def begin(path):
     directory = RecoveredDir(path)
     directory.hold(empty=False)
     try:
-        begin_cluster(directory, read_data_dir(path, OLD), RAFT, CLIENT, lambda _: 100)
+        create_cluster(directory, read_data_dir(path, OLD), RAFT, CLIENT, lambda _: 100)
     finally:
         directory.release()
 

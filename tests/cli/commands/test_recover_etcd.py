@@ -5,7 +5,7 @@ from etcd_files import Edited, real, written
 from kv_driver import Driver
 
 from danube_raft.kv.relocation import STEP
-from danube_raft.offline.saved_snapshot import load
+from danube_raft.offline.saved_snapshot import load_native
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def recover(run, tmp_path):
 
 def state(tmp_path):
     (file,) = (tmp_path / "data" / "snapshots").iterdir()
-    return load(file)[1]
+    return load_native(file)[1]
 
 
 def test_status_summarizes_the_file(run, tmp_path):

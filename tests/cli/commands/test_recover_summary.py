@@ -11,7 +11,7 @@ from kv_driver import Driver
 from saved_snapshots import saved
 
 from danube_raft.kv.record import CREATED_AT_MS
-from danube_raft.offline.saved_snapshot import load
+from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
 from danube_raft.wire.passwords import hash_password
 
@@ -74,7 +74,7 @@ def test_the_time_comes_from_the_content_and_never_from_the_mtime(run, recover, 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 def test_snapshots_of_earlier_releases_have_a_lower_bound(run, release):
     file = max((RELEASES / release / "node" / "snapshots").iterdir())
-    newest_ms = max(record[CREATED_AT_MS] for record in load(file)[1].history.records.values())
+    newest_ms = max(record[CREATED_AT_MS] for record in load_native(file)[1].history.records.values())
     status = run("snapshot", "status", str(file), "-o", "json").json
     assert status["time"] is None
     assert status["not_before"] == time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(newest_ms // 1000))

@@ -10,7 +10,7 @@ from real_node import own_node
 
 from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft_cli.commands import user
-from danube_raft_cli.ui.api import Answers
+from danube_raft_cli.ui.api import UiApi
 
 NAME = "app ü@example"
 
@@ -127,8 +127,8 @@ def test_an_access_key_has_the_roles_of_its_user(run, tmp_path, monkeypatch):
         assert run("role", "show", "viewer").code == run("user", "show", "guest").code == 0
         assert run("role", "list").code == run("user", "list").code == 1
         with MetadataStore(node.endpoint, raw=True) as guest:
-            page = Answers(guest, node.endpoint)
-            assert page.me({}) == {"user": "guest", "roles": ["viewer"]}
+            page = UiApi(guest, node.endpoint)
+            assert page.whoami({}) == {"user": "guest", "roles": ["viewer"]}
             assert [(each["text"], each["keys"]) for each in page.folder({})["entries"]] == [("/a/", 1)]
         # A user who may read the records lists them, as in earlier releases.
         assert list(run("user", "list", "--key-file", "all.key", "-o", "json").json) == ["all", "guest"]

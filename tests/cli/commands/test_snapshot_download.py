@@ -48,7 +48,7 @@ class Store:
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshot_download, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(snapshot_download, "POLL_INTERVAL_S", 0)
     return Store(saved(tmp_path))
 
 
@@ -134,7 +134,7 @@ def test_no_node_is_asked_for_what_cannot_be_written_here(run, tmp_path, monkeyp
     done = run("snapshot", "save", str(tmp_path / "none" / "out"), "--endpoints", "127.0.0.1:1,127.0.0.1:2")
     assert done.code == DiskFailed.exit_code
     assert "cannot write" in done.err
-    snapshot_download.check_place(tmp_path / "out")
+    snapshot_download.check_writable(tmp_path / "out")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -16,7 +16,7 @@ from danube_raft_cli.commands import snapshot_download, stream
 def write(file, data):
     """Write as a command does; returns the path that it was given."""
     place: Path
-    with stream.written(file) as place:
+    with stream.staged_output(file) as place:
         place.write_bytes(data)
     return place
 
@@ -45,7 +45,7 @@ def test_a_pipe_gets_nothing_of_a_snapshot_that_fails_but_its_end(tmp_path, thre
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     got = threads.submit(pipe.read_bytes)
-    with pytest.raises(DiskFailed), stream.written(pipe) as place:
+    with pytest.raises(DiskFailed), stream.staged_output(pipe) as place:
         place.write_bytes(b"half")
         raise DiskFailed
     assert got.result(10) == b""

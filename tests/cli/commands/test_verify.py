@@ -142,7 +142,7 @@ def test_what_the_disk_could_not_read_is_no_damage(run, data, monkeypatch):
     def load(path, cluster_id):
         raise DiskFailed(f"cannot read {path.name}")
 
-    monkeypatch.setattr(verify, "load", load)
+    monkeypatch.setattr(verify, "load_native", load)
     state, said = shown(run, data, 12)["start"]
     assert state == "DiskFailed"
     assert f"reading {newest} failed" in said

@@ -13,14 +13,14 @@ from real_node import own_node, until
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
-from danube_raft_cli.diagnostics.survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, Survey, Surveyor
+from danube_raft_cli.diagnostics.survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, Surveyor
 
 
 @pytest.fixture(scope="module")
 def seen(live):
     """The survey result of a real node."""
     with MetadataStore(live.endpoint) as store:
-        return Surveyor(store, live.endpoint).take().nodes[0]
+        return Surveyor(store, live.endpoint).collect().nodes[0]
 
 
 @pytest.fixture
@@ -41,18 +41,18 @@ def three(seen):
             "memory_left_bytes": 1 << 34,
         }
         node.diagnostics |= {"descriptors": 30, "descriptors_max": 1_024}
-        node.clock_ms = node.answer_ms = 1
+        node.clock_offset_ms = node.round_trip_ms = 1
     return Survey(nodes)
 
 
 def troubles(survey):
-    return [each for each in checks.run_all(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
+    return [each for each in checks.run_checks(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
 
 
 def test_a_sound_cluster_has_no_trouble(three):
     assert not troubles(three)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_all(three)
+        each.text for each in checks.run_checks(three)
     ]
 
 
@@ -101,13 +101,19 @@ def test_a_sound_cluster_has_no_trouble(three):
             "digest",
         ),
         ("diagnostics", {"snapshots_failed_at_ms": 999_000, "wall_ms": 10**6}, "jobs", "warning", "snapshot"),
-        ("__dict__", {"advertised_port": REFUSES}, "nodes", "warning", "nothing listens at its advertised"),
+        (
+            "__dict__",
+            {"advertised_port_probe": CONNECTION_REFUSED},
+            "nodes",
+            "warning",
+            "nothing listens at its advertised",
+        ),
         ("status", {"alarms": [[2, "nospace"]], "applied_index": 1 << 40}, "alarms", "problem", "NOSPACE"),
         ("member", {"lag_entries": 5_000}, "lag", "warning", "5,000 entries"),
         ("status", {"version": "9.9"}, "versions", "warning", "9.9 on host2:7750"),
         ("status", {"leader_id": 0}, "nodes", "problem", "partitioned from the leader host1:7750"),
         ("status", {"low_space": True}, "nodes", "problem", "no space"),
-        ("__dict__", {"clock_ms": 90_001}, "clocks", "warning", "90 s ahead"),
+        ("__dict__", {"clock_offset_ms": 90_001}, "clocks", "warning", "90 s ahead"),
     ],
 )
 def test_one_fault_is_one_line_with_its_node_and_a_step(three, part, fault, check, level, words):
@@ -122,7 +128,12 @@ def test_one_fault_is_one_line_with_its_node_and_a_step(three, part, fault, chec
 def test_how_many_may_fail(three):
     told = []
     for node in three.nodes[1:]:
-        node.status, node.diagnostics, node.silence, node.member["reachable"] = {}, {}, REFUSES, False
+        node.status, node.diagnostics, node.client_port_probe, node.member["reachable"] = (
+            {},
+            {},
+            CONNECTION_REFUSED,
+            False,
+        )
         told += [(each.level, each.text) for each in troubles(three) if each.check == "majority"]
     assert told == [
         ("warning", "2 of 3 voters are healthy (quorum is 2): one more failure stops writes"),
@@ -151,7 +162,7 @@ def test_a_node_of_the_first_release_tells_less(three):
         node.diagnostics = {}
         del node.status["version"], node.status["feature_level"]
     assert not troubles(three)
-    assert "rights" in [each.check for each in checks.run_all(three)]
+    assert "rights" in [each.check for each in checks.run_checks(three)]
 
 
 def test_doctor_asks_a_real_node(tell):
@@ -166,9 +177,9 @@ def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
         endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hanging.getsockname()[1])]
         done = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
     assert done.code == 4
-    for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (REFUSES, HANGS), strict=True):
+    for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (CONNECTION_REFUSED, PORT_OPEN), strict=True):
         assert line.startswith("PROBLEM")
-        assert f"{endpoint} is not responding: {availability._SILENCES[silence][0]}" in line
+        assert f"{endpoint} is not responding: {availability._PROBE_DIAGNOSES[silence][0]}" in line
 
 
 def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkeypatch):
@@ -212,24 +223,24 @@ def test_a_voter_whose_disk_hangs_does_not_count(three):
     ]
 
 
-def silence(node, how=REFUSES, raft_port="", reachable=None):
-    node.status, node.diagnostics, node.silence, node.raft_port = {}, {}, how, raft_port
+def silence(node, how=CONNECTION_REFUSED, raft_port="", reachable=None):
+    node.status, node.diagnostics, node.client_port_probe, node.raft_port_probe = {}, {}, how, raft_port
     node.member["reachable"] = reachable
 
 
 def assert_no_destructive_advice(survey):
-    for each in checks.run_all(survey):
+    for each in checks.run_checks(survey):
         assert not re.search(r"recover|remove|delete|move the data|compact", f"{each.text} {each.step}"), each
 
 
-@pytest.mark.parametrize("how", [REFUSES, HANGS, UNREACHABLE, UNRESOLVED])
+@pytest.mark.parametrize("how", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
 @pytest.mark.parametrize("silent", [(1, 2), (0, 1)], ids=["followers", "leader"])
 def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(three, how, silent):
     for at in silent:
         silence(three.nodes[at], how, reachable=True)
     assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [("nodes", True)] * 2
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_all(three)
+        each.text for each in checks.run_checks(three)
     ]
     assert_no_destructive_advice(three)
 
@@ -237,8 +248,8 @@ def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(thre
 @pytest.mark.parametrize(
     ("how", "raft_port", "ending"),
     [
-        (REFUSES, REFUSES, "the cluster cannot accept writes"),
-        (REFUSES, HANGS, "writes from this host fail; the state of 2 more is unknown"),
+        (CONNECTION_REFUSED, CONNECTION_REFUSED, "the cluster cannot accept writes"),
+        (CONNECTION_REFUSED, PORT_OPEN, "writes from this host fail; the state of 2 more is unknown"),
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
@@ -267,7 +278,7 @@ def test_voters_that_respond_without_a_leader_are_no_quorum(three):
 
 
 def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):
-    silence(three.nodes[1], raft_port=HANGS, reachable=False)
+    silence(three.nodes[1], raft_port=PORT_OPEN, reachable=False)
     found = troubles(three)[0]
     assert "its Raft port is open" in found.text
     assert "waiting for its seed nodes" in found.step
@@ -283,7 +294,7 @@ def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destruct
     three.nodes[2].member["kind"] = "learner"
     for node in three.nodes:
         node.status["feature_level"] = 1
-    steps = " ".join(each.step for each in checks.run_all(three))
+    steps = " ".join(each.step for each in checks.run_checks(three))
     assert all(words in steps for words in ("is mounted", "seed_nodes", "promote", "hold-feature-level"))
     assert_no_destructive_advice(three)
 
@@ -300,7 +311,7 @@ def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(three):
         return leader.status | {"members": [leader.member, dead.member | {"reachable": next(contact)}]}
 
     store = SimpleNamespace(status=status, diagnostics=lambda _: leader.diagnostics)
-    (found,) = availability.nodes(Surveyor(store, leader.endpoint).take())
+    (found,) = availability.check_nodes(Surveyor(store, leader.endpoint).collect())
     assert found.text.endswith("its client port and its Raft port refuse connections")
 
 

@@ -3,7 +3,7 @@
 from real_node import own_node
 
 from danube_raft import MetadataStore
-from danube_raft_cli.diagnostics.checks import run_all
+from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
 
 
@@ -11,7 +11,7 @@ def test_advice_appears_while_the_prefix_is_shared(tmp_path, run):
     with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
 
         def advice():
-            results = run_all(Surveyor(store, node.endpoint).take())
+            results = run_checks(Surveyor(store, node.endpoint).collect())
             return [result.step for result in results if result.check == "users prefix"]
 
         store.set_user("broker", write="/topics")

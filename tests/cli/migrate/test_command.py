@@ -183,7 +183,7 @@ def test_another_file_is_refused_as_a_whole(run, tmp_path, text):
 
 
 def test_a_rejected_import_reports_the_rejection_and_is_not_uncertain(tell, tmp_path, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.migrate.dump_format.refusal", lambda *_: None)
+    monkeypatch.setattr("danube_raft_cli.migrate.dump_format.rejection_reason", lambda *_: None)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [kv(b"/rejected/large", bytes(1_600_000))]}))
     done = tell("import", str(file))

@@ -47,7 +47,7 @@ def parts(live, etcd):
         MetadataStore(live.endpoint, raw=True) as here,
         LeaseCopy(source, here) as leases,
     ):
-        yield source, here, etcd_copy.Copy(source, here, leases, ProgressBar(""))
+        yield source, here, etcd_copy.KeyCopy(source, here, leases, ProgressBar(""))
 
 
 def test_keys_and_leases_are_copied(tell, live, etcd):
@@ -96,10 +96,10 @@ def test_a_lease_that_is_lost_here_is_copied_again_before_success(parts, etcd):
     there = etcd[1]
     lease = there.lease_grant(60_000, lease=1 << 59)
     there.put("/ih/leased", b"etcd", lease=lease)
-    with closing(live_import.Follower(source, copy)) as follower:
-        follower.complete()
+    with closing(live_import.EtcdFollower(source, copy)) as follower:
+        follower.complete_copy()
         here.lease_revoke(lease)
-        follower.complete()
+        follower.complete_copy()
     assert (here.get("/ih/leased").raw, here.get("/ih/leased").lease) == (b"etcd", lease)
     there.lease_revoke(lease)
 
@@ -107,11 +107,11 @@ def test_a_lease_that_is_lost_here_is_copied_again_before_success(parts, etcd):
 def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(parts, etcd):
     source, here, copy = parts
     etcd[1].put("/ih/deleted", b"etcd")
-    with closing(live_import.Follower(source, copy)) as follower:
-        follower.complete()
+    with closing(live_import.EtcdFollower(source, copy)) as follower:
+        follower.complete_copy()
         here.delete("/ih/deleted")
         with pytest.raises(EtcdFailed, match="another client changed copied keys"):
-            follower.complete()
+            follower.complete_copy()
     assert here.get("/ih/deleted") is None
     etcd[1].delete("/ih/deleted")
 
@@ -144,18 +144,18 @@ def test_what_is_no_etcd_is_named(tell, live):
 def test_a_refused_update_removes_the_old_value(parts, monkeypatch, who):
     _, here, copy = parts
     if who == "cluster":
-        monkeypatch.setattr(etcd_copy, "refusal", lambda *_: None)
+        monkeypatch.setattr(etcd_copy, "rejection_reason", lambda *_: None)
     copy.apply([KeyChange(b"/ir/a", b"old")])
     copy.apply([KeyChange(b"/ir/a", bytes(3 << 20))])
-    assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
+    assert (here.count("/ir/"), list(copy.rejected), copy.keys) == (0, ["/ir/a"], set())
     copy.apply([KeyChange(b"/ir/a", None)])
-    assert copy.refused == {}
+    assert copy.rejected == {}
 
 
 def test_a_watch_that_is_given_up_ends_its_thread(parts, etcd, monkeypatch):
     source, _, copy = parts
-    follower = live_import.Follower(source, copy)
-    follower.complete()
+    follower = live_import.EtcdFollower(source, copy)
+    follower.complete_copy()
     follower.close()
     monkeypatch.setattr(live_import, "POLL_S", 0.01)
     monkeypatch.setattr(live_import, "STALLED_S", 0.05)

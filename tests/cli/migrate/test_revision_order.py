@@ -4,14 +4,14 @@ import base64
 import json
 
 from danube_raft import MetadataStore
-from danube_raft_cli.migrate.revision_order import KeyChange, batches, replay
+from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order, split_into_batches
 
 ITEM = b"/order/queue/17000000000000000%02d"
 
 
 def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
     changes = [KeyChange(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
-    assert [len(batch) for batch in batches(changes)] == [128, 128]
+    assert [len(batch) for batch in split_into_batches(changes)] == [128, 128]
 
 
 def test_waiters_and_recreated_keys_start_a_new_transaction():
@@ -20,11 +20,11 @@ def test_waiters_and_recreated_keys_start_a_new_transaction():
         KeyChange(b"job/10", b"", 0x10),
         KeyChange(b"job/20", None),
     )
-    assert list(batches([holder, waiter, gone, holder])) == [[holder], [waiter, gone], [holder]]
+    assert list(split_into_batches([holder, waiter, gone, holder])) == [[holder], [waiter, gone], [holder]]
 
 
 def test_waiters_are_deleted_before_the_holder():
-    changes = replay([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
+    changes = recreate_in_order([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 

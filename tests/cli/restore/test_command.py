@@ -249,7 +249,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(run, o
     revision, before = fill(store, "/k/", 500), state(store, "/k/")
     store.delete_prefix("/k/")
     command = ("restore", "/k/", "--revision", str(revision), "--yes", "--endpoints", endpoint)
-    write = procedure.write
+    write = procedure.write_plan
 
     def fail(_):
         raise NoLeader("no leader")
@@ -257,7 +257,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(run, o
     monkeypatch.setattr("danube_raft.client.core.pipeline.BATCH_ITEMS", 128)
 
     with monkeypatch.context() as patch:
-        patch.setattr(procedure, "write", lambda scope, plan, result, _: write(scope, plan, result, fail))
+        patch.setattr(procedure, "write_plan", lambda scope, plan, result, _: write(scope, plan, result, fail))
         done = run(*command)
     assert (done.code, store.count("/k/")) == (4, 128)
     assert "the restore is incomplete" in done.err
@@ -305,7 +305,7 @@ def test_legacy_checkpoint_restores_values_but_deletes_nothing(run, other, monke
         raise NoLeader("no leader")
 
     with monkeypatch.context() as patch:
-        patch.setattr(procedure, "write", fail)
+        patch.setattr(procedure, "write_plan", fail)
         assert run(*command).code == 4
     done = run(*command)
     assert (done.code, state(store, "/k/")) == (0, before)

@@ -17,7 +17,7 @@ from restore_model import TTL_S, Model, contents
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
-from danube_raft.offline.recover import begin_cluster, read_snapshot
+from danube_raft.offline.recover import create_cluster, read_snapshot
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
@@ -150,7 +150,7 @@ class Scenario:
             state.machine.use_level(3)
         directory.hold(empty=True)
         try:
-            begin_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange)
+            create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange)
         finally:
             directory.release()
         self._start()

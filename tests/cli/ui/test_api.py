@@ -15,11 +15,11 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import Rights
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
-from danube_raft_cli.diagnostics.checks import Result
+from danube_raft_cli.diagnostics.checks import CheckResult
 from danube_raft_cli.ui import api as module
 from danube_raft_cli.ui import search
-from danube_raft_cli.ui.api import Answers
-from danube_raft_cli.ui.server import PageServer
+from danube_raft_cli.ui.api import UiApi
+from danube_raft_cli.ui.server import UiServer
 
 JSON = {"Content-Type": "application/json"}
 
@@ -33,12 +33,12 @@ def store(live):
 
 @pytest.fixture
 def answers(store, live):
-    return Answers(store, live.endpoint)
+    return UiApi(store, live.endpoint)
 
 
 @pytest.fixture
 def server(answers):
-    with PageServer(0, answers) as server:
+    with UiServer(0, answers) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
         server.shutdown()
@@ -86,14 +86,14 @@ def test_the_browser_gets_a_private_file_instead_of_the_token(tell, start, tmp_p
 
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(answers, capsys, is_closed):
-    with PageServer(0, answers) as server:
+    with UiServer(0, answers) as server:
 
         def fail(_):
             if is_closed:
                 server.server_close()
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-        answers.reads["cluster"] = fail
+        answers.read_handlers["cluster"] = fail
         accepting = threading.Thread(target=server.handle_request)
         accepting.start()
         with pytest.raises(http.client.RemoteDisconnected):
@@ -128,7 +128,7 @@ def test_a_port_that_is_taken_is_named(tell, server):
 
 @pytest.mark.parametrize("entries", [1, 3, 100])
 def test_the_pages_of_a_folder_have_every_entry_once_with_its_count(answers, store, monkeypatch, entries):
-    monkeypatch.setattr(module, "ENTRIES", entries)
+    monkeypatch.setattr(module, "PAGE_ENTRIES", entries)
     chance = random.Random(entries)
     keys = {bytes(chance.choices(b"a./0\xff", k=chance.randint(1, 4))) for _ in range(60)}
     for key in keys:
@@ -201,7 +201,7 @@ def search_all(answers, **query):
 @pytest.mark.parametrize(("scan", "matches"), [(1, 1), (7, 2), (7, 100), (5_000, 3)])
 def test_a_search_finds_every_match_once_in_bounded_requests(answers, store, monkeypatch, scan, matches):
     monkeypatch.setattr(search, "SCAN_KEYS", scan)
-    monkeypatch.setattr(search, "MATCHES", matches)
+    monkeypatch.setattr(search, "MAX_MATCHES", matches)
     chance = random.Random(scan)
     keys = sorted({b"/ui/" + bytes(chance.choices(b"aAb/\0\xff", k=4)) for _ in range(40)} | {b"/ui/ab"})
     for key in keys:
@@ -220,7 +220,7 @@ def test_a_search_scans_overlapping_permissions_once_and_nothing_else(answers, s
         Permission(b"/ui/f", b"", WRITE_ACCESS),
         Permission(b"/ui/g", b"", READ_ACCESS),
     ]
-    monkeypatch.setattr(answers, "_rights", lambda: ({}, Rights(read=("/ui/c",), roles={"app": role})))
+    monkeypatch.setattr(answers, "_load_permissions", lambda: ({}, Rights(read=("/ui/c",), roles={"app": role})))
     found, pages = search_all(answers, text="ui")
     assert found == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
     assert sum(page["scanned"] for page in pages) == len(found)
@@ -312,5 +312,5 @@ def test_a_restore_does_not_move_a_counter_back(answers, store):
 
 def test_quorum_loss_is_the_first_finding(answers, monkeypatch):
     found = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
-    monkeypatch.setattr(module, "run_all", lambda _: [Result(*each, "", "") for each in found])
+    monkeypatch.setattr(module, "run_checks", lambda _: [CheckResult(*each, "", "") for each in found])
     assert [each["check"] for each in answers.cluster({})["checks"]] == ["majority", "nodes", "disk", "space"]

@@ -58,7 +58,7 @@ def test_cluster_start_shows_how_far_its_nodes_are(said, tmp_path, capsys):
         for node, lines in zip(nodes, ((READY,), (BUSY, READY)), strict=True):
             node._supervisor = said(*lines, ended=True)
             selector.register(node.stdout, selectors.EVENT_READ, node)
-        assert cluster._attend(selector, nodes, "data") == FAILED
+        assert cluster._supervise(selector, nodes, "data") == FAILED
     out, err = capsys.readouterr()
     assert out == "ready endpoints=127.0.0.1:20000,127.0.0.1:20001 data_dir=data\n"
     assert f"node 2: {BUSY}\n" in err

@@ -7,14 +7,14 @@ from typing import NamedTuple
 PROBLEM, WARNING, NOTE, OK = LEVELS = ("problem", "warning", "note", "ok")
 
 
-class Remark(NamedTuple):
+class Finding(NamedTuple):
     """One line of a check."""
 
     level: str
     text: str
-    step: str = ""
+    advice: str = ""
 
 
-def or_else(found: list[Remark], fine: str) -> list[Remark]:
-    """The findings, or one OK line with the text `fine` if there are none."""
-    return found or [Remark(OK, fine)]
+def findings_or_ok(findings: list[Finding], ok_text: str) -> list[Finding]:
+    """The findings, or one OK line with the text `ok_text` if there are none."""
+    return findings or [Finding(OK, ok_text)]
