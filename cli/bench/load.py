@@ -28,7 +28,7 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import dealer, open_context, whole_ms
 from danube_raft.client.core.watch_protocol import PROBE_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.net import describe_dns_failures, is_ip_address, resolve
 from danube_raft.wire import client as wire
 from danube_raft.wire.codec import pack
@@ -258,7 +258,7 @@ class LoadGenerator:
         size, self._frame_offset = end - self._frame_offset, end
         return self.watchers.handle_frame(reply, size, now)
 
-    @collector_paused()  # a garbage collection pause here would be attributed to the nodes
+    @gc_paused()  # a garbage collection pause here would be attributed to the nodes
     def run(self, templates: RequestTemplates, key_indexes: list[list[int]]) -> RunResult:
         """Run the load: client `c` sends sequential requests for the keys `key_indexes[c]`.
 

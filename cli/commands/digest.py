@@ -112,16 +112,18 @@ def _select_digest(digests: dict[int, dict[int, Report]], members: Members) -> i
 
     A diverged node repairs itself, so a later digest could hide the difference.
     """
-    from danube_raft.kv.digests import judge
+    from danube_raft.kv.digests import compare_reports
 
-    return max(digests, key=lambda index: (judge(digests[index], members).differ, len(digests[index]), index))
+    return max(
+        digests, key=lambda index: (compare_reports(digests[index], members).has_mismatch, len(digests[index]), index)
+    )
 
 
 def _compare_reports(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
     """Return a row for each member, and whether all states agree."""
-    from danube_raft.kv.digests import judge
+    from danube_raft.kv.digests import compare_reports
 
-    verdict = judge(reports, [node_id for node_id, row in members.items() if row["kind"] == "voter"])
+    verdict = compare_reports(reports, [node_id for node_id, row in members.items() if row["kind"] == "voter"])
     rows = []
     for node_id, member in sorted(members.items()):
         report = reports.get(node_id)
@@ -130,9 +132,9 @@ def _compare_reports(members: Members, reports: dict[int, Report]) -> tuple[list
         elif node_id in verdict.diverged:
             verdict_text = "DIFFERS from the majority"
         else:
-            verdict_text = "agrees" if verdict.settled else "no majority"
+            verdict_text = "agrees" if verdict.has_majority else "no majority"
         sha256 = None if report is None else report.sha256.hex()
         rows.append(
             {"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": verdict_text}
         )
-    return rows, verdict.settled and not verdict.differ and reports.keys() >= members.keys()
+    return rows, verdict.has_majority and not verdict.has_mismatch and reports.keys() >= members.keys()

@@ -91,24 +91,24 @@ class Backup:
     def records(self, prefix: str | bytes) -> Iterator[Record]:
         """Yield the records whose key starts with `prefix`."""
         from danube_raft.client.record import Record
-        from danube_raft.kv.reserved import readable
+        from danube_raft.kv.reserved import client_view
         from danube_raft.wire.byte_key import key_bytes, prefix_range, to_key
 
         history = self._machine.history
-        for key in history.past_keys(*prefix_range(to_key(key_bytes(prefix)))):
-            if (record := history.at(key, self.revision)) is not None:
-                yield Record(*readable(history, record))  # type: ignore[arg-type]  # a key may be binary
+        for key in history.retained_keys(*prefix_range(to_key(key_bytes(prefix)))):
+            if (record := history.record_at(key, self.revision)) is not None:
+                yield Record(*client_view(history, record))  # type: ignore[arg-type]  # a key may be binary
 
     def is_counter(self, key: str | bytes) -> bool:
         """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""
         from danube_raft.kv.record import CREATE_REVISION
-        from danube_raft.kv.reserved import reserved_at
+        from danube_raft.kv.reserved import reserved_keys_at
         from danube_raft.wire.arguments import COUNTERS_PREFIX
 
         history = self._machine.history
         return (
             isinstance(key, str)
             and key.startswith(COUNTERS_PREFIX)
-            and reserved_at(self._machine.feature_level).covers(history, key)
+            and reserved_keys_at(self._machine.feature_level).covers(history, key)
             and history.records[key][CREATE_REVISION] <= self.revision
         )

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import typer
 
 from danube_raft.errors import Compacted, DanubeRaftError
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.byte_key import key_bytes
 
 from ..exit_codes import FAILED
@@ -56,7 +56,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
     with settings.store(raw=True) as store:
         scope = RestoreScope(store, options.prefix, options.exact)
         # Millions of tuples without cycles would trigger the garbage collector again and again.
-        with collector_paused():
+        with gc_paused():
             source = _read_source(scope, options)
             plan = _plan_restore(scope, source, options)
         limits = undo_limits(plan, scope.history_limits())

@@ -19,7 +19,7 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
 from danube_raft.kv.accounts import Permission
-from danube_raft.kv.permissions import Rights
+from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
@@ -116,15 +116,17 @@ class UiApi:
                 self._cached_survey = time.monotonic(), survey
             return self._cached_survey[1]
 
-    def _load_permissions(self) -> tuple[dict[str, Any], Rights]:
+    def _load_permissions(self) -> tuple[dict[str, Any], EffectivePermissions]:
         identity = self._store.whoami()
         roles = {role: [Permission(*each) for each in granted] for role, granted in identity.get("roles", {}).items()}
-        return identity, Rights(identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles)
+        return identity, EffectivePermissions(
+            identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles
+        )
 
     def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
         identity, user_permissions = self._load_permissions()
-        if user_permissions.lacks(permissions.read_prefix((to_key(prefix),))) is None:
+        if user_permissions.find_missing(permissions.read_prefix((to_key(prefix),))) is None:
             return None
         paths = {path.removesuffix("*").encode() for path in (*identity["read"], *identity["write"])}
         paths |= {
@@ -140,7 +142,7 @@ class UiApi:
             return [to_key(prefix)]
         user_permissions = self._load_permissions()[1]
         readable_prefixes = [
-            path for path in paths if user_permissions.lacks(permissions.read_prefix((to_key(path),))) is None
+            path for path in paths if user_permissions.find_missing(permissions.read_prefix((to_key(path),))) is None
         ]
         return [
             to_key(path)
@@ -253,7 +255,9 @@ class UiApi:
         record = self._store.get(key)
         response: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._load_permissions()[1].lacks((permissions.RequiredPermission(permissions.WRITE, key),))
+            "may_write": self._load_permissions()[1].find_missing(
+                (permissions.RequiredPermission(permissions.WRITE, key),)
+            )
             is None,
             "record": None if record is None else record_json(record, None),
         }

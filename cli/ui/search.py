@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.kv.permissions import Rights, span_of
-from danube_raft.kv.spans import Span, overlap, span_of_prefix
+from danube_raft.kv.permissions import EffectivePermissions, permission_span
+from danube_raft.kv.spans import Span, intersect, prefix_span
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, next_key, to_key
 
@@ -29,22 +29,22 @@ def key_contains(key: str | bytes, text: str) -> bool:
     return text.casefold() in format_key(to_key(key_bytes(key))).casefold()
 
 
-def _readable_spans(permissions: Rights, search_span: Span) -> list[Span]:
+def _readable_spans(permissions: EffectivePermissions, search_span: Span) -> list[Span]:
     """The readable parts of a span, sorted by start.
 
     They are not merged, because older nodes reject a range that spans two paths.
     """
     granted = [each for role in (permissions.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
-    spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(span_of, granted)]
-    return sorted((part for span in spans for part in overlap([span], search_span)), key=lambda span: span[0])
+    spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(permission_span, granted)]
+    return sorted((part for span in spans for part in intersect([span], search_span)), key=lambda span: span[0])
 
 
-def search_page(store: MetadataStore, permissions: Rights, query: Query) -> dict[str, Any]:
+def search_page(store: MetadataStore, permissions: EffectivePermissions, query: Query) -> dict[str, Any]:
     """The next keys below `prefix` that contain `text`, from `start` on.
 
     `next` is the following `start`, or None at the end.
     """
-    search_span = span_of_prefix(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
+    search_span = prefix_span(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
     spans = _readable_spans(permissions, search_span)
     if not spans:
         return {"entries": [], "scanned": 0, "next": None}

@@ -18,8 +18,8 @@ from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv import limits
-from danube_raft.kv.accounts import NO_END, ROOT, Account, Accounts, Permission
-from danube_raft.kv.permissions import Paths
+from danube_raft.kv.accounts import ROOT, UNBOUNDED_END, Account, Accounts, Permission
+from danube_raft.kv.permissions import PathSet
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import (
     ACCESS_TYPES,
@@ -58,8 +58,8 @@ def _merge_permissions(permissions: Iterable[Permission]) -> tuple[Permission, .
 def _path_permissions(user: User) -> tuple[Permission, ...]:
     permissions = []
     for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
-        for start, end in Paths(paths).spans():
-            key, range_end = key_bytes(start), NO_END if end is None else key_bytes(end)
+        for start, end in PathSet(paths).spans():
+            key, range_end = key_bytes(start), UNBOUNDED_END if end is None else key_bytes(end)
             is_one_key = key and range_end == key + b"\0"
             permissions.append(Permission(key or b"\0", b"" if is_one_key else range_end, access))
     return _merge_permissions(permissions)

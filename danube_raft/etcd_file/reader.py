@@ -30,7 +30,7 @@ from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import LEASE, VALUE, successor
+from danube_raft.kv.record import LEASE, VALUE, next_version
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.user_copies import keys_to_write
 from danube_raft.kv.users import User, Users
@@ -113,7 +113,7 @@ class _MachineBuilder:
         machine.applied_index = max(1, _read_meta_integer(meta, buckets.INDEX))
         machine.applied_term = max(1, _read_meta_integer(meta, buckets.TERM))
         machine.cluster_ms = saved_state.cluster_ms
-        machine.use_level(limits.FEATURE_LEVEL)
+        machine.set_feature_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
         etcd_compaction = max(
             _read_meta_integer(meta, buckets.FINISHED_COMPACTION),
@@ -126,8 +126,8 @@ class _MachineBuilder:
         accounts, leases = auth.read_accounts(file, self._unsupported), self._read_leases()
         self._warn_about_passwords(accounts)
         self._repair_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
-        machine.users = Users.of(machine.history, USERS_PREFIX)
-        machine.users.use_accounts(accounts)
+        machine.users = Users.from_history(machine.history, USERS_PREFIX)
+        machine.users.attach_accounts(accounts)
         self._attach_keys_to_leases(leases)
         if self._is_original:
             machine.sessions = Sessions.restore(
@@ -196,7 +196,7 @@ class _MachineBuilder:
         """
         history = self._machine.history
         history.revision = self._supplement.revision if self._is_original else max(history.revision, etcd_compaction)
-        if self._is_original and etcd_compaction > history.events_after + 1:
+        if self._is_original and etcd_compaction > history.events_complete_after + 1:
             history.gap_revision = max(history.gap_revision, min(etcd_compaction, history.revision))
 
     def _read_leases(self) -> dict[int, LeaseState]:
@@ -213,7 +213,7 @@ class _MachineBuilder:
             lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
             if saved_lease is not None and self._is_original:
                 lease.deadline_ms = saved_lease.deadline_ms
-            lease.indexed_ms = lease.deadline_ms
+            lease.heap_deadline_ms = lease.deadline_ms
             leases[lease_id] = lease
         return leases
 
@@ -253,7 +253,7 @@ class _MachineBuilder:
             if new_value is None:
                 history.delete(() if old_record is None else (key,), revision)
             elif old_record is None or (old_record[VALUE], old_record[LEASE]) != (new_value, 0):
-                history.put(old_record, successor(old_record, key, new_value, revision, 0, 0))
+                history.put(old_record, next_version(old_record, key, new_value, revision, 0, 0))
 
     def _check_reserved(self, expected_keys: Mapping[AnyKey, object]) -> None:
         for prefix in (USERS_PREFIX, COUNTER_MARKS_PREFIX):

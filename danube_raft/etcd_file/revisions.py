@@ -50,7 +50,7 @@ def etcd_compaction_revision(history: History) -> int:
     etcd would otherwise accept a watch from the last revision, although the file lacks the deletes of that revision.
     A gap in an imported history counts as compacted too.
     """
-    return max(history.events_after and history.events_after + 1, history.gap_revision)
+    return max(history.events_complete_after and history.events_complete_after + 1, history.gap_revision)
 
 
 def encode_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:

@@ -21,8 +21,8 @@ from danube_raft.etcd_file.supplement import LeaseDetails, Supplement, hash_key
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATE_REVISION, CREATED_AT_MS, VALUE
-from danube_raft.kv.results import Result, records_in, without_records
-from danube_raft.kv.users import LOGIN
+from danube_raft.kv.results import Result, iter_records, without_records
+from danube_raft.kv.users import LOGIN_KEY_PREFIX
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes, prefix_range
 
@@ -77,7 +77,7 @@ def _redact(result: Result) -> Result:
 
     A retry gets the same response as if the result had been too large to cache.
     """
-    return without_records(result) if any(records_in(result[2])) else result
+    return without_records(result) if any(iter_records(result[2])) else result
 
 
 def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
@@ -93,8 +93,8 @@ def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.Record
     # The owner of a session with a token is derived from the token secret, and cannot return after a restore.
     sessions = [
         (owner, used_ms, floor, [(serial, _redact(results[serial])) for serial in sorted(results)])
-        for owner, used_ms, floor, results in machine.sessions.each()
-        if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN))
+        for owner, used_ms, floor, results in machine.sessions.export()
+        if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN_KEY_PREFIX))
     ]
     return Supplement(
         cluster_id, history.revision, history.compaction_revision, machine.cluster_ms, machine.leases.next_id,

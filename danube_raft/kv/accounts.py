@@ -22,7 +22,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv import limits
 
 ROOT = "root"
-NO_END = b"\0"
+UNBOUNDED_END = b"\0"
 """The `range_end` of a permission that has no upper bound."""
 
 NO_USER = "no user"
@@ -30,13 +30,13 @@ USER_EXISTS = "user exists"
 NO_ROLE = "no role"
 ROLE_EXISTS = "role exists"
 ROLE_NOT_GRANTED = "role not granted"
-NOT_PERMITTED = "permission not granted"
+PERMISSION_NOT_GRANTED = "permission not granted"
 EMPTY_RANGE = "empty range"
 NO_ROOT_USER = "no root user"
 NO_ROOT_ROLE = "no root role"
-ROOT_NEEDED = "root needed"
-EXPOSED = "exposed"
-TOO_MANY = "too many accounts, roles or permissions"
+ROOT_REQUIRED = "root needed"
+MEMBER_EXPOSED = "exposed"
+LIMIT_REACHED = "too many accounts, roles or permissions"
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
 
@@ -61,7 +61,7 @@ class Permission(NamedTuple):
     """One of `arguments.ACCESS_TYPES`."""
 
 
-Names = Iterable[str]
+AffectedUsers = Iterable[str]
 
 
 def _require(condition: object, details: str) -> None:
@@ -72,118 +72,118 @@ def _require(condition: object, details: str) -> None:
 class Accounts:
     """All accounts and roles, and whether the etcd port requires credentials."""
 
-    def __init__(self, recorded: Container[str] = ()) -> None:
+    def __init__(self, users_with_record: Container[str] = ()) -> None:
         self.by_name: dict[str, Account] = {}
         self.roles: dict[str, tuple[Permission, ...]] = {}
         """Sorted permissions by role name."""
         self.is_enabled = False
         self.revision = 1
         """Counts the changes, as etcd's auth revision does."""
-        self.exposed: set[int] = set()
+        self.exposed_members: set[int] = set()
         """Members that other hosts can reach without an access key, which would bypass authentication."""
-        self.recorded = recorded
+        self.users_with_record = users_with_record
         """The names of the users that have a record."""
 
-    def _account(self, name: str) -> Account:
+    def _get_account(self, name: str) -> Account:
         """Return the account of an existing user, or an empty account if the user has only a record."""
-        _require(name in self.by_name or name in self.recorded, NO_USER)
+        _require(name in self.by_name or name in self.users_with_record, NO_USER)
         return self.by_name.get(name, Account())
 
-    def _store(self, name: str, account: Account) -> Names:
-        _require(name in self.by_name or len(self.by_name) < limits.MAX_ACCOUNTS, TOO_MANY)
+    def _store_account(self, name: str, account: Account) -> AffectedUsers:
+        _require(name in self.by_name or len(self.by_name) < limits.MAX_ACCOUNTS, LIMIT_REACHED)
         self.by_name[name] = account
         self.revision += 1
         return (name,)
 
-    def _create(self, name: str, password_hash: bytes | None, secret: bytes) -> Names:
-        _require(name not in self.by_name and name not in self.recorded, USER_EXISTS)
-        return self._store(name, Account(password_hash, secret))
+    def _create_user(self, name: str, password_hash: bytes | None, secret: bytes) -> AffectedUsers:
+        _require(name not in self.by_name and name not in self.users_with_record, USER_EXISTS)
+        return self._store_account(name, Account(password_hash, secret))
 
-    def _set_password(self, name: str, password_hash: bytes | None, secret: bytes) -> Names:
-        return self._store(name, Account(password_hash, secret, self._account(name).roles))
+    def _set_password(self, name: str, password_hash: bytes | None, secret: bytes) -> AffectedUsers:
+        return self._store_account(name, Account(password_hash, secret, self._get_account(name).roles))
 
     def remove(self, name: str) -> bool:
         """Remove the account of a user. Returns whether there was one."""
-        _require(not (self.is_enabled and name == ROOT), ROOT_NEEDED)
+        _require(not (self.is_enabled and name == ROOT), ROOT_REQUIRED)
         existed = self.by_name.pop(name, None) is not None
         self.revision += existed
         return existed
 
-    def _grant_role(self, name: str, role: str) -> Names:
-        account = self._account(name)
+    def _grant_role(self, name: str, role: str) -> AffectedUsers:
+        account = self._get_account(name)
         _require(role == ROOT or role in self.roles, NO_ROLE)
         if role in account.roles:
             return ()
-        _require(len(account.roles) < limits.MAX_USER_ROLES, TOO_MANY)
-        return self._store(name, account._replace(roles=tuple(sorted((*account.roles, role)))))
+        _require(len(account.roles) < limits.MAX_USER_ROLES, LIMIT_REACHED)
+        return self._store_account(name, account._replace(roles=tuple(sorted((*account.roles, role)))))
 
-    def _revoke_role(self, name: str, role: str) -> Names:
-        _require(not (self.is_enabled and name == role == ROOT), ROOT_NEEDED)
-        account = self._account(name)
+    def _revoke_role(self, name: str, role: str) -> AffectedUsers:
+        _require(not (self.is_enabled and name == role == ROOT), ROOT_REQUIRED)
+        account = self._get_account(name)
         _require(role in account.roles, ROLE_NOT_GRANTED)
-        return self._store(name, _without(account, role))
+        return self._store_account(name, _without_role(account, role))
 
-    def _add_role(self, role: str) -> Names:
+    def _add_role(self, role: str) -> AffectedUsers:
         _require(role not in self.roles, ROLE_EXISTS)
-        _require(len(self.roles) < limits.MAX_ROLES, TOO_MANY)
+        _require(len(self.roles) < limits.MAX_ROLES, LIMIT_REACHED)
         return self._store_role(role, ())
 
-    def _store_role(self, role: str, permissions: Iterable[Permission]) -> Names:
+    def _store_role(self, role: str, permissions: Iterable[Permission]) -> AffectedUsers:
         self.roles[role] = tuple(sorted(permissions))
         self.revision += 1
         return [name for name, account in self.by_name.items() if role in account.roles]
 
-    def _remove_role(self, role: str) -> Names:
-        _require(not (self.is_enabled and role == ROOT), ROOT_NEEDED)
+    def _remove_role(self, role: str) -> AffectedUsers:
+        _require(not (self.is_enabled and role == ROOT), ROOT_REQUIRED)
         _require(role in self.roles, NO_ROLE)
         names = self._store_role(role, ())
         del self.roles[role]
         for name in names:
-            self.by_name[name] = _without(self.by_name[name], role)
+            self.by_name[name] = _without_role(self.by_name[name], role)
         return names
 
     def _other_permissions(self, role: str, key: bytes, range_end: bytes) -> list[Permission]:
         _require(role in self.roles, NO_ROLE)
-        return [each for each in self.roles[role] if each[:2] != (key, range_end)]
+        return [permission for permission in self.roles[role] if permission[:2] != (key, range_end)]
 
-    def _grant(self, role: str, key: bytes, range_end: bytes, access: str) -> Names:
-        _require(key and (range_end in (b"", NO_END) or key < range_end), EMPTY_RANGE)
-        others = self._other_permissions(role, key, range_end)
-        _require(len(others) < limits.MAX_PERMISSIONS, TOO_MANY)
-        return self._store_role(role, (*others, Permission(key, range_end, access)))
+    def _grant_permission(self, role: str, key: bytes, range_end: bytes, access: str) -> AffectedUsers:
+        _require(key and (range_end in (b"", UNBOUNDED_END) or key < range_end), EMPTY_RANGE)
+        other_permissions = self._other_permissions(role, key, range_end)
+        _require(len(other_permissions) < limits.MAX_PERMISSIONS, LIMIT_REACHED)
+        return self._store_role(role, (*other_permissions, Permission(key, range_end, access)))
 
-    def _revoke(self, role: str, key: bytes, range_end: bytes) -> Names:
-        others = self._other_permissions(role, key, range_end)
-        _require(len(others) < len(self.roles[role]), NOT_PERMITTED)
-        return self._store_role(role, others)
+    def _revoke_permission(self, role: str, key: bytes, range_end: bytes) -> AffectedUsers:
+        other_permissions = self._other_permissions(role, key, range_end)
+        _require(len(other_permissions) < len(self.roles[role]), PERMISSION_NOT_GRANTED)
+        return self._store_role(role, other_permissions)
 
-    def _enable(self) -> Names:
+    def _enable_auth(self) -> AffectedUsers:
         if not self.is_enabled:
-            _require(ROOT in self.by_name or ROOT in self.recorded, NO_ROOT_USER)
-            _require(ROOT in self._account(ROOT).roles, NO_ROOT_ROLE)
-            _require(not self.exposed, EXPOSED)
+            _require(ROOT in self.by_name or ROOT in self.users_with_record, NO_ROOT_USER)
+            _require(ROOT in self._get_account(ROOT).roles, NO_ROOT_ROLE)
+            _require(not self.exposed_members, MEMBER_EXPOSED)
             self.is_enabled = True
         return ()
 
-    def _disable(self) -> Names:
+    def _disable_auth(self) -> AffectedUsers:
         self.revision += self.is_enabled
         self.is_enabled = False
         return ()
 
-    COMMANDS: ClassVar[dict[str, Callable[..., Names]]] = {
-        "user_create": _create,
+    COMMANDS: ClassVar[dict[str, Callable[..., AffectedUsers]]] = {
+        "user_create": _create_user,
         "user_password": _set_password,
         "user_grant_role": _grant_role,
         "user_revoke_role": _revoke_role,
         "role_add": _add_role,
         "role_remove": _remove_role,
-        "role_grant": _grant,
-        "role_revoke": _revoke,
-        "auth_enable": _enable,
-        "auth_disable": _disable,
+        "role_grant": _grant_permission,
+        "role_revoke": _revoke_permission,
+        "auth_enable": _enable_auth,
+        "auth_disable": _disable_auth,
     }
     """The method that applies each operation."""
 
 
-def _without(account: Account, role: str) -> Account:
-    return account._replace(roles=tuple([each for each in account.roles if each != role]))
+def _without_role(account: Account, role: str) -> Account:
+    return account._replace(roles=tuple([name for name in account.roles if name != role]))

@@ -22,26 +22,27 @@ from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
 Alarm = tuple[int, str]
 """(member ID, kind)"""
 
-_WRITES = frozenset((
-    "put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock", "lease_grant", "lease_revoke",
+_WRITE_OPERATIONS = frozenset((
+    "put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock", "lease_grant",
+    "lease_revoke",
 ))  # fmt: skip
 
 
 class Alarms:
     """The active alarms."""
 
-    __slots__ = ("_is_corrupt", "active", "lack_space")
+    __slots__ = ("_is_corrupt", "active", "is_out_of_space")
 
     def __init__(self, active: Iterable[Alarm] = ()) -> None:
-        self._keep(set(active))
+        self._set_active(set(active))
 
-    def _keep(self, active: set[Alarm]) -> None:
+    def _set_active(self, active: set[Alarm]) -> None:
         self.active = tuple(sorted(active))
         kinds = {kind for _, kind in active}
-        self.lack_space = NO_SPACE_ALARM in kinds
+        self.is_out_of_space = NO_SPACE_ALARM in kinds
         self._is_corrupt = CORRUPT_ALARM in kinds
 
-    def change(self, member: int, kind: str, is_active: bool) -> bool:
+    def set_alarm(self, member: int, kind: str, is_active: bool) -> bool:
         """Activate or disarm an alarm.
 
         Returns whether its state has changed. Raises InvalidArgument if too many are active.
@@ -51,10 +52,10 @@ class Alarms:
             return False
         if is_active and len(self.active) >= MAX_ALARMS:
             raise InvalidArgument(details=TOO_MANY_ALARMS)
-        self._keep(set(self.active) ^ {alarm})
+        self._set_active(set(self.active) ^ {alarm})
         return True
 
-    def check(self, operation: str) -> None:
+    def check_operation(self, operation: str) -> None:
         """Raise Rejected if the alarm `corrupt` blocks this operation."""
-        if self._is_corrupt and operation in _WRITES:
+        if self._is_corrupt and operation in _WRITE_OPERATIONS:
             raise Rejected(details=ALARM)

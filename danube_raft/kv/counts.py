@@ -23,28 +23,28 @@ EVENTS_PER_KEY = 10
 """Checking this many events takes about as long as looking up one key at a past revision."""
 
 
-def count_at(history: History, span: Span, revision: int, max_keys: int) -> tuple[int | None, int]:
+def count_keys_at(history: History, span: Span, revision: int, max_keys: int) -> tuple[int | None, int]:
     """Count the keys in `span` at a readable revision. Returns the count, and the work done, in keys.
 
     The count is None if both methods would cost more than looking up `max_keys` keys.
     """
     start, end = span
-    present = history.count(start, end)
+    current_count = history.count(start, end)
     if revision == history.revision:
-        return present, 0
-    first = history.position(revision + 1)
-    event_work = (len(history.events) - first) // EVENTS_PER_KEY
-    most, work = min(event_work, max_keys), 0
-    if present < most:
-        keys = list(islice(history.past_keys(start, end), most + 1))
+        return current_count, 0
+    first_position = history.event_position(revision + 1)
+    event_work = (len(history.events) - first_position) // EVENTS_PER_KEY
+    scan_limit, work = min(event_work, max_keys), 0
+    if current_count < scan_limit:
+        keys = list(islice(history.retained_keys(start, end), scan_limit + 1))
         work = len(keys)
-        if work <= most:
-            return sum(history.at(key, revision) is not None for key in keys), work
+        if work <= scan_limit:
+            return sum(history.record_at(key, revision) is not None for key in keys), work
     if event_work > max_keys:
         return None, work
     versions = [
         event[VERSION]
-        for event in history.events[first:]
+        for event in history.events[first_position:]
         if event[VERSION] <= 1 and start <= event[KEY] and (end is None or event[KEY] < end)
     ]
-    return present - versions.count(1) + versions.count(0), work + event_work
+    return current_count - versions.count(1) + versions.count(0), work + event_work

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import CREATE_REVISION
-from danube_raft.kv.reserved import Reserved
+from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
 from danube_raft.wire.limits import MAX_STEPS
 from danube_raft.wire.transactions import Step
@@ -21,21 +21,21 @@ from danube_raft.wire.transactions import Step
 Condition = tuple[str, AnyKey, int]
 
 
-def deleted_count(history: History, reserved: Reserved, steps: Sequence[Step]) -> int:
+def max_deleted_keys(history: History, reserved: ReservedKeys, steps: Sequence[Step]) -> int:
     """Return an upper bound on the keys that a transaction's steps delete by range or prefix."""
     count = 0
     for name, *arguments in steps:
         if name == "delete_prefix":
-            count += reserved.other_count(history, *prefix_range(arguments[0]))
+            count += reserved.count_unreserved(history, *prefix_range(arguments[0]))
         elif name == "delete_range":
-            count += reserved.other_count(history, arguments[0], arguments[1] if arguments[1:] else None)
+            count += reserved.count_unreserved(history, arguments[0], arguments[1] if arguments[1:] else None)
         elif name == "txn":
-            count += max([deleted_count(history, reserved, branch) for branch in arguments[1:]])
+            count += max([max_deleted_keys(history, reserved, branch) for branch in arguments[1:]])
     return count
 
 
-def next_piece(
-    history: History, reserved: Reserved, prefix: AnyKey, max_keys: int
+def next_delete_chunk(
+    history: History, reserved: ReservedKeys, prefix: AnyKey, max_keys: int
 ) -> tuple[Condition, tuple[Step, ...]]:
     """Return the condition and steps of a transaction that deletes the first keys under a non-empty `prefix`.
 
@@ -43,48 +43,50 @@ def next_piece(
     meantime, the whole prefix may have been deleted, and any keys under it are new. The first key is unsuitable for
     this test, because a queue consumer may be deleting it continually.
     """
-    above = prefix_end(prefix)
+    range_end = prefix_end(prefix)
 
-    def first_from(start: AnyKey) -> AnyKey | None:
+    def first_key_from(start: AnyKey) -> AnyKey | None:
         """Return the first unreserved key under the prefix that is at or after `start`."""
-        return next((key for key in history.keys(start, above) if not reserved.covers(history, key)), None)
+        return next((key for key in history.keys(start, range_end) if not reserved.covers(history, key)), None)
 
-    key = last = first_from(prefix)
+    key = last_key = first_key_from(prefix)
     steps: list[Step] = []
-    left = max_keys
-    while key is not None and left > 0 and len(steps) < MAX_STEPS:
-        part = _shortest(history, reserved, key, len(prefix) + 1, left)
-        if part is None:
+    remaining_keys = max_keys
+    while key is not None and remaining_keys > 0 and len(steps) < MAX_STEPS:
+        subprefix = _shortest_prefix(history, reserved, key, len(prefix) + 1, remaining_keys)
+        if subprefix is None:
             steps.append(("delete", key))
-            left -= 1
-            last = key
-            key = first_from(next_key(key))
+            remaining_keys -= 1
+            last_key = key
+            key = first_key_from(next_key(key))
         else:
-            steps.append(("delete_prefix", part))
-            end = prefix_end(part)
-            left -= reserved.other_count(history, part, end)
-            last = next(key for key in history.keys(part, end, True) if not reserved.covers(history, key))
-            key = None if end is None else first_from(end)
-    assert last is not None, "the prefix is not empty"
-    return ("create_revision", last, history.records[last][CREATE_REVISION]), tuple(steps)
+            steps.append(("delete_prefix", subprefix))
+            end = prefix_end(subprefix)
+            remaining_keys -= reserved.count_unreserved(history, subprefix, end)
+            last_key = next(key for key in history.keys(subprefix, end, True) if not reserved.covers(history, key))
+            key = None if end is None else first_key_from(end)
+    assert last_key is not None, "the prefix is not empty"
+    return ("create_revision", last_key, history.records[last_key][CREATE_REVISION]), tuple(steps)
 
 
-def _shortest(history: History, reserved: Reserved, key: AnyKey, shortest: int, max_keys: int) -> str | None:
-    """Return the shortest prefix of `key` that has at least `shortest` characters and matches at most `max_keys` keys.
+def _shortest_prefix(
+    history: History, reserved: ReservedKeys, key: AnyKey, min_length: int, max_keys: int
+) -> str | None:
+    """Return the shortest prefix of `key` with at least `min_length` characters and at most `max_keys` keys.
 
     Returns None if there is no such prefix, or if the key is not a string.
     """
 
-    def fits(prefix: str) -> bool:
-        return reserved.other_count(history, *prefix_range(prefix)) <= max_keys
+    def is_within_limit(prefix: str) -> bool:
+        return reserved.count_unreserved(history, *prefix_range(prefix)) <= max_keys
 
-    if not isinstance(key, str) or len(key) < shortest or not fits(key):
+    if not isinstance(key, str) or len(key) < min_length or not is_within_limit(key):
         return None
-    longest = len(key)
-    while shortest < longest:
-        middle = (shortest + longest) // 2
-        if fits(key[:middle]):
-            longest = middle
+    max_length = len(key)
+    while min_length < max_length:
+        middle = (min_length + max_length) // 2
+        if is_within_limit(key[:middle]):
+            max_length = middle
         else:
-            shortest = middle + 1
-    return key[:longest]
+            min_length = middle + 1
+    return key[:max_length]

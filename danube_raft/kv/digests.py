@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-KEPT = 16
+MAX_RETAINED_DIGESTS = 16
 """Number of recent digests whose reports are retained."""
 
 
@@ -33,11 +33,11 @@ class Report(NamedTuple):
 class Verdict(NamedTuple):
     """The result of comparing the reports for one index."""
 
-    settled: bool
+    has_majority: bool
     """A majority of the voters has reported the same hash."""
-    hopeful: bool
+    is_majority_possible: bool
     """There is no majority yet, but the voters that have not reported can still complete one."""
-    differ: bool
+    has_mismatch: bool
     """Two hashes of the same format differ."""
     diverged: tuple[int, ...]
     """The nodes that have diverged, sorted."""
@@ -52,54 +52,56 @@ class Digests:
         self._reports: dict[int, dict[int, Report]] = {}
         self._feature_levels: dict[int, int] = {}
         """The highest feature level that each node supports, according to its last report."""
-        self._news: dict[int, None] = {}
-        """Indexes with reports that `take_news` has not returned yet."""
-        self.changed: Callable[[], None] = lambda: None
+        self._updated_indexes: dict[int, None] = {}
+        """Indexes with reports that `pop_updated_indexes` has not returned yet."""
+        self.on_change: Callable[[], None] = lambda: None
         """Called when a command requests or reports a digest, before the rest of its entry is applied."""
 
-    def request(self, index: int) -> None:
+    def record_request(self, index: int) -> None:
         """Record that the entry at `index` requests a digest."""
         self.requested_index = index
-        self.changed()
+        self.on_change()
         self._reports.setdefault(index, {})
-        if len(self._reports) > KEPT:
+        if len(self._reports) > MAX_RETAINED_DIGESTS:
             del self._reports[min(self._reports)]
 
-    def report(self, index: int, node_id: int, report: Report, feature_level: int) -> None:
+    def record_report(self, index: int, node_id: int, report: Report, feature_level: int) -> None:
         """Record a node's first report for `index`. Reports for unknown or evicted digests are ignored."""
         reports = self._reports.get(index)
         if reports is not None and node_id not in reports:
             reports[node_id] = report
             self._feature_levels[node_id] = feature_level
-            self._news[index] = None
-            self.changed()
+            self._updated_indexes[index] = None
+            self.on_change()
 
-    def knows(self, index: int) -> bool:
+    def is_tracked(self, index: int) -> bool:
         """Whether reports for `index` are still recorded."""
         return index in self._reports
 
-    def of(self, index: int) -> Mapping[int, Report]:
+    def reports_at(self, index: int) -> Mapping[int, Report]:
         """The reports for `index`, by node."""
         return self._reports.get(index, {})
 
     def supported_level(self, index: int, members: Collection[int]) -> int:
         """Return the highest feature level that every member supports, or 1 until all have reported for `index`."""
-        reports = self.of(index)
+        reports = self.reports_at(index)
         return min(self._feature_levels[node_id] if node_id in reports else 1 for node_id in members)
 
-    def take_news(self) -> list[int]:
+    def pop_updated_indexes(self) -> list[int]:
         """The indexes that have new reports since the last call."""
-        news, self._news = list(self._news), {}
-        return news
+        indexes, self._updated_indexes = list(self._updated_indexes), {}
+        return indexes
 
 
-def judge(reports: Mapping[int, Report], voters: Collection[int]) -> Verdict:
+def compare_reports(reports: Mapping[int, Report], voters: Collection[int]) -> Verdict:
     """Compare the reports for one index to find the majority hash and the diverged nodes."""
     counts = Counter(report for node_id, report in reports.items() if node_id in voters)
-    right = {report.format: report.sha256 for report, count in counts.items() if count > len(voters) // 2}
-    hashes = set(reports.values())
-    diverged = [node_id for node_id, (version, sha256) in reports.items() if right.get(version, sha256) != sha256]
-    differ = len({report.format for report in hashes}) < len(hashes)
-    silent = sum(node_id not in reports for node_id in voters)
-    hopeful = not right and max(counts.values(), default=0) + silent > len(voters) // 2
-    return Verdict(bool(right), hopeful, differ, tuple(sorted(diverged)))
+    majority_hashes = {report.format: report.sha256 for report, count in counts.items() if count > len(voters) // 2}
+    distinct_reports = set(reports.values())
+    diverged = [
+        node_id for node_id, (version, sha256) in reports.items() if majority_hashes.get(version, sha256) != sha256
+    ]
+    has_mismatch = len({report.format for report in distinct_reports}) < len(distinct_reports)
+    missing_count = sum(node_id not in reports for node_id in voters)
+    is_majority_possible = not majority_hashes and max(counts.values(), default=0) + missing_count > len(voters) // 2
+    return Verdict(bool(majority_hashes), is_majority_possible, has_mismatch, tuple(sorted(diverged)))

@@ -7,9 +7,9 @@ The event list is divided into runs of `RUN_EVENTS`. A run is sorted by key when
 until its events are compacted. Writes therefore never pay for the index, and a lookup costs two binary searches per run
 and span.
 
-Events are numbered from the creation of the index, because compaction shifts their position (`place`) in the list:
+Events are numbered from the creation of the index, because compaction shifts their position in the list:
 
-    number = place + dropped;   run = number // RUN_EVENTS
+    number = position + dropped_count;   run = number // RUN_EVENTS
 
 The index belongs to one node, and is not part of the replicated state.
 """
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from danube_raft.kv.history import History
-from danube_raft.kv.prefixes import spelled
+from danube_raft.kv.prefixes import normalize_key
 from danube_raft.kv.record import KEY
 from danube_raft.kv.spans import Span
 
@@ -39,52 +39,52 @@ class _Run(NamedTuple):
     first: int
     end: int
     keys: list[str]
-    """Sorted keys, normalized with `spelled`."""
+    """Sorted keys, normalized with `normalize_key`."""
     offsets: Sequence[int]
     """For each key, the number of its event minus `first`."""
 
 
 class EventIndex:
-    """The index of one history. Its owner must call `drop` before each compaction."""
+    """The index of one history. Its owner must call `drop_oldest` before each compaction."""
 
     def __init__(self, history: History) -> None:
         self.history = history
-        self._dropped = 0
+        self._dropped_count = 0
         self._runs: dict[int, _Run] = {}
 
-    def drop(self, count: int) -> None:
+    def drop_oldest(self, count: int) -> None:
         """Drop the oldest `count` events, which are about to be compacted."""
-        for number in range(self._dropped // RUN_EVENTS, (self._dropped + count) // RUN_EVENTS):
-            self._runs.pop(number, None)
-        self._dropped += count
+        for run_number in range(self._dropped_count // RUN_EVENTS, (self._dropped_count + count) // RUN_EVENTS):
+            self._runs.pop(run_number, None)
+        self._dropped_count += count
 
     def find(self, spans: Sequence[Span], start: int, stop: int) -> tuple[list[int], int, int]:
         """Find the events in disjoint spans, from position `start` to `stop` or the end of the run if that is earlier.
 
         Returns their sorted positions, the position at which the search ended, and the work done, in events.
         """
-        dropped = self._dropped
-        number = (start + dropped) // RUN_EVENTS
-        stop = min(stop, (number + 1) * RUN_EVENTS - dropped)
-        run, work = self._runs.get(number), len(spans)
-        if run is None or run.end < stop + dropped:
-            run = self._runs[number] = self._sort(number)
+        dropped_count = self._dropped_count
+        run_number = (start + dropped_count) // RUN_EVENTS
+        stop = min(stop, (run_number + 1) * RUN_EVENTS - dropped_count)
+        run, work = self._runs.get(run_number), len(spans)
+        if run is None or run.end < stop + dropped_count:
+            run = self._runs[run_number] = self._build_run(run_number)
             work += len(run.keys)
         offsets: list[int] = []
         for low, high in spans:
-            first = bisect_left(run.keys, spelled(low))
-            last = len(run.keys) if high is None else bisect_left(run.keys, spelled(high), first)
+            first = bisect_left(run.keys, normalize_key(low))
+            last = len(run.keys) if high is None else bisect_left(run.keys, normalize_key(high), first)
             offsets += run.offsets[first:last]
         if not offsets:
             return [], stop, work
-        base = run.first - dropped
-        places = [base + offset for offset in sorted(offsets) if start <= base + offset < stop]
-        return places, stop, work + len(offsets)
+        base = run.first - dropped_count
+        positions = [base + offset for offset in sorted(offsets) if start <= base + offset < stop]
+        return positions, stop, work + len(offsets)
 
-    def _sort(self, number: int) -> _Run:
-        start = max(0, number * RUN_EVENTS - self._dropped)
-        events = self.history.events[start : (number + 1) * RUN_EVENTS - self._dropped]
-        keys = [spelled(event[KEY]) for event in events]
+    def _build_run(self, run_number: int) -> _Run:
+        start = max(0, run_number * RUN_EVENTS - self._dropped_count)
+        events = self.history.events[start : (run_number + 1) * RUN_EVENTS - self._dropped_count]
+        keys = [normalize_key(event[KEY]) for event in events]
         order = sorted(range(len(keys)), key=keys.__getitem__)
-        first = start + self._dropped
+        first = start + self._dropped_count
         return _Run(first, first + len(keys), [keys[offset] for offset in order], array("H", order))

@@ -19,8 +19,8 @@ from danube_raft.errors import Compacted
 from danube_raft.kv.event_index import EventIndex
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, without_value
-from danube_raft.kv.reserved import readable
-from danube_raft.kv.spans import Span, contains, overlap
+from danube_raft.kv.reserved import client_view
+from danube_raft.kv.spans import Span, contains, intersect
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
@@ -28,7 +28,7 @@ from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
 MAX_SCANNED_EVENTS = 50_000
 """Maximum number of past events that one call visits. The next call resumes after them."""
 UNINDEXED_EVENTS = 128
-"""A reader that lags by at most this many events visits all of them, which is cheaper than sorting the newest run of the index."""
+"""A reader that lags by at most this many events visits them all, which is cheaper than sorting the newest run."""
 
 WireEvent: TypeAlias = tuple[int, Record, Record | None]
 """(kind, record, previous record or None)"""
@@ -51,15 +51,15 @@ class EventOptions(NamedTuple):
     """Only the keys in this span match."""
 
 
-ALL = EventOptions()
+DEFAULT_OPTIONS = EventOptions()
 """Puts and deletes, with values and without previous records."""
 
 
-class Scanned(NamedTuple):
+class ScanResult(NamedTuple):
     """The result of `scan`."""
 
     events: list[WireEvent]
-    place: int
+    next_position: int
     """Position in the history's event list at which to resume."""
     is_split: bool
     """Whether the revision of the last event continues at that position."""
@@ -72,16 +72,16 @@ class Selection:
 
     __slots__ = ("is_text", "options", "prefixes")
 
-    def __init__(self, prefixes: AnyKey | tuple[AnyKey, ...], options: EventOptions = ALL) -> None:
-        kept: list[AnyKey] = []
+    def __init__(self, prefixes: AnyKey | tuple[AnyKey, ...], options: EventOptions = DEFAULT_OPTIONS) -> None:
+        disjoint_prefixes: list[AnyKey] = []
         for prefix in sorted(prefixes) if isinstance(prefixes, tuple) else (prefixes,):
-            if not kept or not has_prefix(prefix, kept[-1]):
-                kept.append(prefix)
-        self.prefixes = tuple(kept)
-        self.is_text = all(isinstance(prefix, str) for prefix in kept)
+            if not disjoint_prefixes or not has_prefix(prefix, disjoint_prefixes[-1]):
+                disjoint_prefixes.append(prefix)
+        self.prefixes = tuple(disjoint_prefixes)
+        self.is_text = all(isinstance(prefix, str) for prefix in disjoint_prefixes)
         self.options = options
 
-    def includes(self, history: History, event: Record) -> bool:
+    def passes_filters(self, history: History, event: Record) -> bool:
         """Whether the options include this event."""
         if self.options.exact and event[KEY] not in self.prefixes:
             return False
@@ -93,7 +93,7 @@ class Selection:
 
     def matches(self, history: History, event: Record) -> bool:
         """Whether the selection includes the event, by its key and the options."""
-        return self.covers(event[KEY]) and self.includes(history, event)
+        return self.covers(event[KEY]) and self.passes_filters(history, event)
 
     def covers(self, key: AnyKey) -> bool:
         """Whether the key starts with one of the prefixes."""
@@ -105,17 +105,17 @@ class Selection:
         """Disjoint spans that contain exactly the selected keys."""
         exact, span = self.options.exact, self.options.span
         spans = [(prefix, next_key(prefix)) if exact else prefix_range(prefix) for prefix in self.prefixes]
-        return spans if span is None else overlap(spans, span)
+        return spans if span is None else intersect(spans, span)
 
-    def wire_event(self, history: History, event: Record) -> WireEvent:
+    def to_wire_event(self, history: History, event: Record) -> WireEvent:
         """Convert an event to a wire event, before compaction can drop its previous version."""
         kind = DELETE_EVENT if event[VALUE] is None else PUT_EVENT
-        previous = history.previous(event) if self.options.prev else None
+        previous = history.previous_version(event) if self.options.prev else None
         if self.options.keys_only:
             event = without_value(event)
             previous = None if previous is None else without_value(previous)
         elif not event[VALUE]:
-            event = readable(history, event)
+            event = client_view(history, event)
         return kind, event, previous
 
 
@@ -125,57 +125,59 @@ def event_bytes(event: WireEvent) -> int:
     return wire_bytes(record) if previous is None else wire_bytes(record) + wire_bytes(previous)
 
 
-def revision_of(event: WireEvent) -> int:
+def event_revision(event: WireEvent) -> int:
     """The revision of a wire event."""
     return event[1][MOD_REVISION]
 
 
-def fill(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
+def fit_frame(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
     """Return how many of `events` fit in one frame (at least one), and whether the frame ends inside a revision."""
-    taken = 0
+    event_count = 0
     for event in events:
         max_bytes -= event_bytes(event)
-        if taken and max_bytes < 0:
-            return taken, revision_of(event) == revision_of(events[taken - 1])
-        taken += 1
-    return taken, False
+        if event_count and max_bytes < 0:
+            return event_count, event_revision(event) == event_revision(events[event_count - 1])
+        event_count += 1
+    return event_count, False
 
 
 def pack_frame(events: list[WireEvent], more: bool) -> bytes:
     """Encode the result fields of a watch response, concatenated without an array header."""
     # The server adds its own array header, so this array's one-byte header is stripped.
-    return codec.pack((FRAME_EVENTS, events, revision_of(events[-1]), more))[1:]
+    return codec.pack((FRAME_EVENTS, events, event_revision(events[-1]), more))[1:]
 
 
-def scan(index: EventIndex, selection: Selection, place: int, budget: int, max_bytes: int) -> Scanned:
-    """Return the selected events from position `place` in the history's event list, up to the size of one frame.
+def scan(index: EventIndex, selection: Selection, position: int, budget: int, max_bytes: int) -> ScanResult:
+    """Return the selected events from position `position` in the history's event list, up to the size of one frame.
 
     Visits about `budget` events, and then the rest of the revision that it has reached.
     """
     history, matches = index.history, selection.matches
     events = history.events
-    found: list[WireEvent] = []
+    selected_events: list[WireEvent] = []
     stop, work = len(events), 0
-    spans = selection.spans() if stop - place > UNINDEXED_EVENTS else []
+    spans = selection.spans() if stop - position > UNINDEXED_EVENTS else []
     candidates: Sequence[int]
-    while place < stop:
-        if stop - place > UNINDEXED_EVENTS:
-            candidates, place, cost = index.find(spans, place, stop)
+    while position < stop:
+        if stop - position > UNINDEXED_EVENTS:
+            candidates, position, cost = index.find(spans, position, stop)
         else:
-            cost = min(stop - place, max(budget, 1))
-            candidates, place = range(place, place + cost), place + cost
+            cost = min(stop - position, max(budget, 1))
+            candidates, position = range(position, position + cost), position + cost
         work += cost
         for candidate in candidates:
             event = events[candidate]
             if matches(history, event):
-                made = selection.wire_event(history, event)
-                max_bytes -= event_bytes(made)
-                if found and max_bytes < 0:
-                    return Scanned(found, candidate, revision_of(found[-1]) == event[MOD_REVISION], work)
-                found.append(made)
+                wire_event = selection.to_wire_event(history, event)
+                max_bytes -= event_bytes(wire_event)
+                if selected_events and max_bytes < 0:
+                    return ScanResult(
+                        selected_events, candidate, event_revision(selected_events[-1]) == event[MOD_REVISION], work
+                    )
+                selected_events.append(wire_event)
         if work >= budget:
-            stop = history.position(events[place - 1][MOD_REVISION] + 1)
-    return Scanned(found, place, False, work)
+            stop = history.event_position(events[position - 1][MOD_REVISION] + 1)
+    return ScanResult(selected_events, position, False, work)
 
 
 def poll(
@@ -188,41 +190,41 @@ def poll(
     events, and the next poll uses the same revision. Raises Compacted.
     """
     history = index.history
-    check_complete(history, selection.options, after_revision)
+    check_events_retained(history, selection.options, after_revision)
     if after_revision >= history.revision:
         return [], after_revision, False, 0
-    start = history.position(after_revision + 1)
-    found, place, is_split, work = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
+    start = history.event_position(after_revision + 1)
+    selected_events, position, is_split, work = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
     if is_split:
-        place = _make_whole(history, selection, found, place)
-    if place == len(history.events):
-        return found, history.revision, False, work
-    return found, history.events[place][MOD_REVISION] - 1, True, work
+        position = _align_to_revision(history, selection, selected_events, position)
+    if position == len(history.events):
+        return selected_events, history.revision, False, work
+    return selected_events, history.events[position][MOD_REVISION] - 1, True, work
 
 
-def _make_whole(history: History, selection: Selection, found: list[WireEvent], place: int) -> int:
-    """Make `found`, which was cut at `place`, end on a revision boundary. Returns the position of that boundary.
+def _align_to_revision(history: History, selection: Selection, selected_events: list[WireEvent], position: int) -> int:
+    """Make `selected_events`, which was cut at `position`, end on a revision boundary, and return its position.
 
     The incomplete revision is dropped. If it is the only one, it is completed instead.
     """
-    revision = revision_of(found[-1])
-    if revision_of(found[0]) != revision:
-        while revision_of(found[-1]) == revision:
-            found.pop()
-        return history.position(revision)
-    end = history.position(revision + 1)
-    rest = [event for event in history.events[place:end] if selection.matches(history, event)]
-    found.extend(selection.wire_event(history, event) for event in rest)
+    revision = event_revision(selected_events[-1])
+    if event_revision(selected_events[0]) != revision:
+        while event_revision(selected_events[-1]) == revision:
+            selected_events.pop()
+        return history.event_position(revision)
+    end = history.event_position(revision + 1)
+    remaining_events = [event for event in history.events[position:end] if selection.matches(history, event)]
+    selected_events.extend(selection.to_wire_event(history, event) for event in remaining_events)
     return end
 
 
-def check_complete(history: History, options: EventOptions, after_revision: int) -> None:
+def check_events_retained(history: History, options: EventOptions, after_revision: int) -> None:
     """Raise Compacted if events after this revision are missing, or previous records that `options` requests."""
-    oldest = history.oldest_revision if options.prev else history.events_after
-    if after_revision < oldest:
-        raise Compacted(f"events up to revision {oldest} are compacted", oldest)
+    oldest_revision = history.oldest_revision if options.prev else history.events_complete_after
+    if after_revision < oldest_revision:
+        raise Compacted(f"events up to revision {oldest_revision} are compacted", oldest_revision)
 
 
-def compacted(history: History) -> Compacted:
+def compacted_error(history: History) -> Compacted:
     """Return the error for a reader that needs compacted events."""
     return Compacted(f"events up to revision {history.compaction_revision} are compacted", history.compaction_revision)

@@ -4,7 +4,7 @@ A full collection visits every tracked object, which pauses a node with three mi
 almost nothing, because the code creates very few reference cycles. The node therefore avoids most of that work:
 
 - Records are plain tuples of plain values, which the collector stops tracking (`record.py`).
-- Collection is disabled while a state is built and while entries are applied (`collector_paused`).
+- Collection is disabled while a state is built and while entries are applied (`gc_paused`).
 - Loaded objects, and objects that have survived two collections, are excluded from later ones (`node/process.py`).
 - Request handling must not create reference cycles. A cycle is freed only by a collection, and leaks permanently if it
   has been excluded.
@@ -23,18 +23,18 @@ V = TypeVar("V")
 
 
 @contextmanager
-def collector_paused() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator."""
-    was_on = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if was_on:
+        if was_enabled:
             gc.enable()
 
 
-class ByKey(dict[AnyKey, V]):
+class GcTrackedDict(dict[AnyKey, V]):
     """A dict that the garbage collector always tracks.
 
     The collector untracks a plain dict that holds only untracked values. The next put would make it a young object

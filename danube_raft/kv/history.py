@@ -27,32 +27,32 @@ from operator import is_not, itemgetter
 from typing import Any
 
 from danube_raft.errors import Compacted, FutureRevision
-from danube_raft.kv.gc_tuning import ByKey
+from danube_raft.kv.gc_tuning import GcTrackedDict
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, VERSION, Record, cost, tombstone
+from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, VERSION, Record, record_cost, tombstone
 from danube_raft.wire.byte_key import AnyKey
 
 _key = itemgetter(KEY)
 _mod_revision = itemgetter(MOD_REVISION)
 _value = itemgetter(VALUE)
 
-PROGRESS_KEYS = 1_000
+PROGRESS_INTERVAL_KEYS = 1_000
 """Deleting or compacting millions of keys takes seconds. The keys are processed in chunks of this size, which fit in
 the CPU cache, and progress is reported after each chunk."""
-AT_ONCE = 10_000
+MAX_COMPACTED_EVENTS = 10_000
 """Maximum events that one automatic compaction drops, unless they share a revision. Other writes wait while it runs."""
-HUGE = 4
+OVERSIZE_FACTOR = 4
 """A single revision is compacted if it exceeds the history limits by this factor. Otherwise a transaction that deletes
 everything in a full store would leave it full."""
 
 
 def _total_cost(versions: Collection[Record]) -> int:
-    """Return the sum of `record.cost`, without a function call per record."""
+    """Return the sum of `record.record_cost`, without a function call per record."""
     values = filter(None, map(_value, versions))
     return OVERHEAD_BYTES * len(versions) + sum(map(len, map(_key, versions))) + sum(map(len, values))
 
 
-def _place(chain: list[Record], version: Record) -> int:
+def _chain_position(chain: list[Record], version: Record) -> int:
     return bisect_left(chain, version[MOD_REVISION], key=_mod_revision)
 
 
@@ -60,30 +60,41 @@ class History:
     """The versions of all keys. Only `put` and `delete` change keys. Callers must treat the data as read-only."""
 
     __slots__ = (
-        "_dead", "_live", "_oldest", "before_compaction", "chains", "compaction_revision", "event_bytes", "events",
-        "gap_revision", "progress", "records", "revision", "state_bytes",
+        "_deleted_keys",
+        "_live_keys",
+        "_oldest_stats",
+        "before_compaction",
+        "chains",
+        "compaction_revision",
+        "event_bytes",
+        "events",
+        "gap_revision",
+        "records",
+        "report_progress",
+        "revision",
+        "state_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.revision = 1
         self.compaction_revision = 0
-        self.records: dict[AnyKey, Record] = ByKey()
-        self.chains: dict[AnyKey, list[Record]] = ByKey()
+        self.records: dict[AnyKey, Record] = GcTrackedDict()
+        self.chains: dict[AnyKey, list[Record]] = GcTrackedDict()
         self.events: list[Record] = []
         self.event_bytes = 0
-        """Size of all events, as `record.cost` counts it."""
+        """Size of all events, as `record.record_cost` counts it."""
         self.state_bytes = 0
-        """Size of all retained versions, as `record.cost` counts it. Each version counts once."""
+        """Size of all retained versions, as `record.record_cost` counts it. Each version counts once."""
         self.gap_revision = 0
         """Versions that reads below this revision need may be missing. Only an etcd import leaves such a gap."""
         self.before_compaction: Callable[[int], None] | None = None
         """Called with the target revision before a compaction, so that watches can take their events first."""
-        self.progress: Callable[[], None] = lambda: None
+        self.report_progress: Callable[[], None] = lambda: None
         """Called periodically during a long change, so that the supervisor does not consider the process stuck."""
-        self._oldest = (0, 0, 0)
+        self._oldest_stats = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
-        self._live = KeyIndex()
-        self._dead = KeyIndex()
+        self._live_keys = KeyIndex()
+        self._deleted_keys = KeyIndex()
         """The deleted keys that have a chain."""
 
     @classmethod
@@ -101,22 +112,22 @@ class History:
         `records` are in key order. If a version is in more than one of the collections, it must be the same object.
         Gaps that the events reveal are added to `gap_revision`, because snapshots below feature level 4 record no gap.
         """
-        restored = cls()
-        restored.revision = revision
-        restored.compaction_revision = compaction_revision
-        restored.records = records
-        restored.chains = chains
-        restored.events = events
-        restored.event_bytes = _total_cost(events)
-        restored.state_bytes = _total_cost(records.values())
-        restored.state_bytes += sum(sum(map(cost, chain)) for chain in chains.values())
-        restored._live = KeyIndex(records)
-        restored._dead = KeyIndex(key for key in chains if key not in records)
-        restored.gap_revision = gap_revision
-        for event in events[restored.position(gap_revision + 1) :]:
-            if event[VERSION] != 1 and restored.previous(event) is None:
-                restored.gap_revision = event[MOD_REVISION]
-        return restored
+        history = cls()
+        history.revision = revision
+        history.compaction_revision = compaction_revision
+        history.records = records
+        history.chains = chains
+        history.events = events
+        history.event_bytes = _total_cost(events)
+        history.state_bytes = _total_cost(records.values())
+        history.state_bytes += sum(sum(map(record_cost, chain)) for chain in chains.values())
+        history._live_keys = KeyIndex(records)
+        history._deleted_keys = KeyIndex(key for key in chains if key not in records)
+        history.gap_revision = gap_revision
+        for event in events[history.event_position(gap_revision + 1) :]:
+            if event[VERSION] != 1 and history.previous_version(event) is None:
+                history.gap_revision = event[MOD_REVISION]
+        return history
 
     # ---------------------------------------------------------------- changes
 
@@ -127,8 +138,8 @@ class History:
         chain = self.chains.get(key)
         if old is None:
             if chain is not None:
-                self._dead.remove(key)
-            self._live.add(key)
+                self._deleted_keys.remove(key)
+            self._live_keys.add(key)
         elif chain is None:
             self.chains[key] = [old]
         else:
@@ -144,31 +155,31 @@ class History:
         """Delete sorted, existing keys at `revision` and return their last records. An empty list is a no-op."""
         if not keys:
             return []
-        removed: list[Record] = []
-        for start in range(0, len(keys), PROGRESS_KEYS):
+        old_records: list[Record] = []
+        for start in range(0, len(keys), PROGRESS_INTERVAL_KEYS):
             if start:
-                self.progress()
-            removed += self._remove(keys[start : start + PROGRESS_KEYS], revision)
-        self._live.remove_sorted(keys)
-        self._dead.add_sorted(keys)
+                self.report_progress()
+            old_records += self._write_tombstones(keys[start : start + PROGRESS_INTERVAL_KEYS], revision)
+        self._live_keys.remove_sorted(keys)
+        self._deleted_keys.add_sorted(keys)
         self.revision = revision
-        return removed
+        return old_records
 
-    def _remove(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
+    def _write_tombstones(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
         """Replace these keys with tombstones. There may be many, so the work is mostly done in built-in loops."""
-        removed = list(map(self.records.pop, keys))
-        gone = [tombstone(key, revision) for key in keys]
-        versions = [[old, new] for old, new in zip(removed, gone, strict=True)]
+        old_records = list(map(self.records.pop, keys))
+        tombstones = [tombstone(key, revision) for key in keys]
+        versions = [[old, new] for old, new in zip(old_records, tombstones, strict=True)]
         chains = list(map(self.chains.setdefault, keys, versions))
         if any(map(is_not, chains, versions)):
             for chain, new in zip(chains, versions, strict=True):
                 if chain is not new:
                     chain += new
-        self.events += gone
+        self.events += tombstones
         size = OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
         self.event_bytes += size
         self.state_bytes += size
-        return removed
+        return old_records
 
     # ---------------------------------------------------------------- compaction
 
@@ -176,42 +187,50 @@ class History:
         """Return the next revision to compact to, towards `max_events` and `max_bytes`, or None if none is due.
 
         Compaction is due when a limit is exceeded by a quarter, which amortizes its cost. If the cut would fall inside
-        a revision, that whole revision is retained, unless it alone exceeds a limit by the factor `HUGE`.
+        a revision, that whole revision is retained, unless it alone exceeds a limit by the factor `OVERSIZE_FACTOR`.
         """
         events = self.events
         excess_events, excess_bytes = len(events) - max_events, self.event_bytes - max_bytes
         if excess_events * 4 <= max_events and excess_bytes * 4 <= max_bytes:
             return None
-        oldest, cut, size = self._oldest_revision()
-        if cut == len(events) or (cut > excess_events and size - cost(events[cut - 1]) >= excess_bytes):
-            return oldest if cut > HUGE * max_events or size > HUGE * max_bytes else None
-        while cut < min(AT_ONCE, len(events) - 1) and (cut < excess_events or size < excess_bytes):
-            size += cost(events[cut])
-            cut += 1
-        return events[cut][MOD_REVISION] - 1
+        oldest_revision, drop_count, size = self._oldest_revision_stats()
+        if drop_count == len(events) or (
+            drop_count > excess_events and size - record_cost(events[drop_count - 1]) >= excess_bytes
+        ):
+            return (
+                oldest_revision
+                if drop_count > OVERSIZE_FACTOR * max_events or size > OVERSIZE_FACTOR * max_bytes
+                else None
+            )
+        while drop_count < min(MAX_COMPACTED_EVENTS, len(events) - 1) and (
+            drop_count < excess_events or size < excess_bytes
+        ):
+            size += record_cost(events[drop_count])
+            drop_count += 1
+        return events[drop_count][MOD_REVISION] - 1
 
-    def _oldest_revision(self) -> tuple[int, int, int]:
-        """Return `_oldest`, which is cached because a large revision can remain the oldest for a long time."""
+    def _oldest_revision_stats(self) -> tuple[int, int, int]:
+        """Return `_oldest_stats`, which is cached because a large revision can remain the oldest for a long time."""
         revision = self.events[0][MOD_REVISION]
-        if self._oldest[0] != revision:
-            together = self.position(revision + 1)
-            self._oldest = revision, together, _total_cost(self.events[:together])
-        return self._oldest
+        if self._oldest_stats[0] != revision:
+            event_count = self.event_position(revision + 1)
+            self._oldest_stats = revision, event_count, _total_cost(self.events[:event_count])
+        return self._oldest_stats
 
     def compact(self, revision: int) -> None:
         """Drop the events up to `revision`, and the versions that only reads below `revision` could return."""
         assert self.compaction_revision <= revision <= self.revision
         if self.before_compaction is not None:
             self.before_compaction(revision)
-        cut = self.position(revision + 1)
-        gone: list[AnyKey] = []
-        for start in range(0, cut, PROGRESS_KEYS):
+        drop_count = self.event_position(revision + 1)
+        forgotten_keys: list[AnyKey] = []
+        for start in range(0, drop_count, PROGRESS_INTERVAL_KEYS):
             if start:
-                self.progress()
-            self._trim(self.events[start : min(cut, start + PROGRESS_KEYS)], gone)
-        del self.events[:cut]
+                self.report_progress()
+            self._trim_chains(self.events[start : min(drop_count, start + PROGRESS_INTERVAL_KEYS)], forgotten_keys)
+        del self.events[:drop_count]
         self.compaction_revision = revision
-        self._dead.remove_sorted(sorted(gone))
+        self._deleted_keys.remove_sorted(sorted(forgotten_keys))
 
     def shrink_tables(self) -> None:
         """Reallocate the hash tables at their current size, because a dict does not shrink when keys are removed."""
@@ -221,42 +240,46 @@ class History:
             table.clear()
             table.update(items)
 
-    def _trim(self, dropped: list[Record], gone: list[AnyKey]) -> None:
-        """Drop the versions that these events superseded. Appends deleted keys with no remaining versions to `gone`.
+    def _trim_chains(self, dropped_events: list[Record], forgotten_keys: list[AnyKey]) -> None:
+        """Drop the versions that these events superseded. Adds keys with no version left to `forgotten_keys`.
 
         This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
         """
         chains = self.chains
-        self.event_bytes -= _total_cost(dropped)
-        freed: list[Record] = []
+        self.event_bytes -= _total_cost(dropped_events)
+        freed_versions: list[Record] = []
         # Each key is trimmed once, regardless of how many events it has.
-        for key, version in dict(zip(map(_key, dropped), dropped, strict=True)).items():
+        for key, version in dict(zip(map(_key, dropped_events), dropped_events, strict=True)).items():
             chain = chains.get(key)
             if chain is None:
                 continue
-            cut = len(chain) if version[VALUE] is None and version is chain[-1] else self._superseded(chain, version)
-            if cut < len(chain):
-                freed += chain[:cut]
-                del chain[:cut]
+            drop_count = (
+                len(chain)
+                if version[VALUE] is None and version is chain[-1]
+                else self._count_superseded(chain, version)
+            )
+            if drop_count < len(chain):
+                freed_versions += chain[:drop_count]
+                del chain[:drop_count]
             else:
-                freed += chains.pop(key)
+                freed_versions += chains.pop(key)
                 if key not in self.records:
-                    gone.append(key)
-        self.state_bytes -= _total_cost(freed)
+                    forgotten_keys.append(key)
+        self.state_bytes -= _total_cost(freed_versions)
 
-    def _superseded(self, chain: list[Record], newest: Record) -> int:
+    def _count_superseded(self, chain: list[Record], newest: Record) -> int:
         """Return how many versions of `chain` to drop. `newest` is the key's version at the compaction revision."""
         if newest[VALUE] is None:
             # The tombstone is dropped too, because a read that finds no version has the same result.
-            return 1 + _place(chain, newest)
+            return 1 + _chain_position(chain, newest)
         if newest is chain[0]:
             return 0
-        return len(chain) if newest is self.records.get(newest[KEY]) else _place(chain, newest)
+        return len(chain) if newest is self.records.get(newest[KEY]) else _chain_position(chain, newest)
 
     # ---------------------------------------------------------------- reading
 
     @property
-    def events_after(self) -> int:
+    def events_complete_after(self) -> int:
         """The revision after which the events are complete.
 
         A revision without events was a delete that etcd compacted: older releases of etcd drop the tombstones of the
@@ -269,43 +292,45 @@ class History:
     @property
     def oldest_revision(self) -> int:
         """The oldest revision at which a read finds every key."""
-        return max(self.events_after, self.gap_revision)
+        return max(self.events_complete_after, self.gap_revision)
 
     def check_revision(self, revision: int, watchable: bool = False) -> None:
         """Raise Compacted or FutureRevision if `revision` cannot be read.
 
         With `watchable`, a past revision also needs its events.
         """
-        self._check_from(self.oldest_revision, revision, watchable)
+        self._check_revision_range(self.oldest_revision, revision, watchable)
 
     def check_uncompacted(self, revision: int, watchable: bool = False) -> None:
         """Like `check_revision`, but accept a revision in a gap."""
-        self._check_from(self.compaction_revision, revision, watchable)
+        self._check_revision_range(self.compaction_revision, revision, watchable)
 
-    def _check_from(self, oldest: int, revision: int, watchable: bool) -> None:
-        if revision < oldest or (watchable and revision == self.compaction_revision < self.revision):
-            raise Compacted(f"revision {revision} is compacted; the oldest readable revision is {oldest}", oldest)
+    def _check_revision_range(self, oldest_revision: int, revision: int, watchable: bool) -> None:
+        if revision < oldest_revision or (watchable and revision == self.compaction_revision < self.revision):
+            raise Compacted(
+                f"revision {revision} is compacted; the oldest readable revision is {oldest_revision}", oldest_revision
+            )
         if revision > self.revision:
             raise FutureRevision(
                 f"this node has not reached revision {revision} yet; it is at {self.revision}",
                 self.revision,
             )
 
-    def at(self, key: AnyKey, revision: int) -> Record | None:
+    def record_at(self, key: AnyKey, revision: int) -> Record | None:
         """Return the record of `key` at a readable `revision`, or None if the key did not exist."""
         record = self.records.get(key)
         if record is not None and record[MOD_REVISION] <= revision:
             return record
-        found = self._before(key, revision + 1)
-        return None if found is None or found[VALUE] is None else found
+        version = self._version_before(key, revision + 1)
+        return None if version is None or version[VALUE] is None else version
 
-    def previous(self, event: Record) -> Record | None:
+    def previous_version(self, event: Record) -> Record | None:
         """Return the version that `event` replaced, or None if the key did not exist.
 
         The result is reliable for every event above `oldest_revision`.
         """
-        found = self._before(event[KEY], event[MOD_REVISION])
-        return None if found is None or found[VALUE] is None else found
+        version = self._version_before(event[KEY], event[MOD_REVISION])
+        return None if version is None or version[VALUE] is None else version
 
     def is_newest(self, event: Record) -> bool:
         """Whether a retained event is the latest change of its key."""
@@ -318,14 +343,14 @@ class History:
         chain = self.chains.get(key)
         return revision < self.compaction_revision or (chain is not None and chain[-1][MOD_REVISION] > revision)
 
-    def _before(self, key: AnyKey, revision: int) -> Record | None:
+    def _version_before(self, key: AnyKey, revision: int) -> Record | None:
         chain = self.chains.get(key)
         if chain is None:
             return None
-        place = bisect_left(chain, revision, key=_mod_revision)
-        return chain[place - 1] if place else None
+        position = bisect_left(chain, revision, key=_mod_revision)
+        return chain[position - 1] if position else None
 
-    def position(self, revision: int) -> int:
+    def event_position(self, revision: int) -> int:
         """Return the index in `events` of the first event at or above `revision`."""
         return bisect_left(self.events, revision, key=_mod_revision)
 
@@ -333,17 +358,17 @@ class History:
         """Iterate over the live keys in [start, end) in sorted order. An `end` of None is unbounded."""
         if end is not None and end <= start:
             return iter(())
-        found: Iterator[AnyKey] = self._live.irange(start, end, (True, False), reverse)
-        return found
+        keys: Iterator[AnyKey] = self._live_keys.irange(start, end, (True, False), reverse)
+        return keys
 
-    def past_keys(self, start: AnyKey, end: AnyKey | None, reverse: bool = False) -> Iterator[AnyKey]:
+    def retained_keys(self, start: AnyKey, end: AnyKey | None, reverse: bool = False) -> Iterator[AnyKey]:
         """Like `keys`, but also includes deleted keys that existed at a retained revision."""
         if end is not None and end <= start:
             return iter(())
-        gone = self._dead.irange(start, end, (True, False), reverse)
-        return merge(self.keys(start, end, reverse), gone, reverse=reverse)
+        deleted_keys = self._deleted_keys.irange(start, end, (True, False), reverse)
+        return merge(self.keys(start, end, reverse), deleted_keys, reverse=reverse)
 
     def count(self, start: AnyKey, end: AnyKey | None) -> int:
         """Count the live keys in [start, end) without iterating over them."""
-        last = len(self._live) if end is None else self._live.bisect_left(end)
-        return max(0, int(last - self._live.bisect_left(start)))
+        last = len(self._live_keys) if end is None else self._live_keys.bisect_left(end)
+        return max(0, int(last - self._live_keys.bisect_left(start)))

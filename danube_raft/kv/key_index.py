@@ -17,7 +17,7 @@ from sortedcontainers import SortedList
 
 from danube_raft.wire.byte_key import AnyKey
 
-FEW = 32
+BULK_THRESHOLD = 32
 """Up to this many keys are changed one at a time, which keeps the library's positional index valid."""
 
 
@@ -26,40 +26,40 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
 
     def add_sorted(self, keys: Sequence[AnyKey]) -> None:
         """Add `keys`, which must be sorted and absent from the index."""
-        if len(keys) <= FEW:
+        if len(keys) <= BULK_THRESHOLD:
             for key in keys:
                 self.add(key)
         elif self:
-            self._edit_blocks(keys, _insert)
+            self._edit_blocks(keys, _insert_keys)
         else:
             self.update(keys)
 
     def remove_sorted(self, keys: Sequence[AnyKey]) -> None:
         """Remove `keys`, which must be sorted and present in the index."""
-        if len(keys) <= FEW:
+        if len(keys) <= BULK_THRESHOLD:
             for key in keys:
                 self.remove(key)
         else:
-            self._edit_blocks(keys, _delete)
+            self._edit_blocks(keys, _delete_keys)
 
     def _edit_blocks(self, keys: Sequence[AnyKey], edit: Callable[[list[AnyKey], Sequence[AnyKey]], None]) -> None:
         """Call `edit` with each affected block and the keys that belong in it."""
         blocks, maxes, start = self._lists, self._maxes, 0
         while start < len(keys):
             last = len(blocks) - 1
-            place = bisect_left(maxes, keys[start], 0, last)
-            end = len(keys) if place == last else bisect_right(keys, maxes[place], start)
-            self._len -= len(blocks[place])
-            edit(blocks[place], keys[start:end])
-            self._len += len(blocks[place])
-            self._rebalance(place)
+            block_index = bisect_left(maxes, keys[start], 0, last)
+            end = len(keys) if block_index == last else bisect_right(keys, maxes[block_index], start)
+            self._len -= len(blocks[block_index])
+            edit(blocks[block_index], keys[start:end])
+            self._len += len(blocks[block_index])
+            self._rebalance(block_index)
             start = end
         self._index.clear()
 
-    def _rebalance(self, place: int) -> None:
-        """Merge or split a block, so that all blocks but the last have between half and twice the library's load factor."""
-        blocks, load, end = self._lists, self._load, place + 1
-        block = blocks[place]
+    def _rebalance(self, block_index: int) -> None:
+        """Merge or split a block, so that all but the last hold between half and twice the load factor."""
+        blocks, load, end = self._lists, self._load, block_index + 1
+        block = blocks[block_index]
         if 0 < len(block) < load // 2 and end < len(blocks):
             block += blocks[end]
             end += 1
@@ -67,26 +67,26 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
         if len(block) > 2 * load:
             count = len(block) // load
             parts = [block[len(block) * n // count : len(block) * (n + 1) // count] for n in range(count)]
-        blocks[place:end] = parts
-        self._maxes[place:end] = [part[-1] for part in parts]
+        blocks[block_index:end] = parts
+        self._maxes[block_index:end] = [part[-1] for part in parts]
 
 
-def _insert(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
-    place = bisect_left(block, keys[0])
-    if place == len(block) or keys[-1] < block[place]:
-        block[place:place] = keys
+def _insert_keys(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
+    position = bisect_left(block, keys[0])
+    if position == len(block) or keys[-1] < block[position]:
+        block[position:position] = keys
         return
     for key in keys:
-        place = bisect_left(block, key, place)
-        block.insert(place, key)
+        position = bisect_left(block, key, position)
+        block.insert(position, key)
 
 
-def _delete(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
-    place = bisect_left(block, keys[0])
-    if block[place + len(keys) - 1] == keys[-1]:
-        del block[place : place + len(keys)]
+def _delete_keys(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
+    position = bisect_left(block, keys[0])
+    if block[position + len(keys) - 1] == keys[-1]:
+        del block[position : position + len(keys)]
         return
     for key in keys:
-        place = bisect_left(block, key, place)
-        assert block[place] == key, "only keys that are in the index are removed"
-        del block[place]
+        position = bisect_left(block, key, position)
+        assert block[position] == key, "only keys that are in the index are removed"
+        del block[position]

@@ -19,63 +19,71 @@ from typing import Any
 from danube_raft.errors import LeaseNotFound, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
-from danube_raft.kv.results import LEASE_DENIED, LEASE_KEYS
-from danube_raft.kv.sessions import Owner
-from danube_raft.kv.users import Holder, Users
+from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS
+from danube_raft.kv.sessions import SessionId
+from danube_raft.kv.users import UserCredential, Users
 from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
 
-KEYS_LEVEL = 4
+KEY_CHECK_FEATURE_LEVEL = 4
 """The feature level from which the keys of every lease are checked."""
 
 
 class LeaseAccess:
     """A view of the leases, restricted to what the sender of one command may use."""
 
-    __slots__ = ("_checks_own", "_holder", "_leases", "_progress")
+    __slots__ = ("_credential", "_leases", "_report_progress", "_should_check_own_leases")
 
-    def __init__(self, leases: Leases, users: Users, session: Owner, level: int, progress: Callable[[], None]) -> None:
-        self._checks_own = level >= KEYS_LEVEL
-        self._progress = progress
+    def __init__(
+        self, leases: Leases, users: Users, session: SessionId, feature_level: int, report_progress: Callable[[], None]
+    ) -> None:
+        self._should_check_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
+        self._report_progress = report_progress
         self._leases = leases
-        holder = users.by_key[session[0]] if isinstance(session, tuple) else None
-        self._holder: Holder | None = None if holder is None or holder.rights.admin else holder
+        credential = users.by_key[session[0]] if isinstance(session, tuple) else None
+        self._credential: UserCredential | None = (
+            None if credential is None or credential.permissions.admin else credential
+        )
         """None for an admin."""
 
     @property
     def owner(self) -> str:
         """The owner to record for a lease that the sender grants. Empty for an admin."""
-        return "" if self._holder is None else self._holder.user
+        return "" if self._credential is None else self._credential.user
 
-    def find(self, lease_id: int, right: str | None = WRITE) -> LeaseState | None:
+    def find(self, lease_id: int, access: str | None = WRITE) -> LeaseState | None:
         """Return the lease if it is visible to the sender.
 
-        Raises PermissionDenied unless the sender has the permission `right` on all of the lease's keys. A `right` of
+        Raises PermissionDenied unless the sender has the permission `access` on all of the lease's keys. A `access` of
         None skips that check.
         """
-        lease, holder = self._leases.get(lease_id), self._holder
-        if lease is None or holder is None:
+        lease, credential = self._leases.get(lease_id), self._credential
+        if lease is None or credential is None:
             return lease
-        is_own = lease.owner == holder.user
-        if not (is_own or holder.follows_etcd):
+        is_own = lease.owner == credential.user
+        if not (is_own or credential.has_etcd_lease_rules):
             return None
-        is_exempt = is_own and not self._checks_own and (holder.rights.has_write_paths or not holder.follows_etcd)
-        if right is not None and not is_exempt:
-            self._check_keys(holder, lease, right)
+        is_exempt = (
+            is_own
+            and not self._should_check_own_leases
+            and (credential.permissions.has_write_paths or not credential.has_etcd_lease_rules)
+        )
+        if access is not None and not is_exempt:
+            self._check_keys(credential, lease, access)
         return lease
 
-    def get(self, lease_id: int, right: str | None = WRITE) -> LeaseState:
+    def get(self, lease_id: int, access: str | None = WRITE) -> LeaseState:
         """Like `find`, but raises LeaseNotFound instead of returning None."""
-        lease = self.find(lease_id, right)
+        lease = self.find(lease_id, access)
         if lease is None:
             raise LeaseNotFound(details=lease_id)
         return lease
 
-    def check_joinable(self, lease_id: int) -> None:
+    def check_attachable(self, lease_id: int) -> None:
         """Raise an error unless the sender may attach keys to this lease. Call this before each such put."""
         lease = self.get(lease_id)
         if lease.private:
             raise LeaseNotFound(details=lease_id)
-        if self._holder is None or lease.writable_with is not self._holder.rights:
+        if self._credential is None or lease.writable_with is not self._credential.permissions:
             lease.writable_with = None
 
     def check_request(self, op: str, arguments: tuple[Any, ...]) -> None:
@@ -88,23 +96,23 @@ class LeaseAccess:
         elif op == "lease_time_to_live" and arguments[1]:
             self.find(arguments[0], READ)
 
-    def page(self, first: int) -> Iterator[LeaseState]:
-        """Yield one page of the leases that the sender may list, starting at ID `first`. Raises PermissionDenied."""
-        holder = self._holder
-        if holder is None or not holder.follows_etcd or holder.rights.has_write_paths:
-            yield from islice(self._leases.since(first, self.owner), limits.LEASES_PAGE)
+    def list_page(self, first_id: int) -> Iterator[LeaseState]:
+        """Yield one page of the leases that the sender may list, starting at ID `first_id`. Raises PermissionDenied."""
+        credential = self._credential
+        if credential is None or not credential.has_etcd_lease_rules or credential.permissions.has_write_paths:
+            yield from islice(self._leases.iter_from(first_id, self.owner), limits.LEASE_PAGE_SIZE)
             return
-        for lease in islice(self._leases.since(first, ""), limits.LEASES_PAGE):
-            self._check_keys(holder, lease, READ)
+        for lease in islice(self._leases.iter_from(first_id, ""), limits.LEASE_PAGE_SIZE):
+            self._check_keys(credential, lease, READ)
             yield lease
 
-    def _check_keys(self, holder: Holder, lease: LeaseState, right: str) -> None:
+    def _check_keys(self, credential: UserCredential, lease: LeaseState, access: str) -> None:
         """Check a permission on all keys of a lease. WRITE is cached, or attaching n keys would take O(n²) time."""
-        if right == WRITE and lease.writable_with is holder.rights:
+        if access == WRITE and lease.writable_with is credential.permissions:
             return
         # A lease may have a million keys, and one entry may check many leases.
-        self._progress()
-        if holder.rights.lacks(RequiredPermission(right, key) for key in lease.keys) is not None:
-            raise PermissionDenied(LEASE_DENIED, LEASE_KEYS if self._checks_own else None)
-        if right == WRITE:
-            lease.writable_with = holder.rights
+        self._report_progress()
+        if credential.permissions.find_missing(RequiredPermission(access, key) for key in lease.keys) is not None:
+            raise PermissionDenied(LEASE_DENIED_MESSAGE, LEASE_KEYS if self._should_check_own_leases else None)
+        if access == WRITE:
+            lease.writable_with = credential.permissions

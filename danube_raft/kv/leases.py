@@ -1,9 +1,9 @@
 """Leases: keys with a TTL expire unless their client renews them.
 
 A lease has a deadline in cluster time, and a generation that every renewal increments. Expiry always goes through the
-log: the leader's kv-server calls `due` and proposes an `expire` command for the returned leases. Applying the command
-checks the generation and the deadline again, so a renewal that is committed before the expiry wins. The keys of an
-overdue lease stay readable until the command is applied.
+log: the leader's kv-server calls `find_expired` and proposes an `expire` command for the returned leases. Applying the
+command checks the generation and the deadline again, so a renewal that is committed before the expiry wins. The keys of
+an overdue lease stay readable until the command is applied.
 
 A client grants a lease and attaches any number of keys to it. They are deleted together when the lease expires or is
 revoked. A lease belongs to the user who granted it.
@@ -13,9 +13,9 @@ written without a TTL. No other key can be attached to it.
 
 The leases and the next ID are replicated. Each node derives a heap of deadlines from them:
 
-- A heap entry is stale unless its time equals the `indexed_ms` of its lease.
-- `indexed_ms ≤ deadline_ms` always holds, so a renewal that extends a lease does not touch the heap. The entry is moved
-  to the new deadline when it reaches the top.
+- A heap entry is stale unless its time equals the `heap_deadline_ms` of its lease.
+- `heap_deadline_ms ≤ deadline_ms` always holds, so a renewal that extends a lease does not touch the heap. The entry is
+  moved to the new deadline when it reaches the top.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class LeaseState:
     __slots__ = (
         "deadline_ms",
         "generation",
+        "heap_deadline_ms",
         "id",
-        "indexed_ms",
         "keys",
         "owner",
         "private",
@@ -62,7 +62,7 @@ class LeaseState:
         self.owner = owner
         """The user who granted the lease. Empty for an admin."""
         self.keys: dict[AnyKey, None] = {}
-        self.indexed_ms = deadline_ms
+        self.heap_deadline_ms = deadline_ms
         self.writable_with: object = None
         """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
 
@@ -82,14 +82,14 @@ class Leases:
     @classmethod
     def restore(cls, next_id: int, leases: list[LeaseState]) -> Leases:
         """Build the lease table from the leases of a snapshot, whose IDs must be distinct."""
-        restored = cls()
-        restored.next_id = next_id
-        restored._by_id = SortedDict((lease.id, lease) for lease in leases)
+        table = cls()
+        table.next_id = next_id
+        table._by_id = SortedDict((lease.id, lease) for lease in leases)
         for lease in leases:
-            restored._own(lease)
-        restored._heap = [(lease.indexed_ms, lease.id) for lease in leases]
-        heapify(restored._heap)
-        return restored
+            table._index_by_owner(lease)
+        table._heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
+        heapify(table._heap)
+        return table
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -103,16 +103,16 @@ class Leases:
         """Return all leases, sorted by ID."""
         return list(self._by_id.values())
 
-    def since(self, first: int, owner: str) -> Iterator[LeaseState]:
-        """Iterate over an owner's leases in ID order, starting at `first`. An empty `owner` selects all leases."""
+    def iter_from(self, first_id: int, owner: str) -> Iterator[LeaseState]:
+        """Iterate over an owner's leases in ID order, starting at `first_id`. An empty `owner` selects all leases."""
         leases = self._by_owner.get(owner, SortedDict()) if owner else self._by_id
-        return (leases[lease_id] for lease_id in leases.irange(first))
+        return (leases[lease_id] for lease_id in leases.irange(first_id))
 
     def grant(self, ttl_ms: int, now_ms: int, owner: str, lease_id: int = 0) -> int:
         """Create a lease without keys and return its ID: `lease_id`, which must be unused, or the next free ID if 0."""
-        return self._begin(ttl_ms, now_ms, private=False, owner=owner, lease_id=lease_id).id
+        return self._create(ttl_ms, now_ms, private=False, owner=owner, lease_id=lease_id).id
 
-    def _begin(self, ttl_ms: int, now_ms: int, private: bool, owner: str = "", lease_id: int = 0) -> LeaseState:
+    def _create(self, ttl_ms: int, now_ms: int, private: bool, owner: str = "", lease_id: int = 0) -> LeaseState:
         if not lease_id:
             while self.next_id in self._by_id:
                 self.next_id += 1
@@ -120,15 +120,15 @@ class Leases:
             self.next_id += 1
         lease = LeaseState(lease_id, ttl_ms, now_ms + ttl_ms, private, owner)
         self._by_id[lease.id] = lease
-        self._own(lease)
-        self._index(lease)
+        self._index_by_owner(lease)
+        self._index_deadline(lease)
         return lease
 
-    def _own(self, lease: LeaseState) -> None:
+    def _index_by_owner(self, lease: LeaseState) -> None:
         if lease.owner:
             self._by_owner.setdefault(lease.owner, SortedDict())[lease.id] = lease
 
-    def hold(self, key: AnyKey, lease_id: int, ttl_ms: int, now_ms: int) -> int:
+    def set_key_ttl(self, key: AnyKey, lease_id: int, ttl_ms: int, now_ms: int) -> int:
         """Give `key` a private lease that expires `ttl_ms` from now, and return the lease's ID.
 
         `lease_id` is the key's current lease, or 0. If that lease is private, it is renewed and keeps its ID.
@@ -140,7 +140,7 @@ class Leases:
             return lease_id
         if lease_id:
             self.detach(lease_id, key)
-        lease = self._begin(ttl_ms, now_ms, private=True)
+        lease = self._create(ttl_ms, now_ms, private=True)
         lease.keys[key] = None
         return lease.id
 
@@ -149,16 +149,16 @@ class Leases:
         lease.ttl_ms = ttl_ms
         lease.deadline_ms = now_ms + ttl_ms
         lease.generation += 1
-        if lease.deadline_ms < lease.indexed_ms:
-            self._index(lease)
+        if lease.deadline_ms < lease.heap_deadline_ms:
+            self._index_deadline(lease)
 
-    def move(self, key: AnyKey, before: int, after: int) -> None:
-        """Detach `key` from lease `before` and attach it to lease `after`. An ID of 0 means no lease."""
-        if before != after:
-            if before:
-                self.detach(before, key)
-            if after:
-                self._by_id[after].keys[key] = None
+    def move_key(self, key: AnyKey, old_lease_id: int, new_lease_id: int) -> None:
+        """Detach `key` from lease `old_lease_id` and attach it to lease `new_lease_id`. An ID of 0 means no lease."""
+        if old_lease_id != new_lease_id:
+            if old_lease_id:
+                self.detach(old_lease_id, key)
+            if new_lease_id:
+                self._by_id[new_lease_id].keys[key] = None
 
     def detach(self, lease_id: int, key: AnyKey) -> None:
         """Detach `key` from a lease. A private lease is removed."""
@@ -177,48 +177,48 @@ class Leases:
 
     # ---------------------------------------------------------------- deadline index
 
-    def due(self, now_ms: int, limit: int, max_keys: int = MAX_INTEGER) -> list[tuple[int, int]]:
+    def find_expired(self, now_ms: int, limit: int, max_keys: int = MAX_INTEGER) -> list[tuple[int, int]]:
         """Return the (ID, generation) of up to `limit` overdue leases, earliest deadline first.
 
         Together they have at most `max_keys` keys, unless the first lease alone has more.
         """
         # If its deadline has moved, a lease may have two equal entries. Only one of them is put back.
-        found: dict[int, LeaseState] = {}
+        expired_leases: dict[int, LeaseState] = {}
         deadline = self.next_deadline()
-        while deadline is not None and deadline <= now_ms and len(found) < limit:
+        while deadline is not None and deadline <= now_ms and len(expired_leases) < limit:
             lease = self._by_id[self._heap[0][1]]
-            if lease.id not in found:
+            if lease.id not in expired_leases:
                 max_keys -= len(lease.keys)
-                if found and max_keys < 0:
+                if expired_leases and max_keys < 0:
                     break
             heappop(self._heap)
-            found[lease.id] = lease
+            expired_leases[lease.id] = lease
             deadline = self.next_deadline()
-        for lease in found.values():
-            heappush(self._heap, (lease.indexed_ms, lease.id))
-        return [(lease.id, lease.generation) for lease in found.values()]
+        for lease in expired_leases.values():
+            heappush(self._heap, (lease.heap_deadline_ms, lease.id))
+        return [(lease.id, lease.generation) for lease in expired_leases.values()]
 
     def next_deadline(self) -> int | None:
         """Return the earliest deadline in cluster time, or None if there are no leases."""
         heap = self._heap
         while heap:
-            indexed_ms, lease_id = heap[0]
+            heap_deadline_ms, lease_id = heap[0]
             lease = self._by_id.get(lease_id)
-            if lease is None or lease.indexed_ms != indexed_ms:
+            if lease is None or lease.heap_deadline_ms != heap_deadline_ms:
                 heappop(heap)
-            elif lease.deadline_ms == indexed_ms:
-                return indexed_ms
+            elif lease.deadline_ms == heap_deadline_ms:
+                return heap_deadline_ms
             else:
-                assert lease.deadline_ms > indexed_ms
+                assert lease.deadline_ms > heap_deadline_ms
                 heappop(heap)
-                lease.indexed_ms = lease.deadline_ms
-                heappush(heap, (lease.indexed_ms, lease_id))
+                lease.heap_deadline_ms = lease.deadline_ms
+                heappush(heap, (lease.heap_deadline_ms, lease_id))
         return None
 
-    def _index(self, lease: LeaseState) -> None:
-        lease.indexed_ms = lease.deadline_ms
-        heappush(self._heap, (lease.indexed_ms, lease.id))
+    def _index_deadline(self, lease: LeaseState) -> None:
+        lease.heap_deadline_ms = lease.deadline_ms
+        heappush(self._heap, (lease.heap_deadline_ms, lease.id))
         # Leases that were removed early leave stale entries behind. A rebuilt heap has exactly one entry per lease.
         if len(self._heap) > 2 * len(self._by_id) + 1024:
-            self._heap = [(each.indexed_ms, each.id) for each in self._by_id.values()]
+            self._heap = [(live_lease.heap_deadline_ms, live_lease.id) for live_lease in self._by_id.values()]
             heapify(self._heap)

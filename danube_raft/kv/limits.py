@@ -34,16 +34,16 @@ MAX_SESSIONS = 50_000
 At the limit, a new client evicts the least recently used session if its last write is at least `WRITE_SETTLED_MS` old
 (see `wire/limits.py`). Otherwise the new client gets Overloaded."""
 
-MAX_KEY_SESSIONS = MAX_SESSIONS // 4
+MAX_SESSIONS_PER_KEY = MAX_SESSIONS // 4
 """Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""
 
 SESSION_IDLE_MS = 600_000
 """A session without a write for this long (in cluster time) is dropped."""
 
-MAX_KEPT_RESULT_BYTES = 64 << 10
+MAX_CACHED_RESULT_BYTES = 64 << 10
 """If the records and other tuples in a result exceed this size, the session caches the result without them."""
 
-KEPT_RESULT_BYTES = 280
+CACHED_RESULT_BYTES = 280
 """Size of a cached result excluding its nested tuples: its integers and its slot in the session."""
 
 LEASE_BYTES = 320
@@ -52,13 +52,13 @@ LEASE_BYTES = 320
 MAX_LOCK_KEYS = 1_000
 """Maximum number of keys under a lock's name. Every lock request scans all of them."""
 
-LEASES_PAGE = 250
+LEASE_PAGE_SIZE = 250
 """Maximum number of leases in one `lease_list` response."""
 
 MAX_ALARMS = 100
 
 MAX_USERS = 1_000
-MAX_KEYS = 1_000
+MAX_ACCESS_KEYS = 1_000
 """Maximum number of access keys per user. They are stored in one record, which every change rewrites."""
 
 MAX_ACCOUNTS = 10_000

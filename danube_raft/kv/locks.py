@@ -1,6 +1,6 @@
 """Locks, implemented as queues of keys.
 
-The key `NAME/LEASE` is a lease's entry (`place` in the code) in the queue of the lock NAME. The oldest entry holds the
+The key `NAME/LEASE` is a lease's entry (a *waiter*) in the queue of the lock NAME. The oldest entry holds the
 lock, and its `create_revision` is the fencing token. An entry leaves the queue when its key is deleted, by a client or
 together with its lease. A lock therefore needs no state of its own, and works with `get`, `watch` and transactions.
 
@@ -21,81 +21,81 @@ from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, Record
-from danube_raft.kv.results import TOO_MANY_KEYS, explain
+from danube_raft.kv.results import TOO_MANY_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
 
-LIST_WORK = 100_000
+MAX_LIST_WORK = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
 
-age = itemgetter(CREATE_REVISION, KEY)
+queue_order = itemgetter(CREATE_REVISION, KEY)
 """Sort key of a lock's queue entries."""
 
 
-def place_of(name: str, lease: int) -> str:
+def waiter_key(name: str, lease: int) -> str:
     """Return the key of a lease's entry in a lock's queue."""
     return f"{name}/{lease}"
 
 
-def check_room(history: History, name: str) -> None:
+def check_queue_capacity(history: History, name: str) -> None:
     """Raise InvalidArgument if the number of keys under the lock's name has reached the limit."""
     if history.count(*prefix_range(name + "/")) >= limits.MAX_LOCK_KEYS:
-        raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
+        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
 
 
-def queue(history: History, name: str) -> Sequence[Record]:
+def read_queue(history: History, name: str) -> Sequence[Record]:
     """Return a lock's queue entries, holder first, ignoring other keys under its name.
 
     Raises InvalidArgument if there are more than `MAX_LOCK_KEYS` keys under the name.
     """
-    keys = _keys(history, name)
+    keys = _lock_keys(history, name)
     if len(keys) > limits.MAX_LOCK_KEYS:
-        raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
+        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
     start = len(name) + 1
-    places = [key for key in keys if isinstance(key, str) and key[start:].isascii() and key[start:].isdigit()]
-    return sorted([history.records[key] for key in places], key=age)
+    waiters = [key for key in keys if isinstance(key, str) and key[start:].isascii() and key[start:].isdigit()]
+    return sorted([history.records[key] for key in waiters], key=queue_order)
 
 
-class Held(NamedTuple):
+class LockSummary(NamedTuple):
     """A lock that is currently held."""
 
     name: str
     holder: Record
-    left_ms: int
+    remaining_ms: int
     """Remaining TTL of the holder's lease, or 0 if its key has no lease."""
-    waiting: int
+    waiter_count: int
 
 
-def all_held(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[Held], int]:
+def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockSummary], int]:
     """Return the held locks whose keys all start with `prefix`, sorted by name, and the number of keys visited.
 
-    If that number exceeds `LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
+    If that number exceeds `MAX_LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
     """
-    names, work = _names(history, leases, prefix)
-    found, spent = [], 0
+    names, work = _find_lock_names(history, leases, prefix)
+    held_locks, keys_visited = [], 0
     for name in sorted(names):
         # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
-        keys = list(islice(history.keys(*prefix_range(name + "/")), LIST_WORK + 1 - spent))
-        spent += len(keys)
-        if spent > LIST_WORK:
+        keys = list(islice(history.keys(*prefix_range(name + "/")), MAX_LIST_WORK + 1 - keys_visited))
+        keys_visited += len(keys)
+        if keys_visited > MAX_LIST_WORK:
             break
         records = [history.records[key] for key in keys]
-        places = [each for each in records if _is_place(each, name)]
-        if places:
-            holder = min(places, key=age)
+        waiters = [record for record in records if _is_waiter(record, name)]
+        if waiters:
+            holder = min(waiters, key=queue_order)
             lease = leases.get(holder[LEASE])
-            left_ms = 0 if lease is None else max(0, lease.deadline_ms - now_ms)
-            found.append(Held(name, holder, left_ms, len(places) - 1))
-    return found, work + spent
+            remaining_ms = 0 if lease is None else max(0, lease.deadline_ms - now_ms)
+            held_locks.append(LockSummary(name, holder, remaining_ms, len(waiters) - 1))
+    return held_locks, work + keys_visited
 
 
-def _names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
+def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
     """Return the names of the locks under a prefix, and the work done to find them.
 
     Locks are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal or,
     as etcd clients write it, in hexadecimal.
     """
     names, work = set(), 0
-    for key, lease in islice(_leased(history, leases, prefix), LIST_WORK + 1):
+    for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LIST_WORK + 1):
         work += 1
         if lease and isinstance(key, str) and key.endswith((f"/{lease}", f"/{lease:x}")):
             name = key.rpartition("/")[0]
@@ -104,26 +104,26 @@ def _names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], 
     return names, work
 
 
-def _leased(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[AnyKey, int]]:
+def _iter_leased_keys(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[AnyKey, int]]:
     """Yield (key, ID of its non-private lease or 0), scanning the prefix or all leases, whichever is smaller."""
     if history.count(*prefix_range(prefix)) <= len(leases):
         for key in history.keys(*prefix_range(prefix)):
-            own = leases.get(history.records[key][LEASE])
-            yield key, 0 if own is None or own.private else own.id
+            key_lease = leases.get(history.records[key][LEASE])
+            yield key, 0 if key_lease is None or key_lease.private else key_lease.id
         return
-    for lease in leases.since(0, ""):
+    for lease in leases.iter_from(0, ""):
         if lease.private or not lease.keys:
             yield "", 0
         else:
             yield from ((key, lease.id) for key in lease.keys)
 
 
-def _is_place(record: Record, name: str) -> bool:
+def _is_waiter(record: Record, name: str) -> bool:
     """Whether a record under the lock's name is a queue entry of a native client or an etcd client."""
-    end = record[KEY][len(name) + 1 :]
-    return isinstance(end, str) and ((end.isascii() and end.isdigit()) or end == f"{record[LEASE]:x}")
+    suffix = record[KEY][len(name) + 1 :]
+    return isinstance(suffix, str) and ((suffix.isascii() and suffix.isdigit()) or suffix == f"{record[LEASE]:x}")
 
 
-def _keys(history: History, name: str) -> list[AnyKey]:
+def _lock_keys(history: History, name: str) -> list[AnyKey]:
     """Return the keys under the lock's name, up to one more than the limit."""
     return list(islice(history.keys(*prefix_range(name + "/")), limits.MAX_LOCK_KEYS + 1))

@@ -42,8 +42,8 @@ from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.history import History
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
-from danube_raft.kv.locks import check_room, place_of
-from danube_raft.kv.quota import renewed_by, steps_grow
+from danube_raft.kv.locks import check_queue_capacity, waiter_key
+from danube_raft.kv.quota import find_renewed_lease, steps_need_space
 from danube_raft.kv.record import (
     CREATE_REVISION,
     KEY,
@@ -52,12 +52,12 @@ from danube_raft.kv.record import (
     VALUE,
     VERSION,
     Record,
-    successor,
+    next_version,
 )
-from danube_raft.kv.reserved import reserved_at
-from danube_raft.kv.results import ALARM, RESERVED_KEY, Result, records_in, refusal, without_records
+from danube_raft.kv.reserved import reserved_keys_at
+from danube_raft.kv.results import ALARM, RESERVED_KEY, Result, iter_records, rejection_result, without_records
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.transaction import Draft, next_block, read_limits
+from danube_raft.kv.transaction import Draft, allocate_id_block, read_limits
 from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
@@ -87,7 +87,7 @@ class Machine:
 
     def __init__(self) -> None:
         self.history = History()
-        self.reserved = reserved_at(1)
+        self.reserved = reserved_keys_at(1)
         self.users = Users()
         """An index derived from the user records. It also owns the accounts."""
         self.leases = Leases()
@@ -104,16 +104,16 @@ class Machine:
         """Payload of the last configuration entry."""
         self.feature_level = 1
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
-        self.unconfirmed: set[int] = set()
+        self.unconfirmed_members: set[int] = set()
         """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
-        self.copies_users = True
+        self.has_user_copies = True
         """Whether user records are copied to /users/ (`user_copies.py`)."""
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.wall_ms = 0
         """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
         self._origin_node = 0
-        self._full = False
+        self._is_full = False
         """Whether the state was at its size limit before the current entry. Computed once per entry, not per put."""
 
     @property
@@ -130,7 +130,7 @@ class Machine:
     def state_bytes(self) -> int:
         """The size of the state, which `limits.MAX_STATE_BYTES` limits."""
         leases = limits.LEASE_BYTES * len(self.leases)
-        return self.history.state_bytes + self.sessions.kept_bytes + leases
+        return self.history.state_bytes + self.sessions.cached_bytes + leases
 
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result] | None:
         """Apply one committed entry and return one result per command, in order.
@@ -147,106 +147,114 @@ class Machine:
         self.sessions.drop_idle(self.cluster_ms)
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:
-                node, boot, seq = entry.origin
-                if (boot, seq) <= self.origins.get(node, (0, 0)):
+                node, boot_epoch, seq = entry.origin
+                if (boot_epoch, seq) <= self.origins.get(node, (0, 0)):
                     return None
-                self.origins[node] = (boot, seq)
-            self._full = self.state_bytes >= limits.MAX_STATE_BYTES
-            return [self._command(each) for each in commands or unpack_batch(entry.payload)]
+                self.origins[node] = (boot_epoch, seq)
+            self._is_full = self.state_bytes >= limits.MAX_STATE_BYTES
+            return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.
             members = self.member_ids
             self.origins = {node: last for node, last in self.origins.items() if node in members}
             self.etcd_urls = {node: url for node, url in self.etcd_urls.items() if node in members}
-            self.users.accounts.exposed &= members
-            self.unconfirmed &= members
+            self.users.accounts.exposed_members &= members
+            self.unconfirmed_members &= members
         return []
 
-    def _command(self, command: Command | None) -> Result:
+    def _apply_command(self, command: Command | None) -> Result:
         if command is None:
-            return refusal(InvalidArgument(), self.history.revision)
+            return rejection_result(InvalidArgument(), self.history.revision)
         name, session, serial, low_water = command[:ARGUMENTS]
         try:
             if serial:
-                kept = self.sessions.recall(session, serial, low_water, self.cluster_ms)
-                if kept is not None:
-                    return kept if type(session) is int else self._readable(kept, command)
+                cached_result = self.sessions.deduplicate(session, serial, low_water, self.cluster_ms)
+                if cached_result is not None:
+                    return cached_result if type(session) is int else self._redact_result(cached_result, command)
         except (Rejected, StaleSerial) as error:
-            return refusal(error, self.history.revision)
+            return rejection_result(error, self.history.revision)
         result: Result
         try:
             if type(session) is tuple:
-                self.users.check(session[0], name, command[ARGUMENTS:])
+                self.users.authorize(session[0], name, command[ARGUMENTS:])
             if self.alarms.active:
-                self.alarms.check(name)
+                self.alarms.check_operation(name)
             fields = self._handlers[name](self, command)
             result = (STATUS_OK, self.history.revision, fields)
         except Rejected as error:
-            result = refusal(error, self.history.revision)
+            result = rejection_result(error, self.history.revision)
         if serial:
-            self.sessions.keep(session, serial, result, self.cluster_ms)
+            self.sessions.cache_result(session, serial, result, self.cluster_ms)
         return result
 
-    def kept(self, command: Command) -> Result | None:
+    def cached_result(self, command: Command) -> Result | None:
         """Return the cached result of a write that was already applied, if there is one."""
         session = command[SESSION]
-        kept = self.sessions.kept(session, command[SERIAL])
-        return kept if kept is None or type(session) is int else self._readable(kept, command)
+        cached_result = self.sessions.cached_result(session, command[SERIAL])
+        return (
+            cached_result
+            if cached_result is None or type(session) is int
+            else self._redact_result(cached_result, command)
+        )
 
-    def _readable(self, kept: Result, command: Command) -> Result:
+    def _redact_result(self, cached_result: Result, command: Command) -> Result:
         """Return a cached result, with all records removed unless the sender may still read every one of them.
 
         The keys are taken from the records, because the retried command could name different keys.
         """
-        reader = command[SESSION][0]
+        public_key = command[SESSION][0]
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
-        keys = (to_key(key_bytes(record[KEY])) for record in records_in(kept[2]))
-        return kept if all(self.users.may_read(reader, key) for key in keys) else without_records(kept)
+        keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[2]))
+        return (
+            cached_result
+            if all(self.users.can_read(public_key, key) for key in keys)
+            else without_records(cached_result)
+        )
 
     # ---------------------------------------------------------------- commands
 
     def _put(self, command: Command) -> tuple[Any, ...]:
         key, value, prev, lease = command[ARGUMENTS:]
-        self._check_free(key)
+        self._check_not_reserved(key)
         self._check_space()
         if lease:
-            self._leases_of(command).check_joinable(lease)
+            self._lease_access(command).check_attachable(lease)
         old = self.history.records.get(key)
         if lease or (old is not None and old[LEASE]):
-            self.leases.move(key, 0 if old is None else old[LEASE], lease)
-        revision, version = self._write(key, old, value, lease)
+            self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
+        revision, version = self._write_record(key, old, value, lease)
         return revision, version, old if prev else None
 
     def _put_with_ttl(self, command: Command) -> tuple[Any, ...]:
         key, value, ttl_ms, prev = command[ARGUMENTS:]
-        self._check_free(key)
+        self._check_not_reserved(key)
         old = self.history.records.get(key)
-        lease = renewed_by(self.history, self.leases, key, value)
+        lease = find_renewed_lease(self.history, self.leases, key, value)
         if old is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
             return old[MOD_REVISION], old[VERSION], old if prev else None, True
         self._check_space()
-        lease_id = self.leases.hold(key, 0 if old is None else old[LEASE], ttl_ms, self.cluster_ms)
-        revision, version = self._write(key, old, value, lease_id)
+        lease_id = self.leases.set_key_ttl(key, 0 if old is None else old[LEASE], ttl_ms, self.cluster_ms)
+        revision, version = self._write_record(key, old, value, lease_id)
         return revision, version, old if prev else None, False
 
     def _delete(self, command: Command) -> tuple[Any, ...]:
         key, prev = command[ARGUMENTS:]
-        self._check_free(key)
+        self._check_not_reserved(key)
         if key not in self.history.records:
             return 0, None
-        (old,) = self._remove((key,), self.history.revision + 1)
+        (old,) = self._delete_keys((key,), self.history.revision + 1)
         return 1, old if prev else None
 
     def _delete_prefix(self, command: Command) -> tuple[Any, ...]:
-        keys = self.reserved.other_keys(self.history, *prefix_range(command[ARGUMENTS]))
-        self._remove(keys, self.history.revision + 1)
+        keys = self.reserved.unreserved_keys(self.history, *prefix_range(command[ARGUMENTS]))
+        self._delete_keys(keys, self.history.revision + 1)
         return (len(keys),)
 
     def _compare_and_swap(self, command: Command) -> tuple[Any, ...]:
         key, expected, new, ttl_ms = command[ARGUMENTS:]
-        self._check_free(key)
+        self._check_not_reserved(key)
         old = self.history.records.get(key)
         if old is None:
             if expected is not None:
@@ -256,34 +264,34 @@ class Machine:
         self._check_space()
         lease_id = 0 if old is None else old[LEASE]
         if ttl_ms is not None:
-            lease_id = self.leases.hold(key, lease_id, ttl_ms, self.cluster_ms)
+            lease_id = self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
         elif lease_id:
             self.leases.detach(lease_id, key)
             lease_id = 0
-        revision, version = self._write(key, old, new, lease_id)
+        revision, version = self._write_record(key, old, new, lease_id)
         return True, revision, version, None
 
     def _allocate_id(self, command: Command) -> tuple[Any, ...]:
         counter, count = command[ARGUMENTS:]
         key, mark, records = (
             arguments.COUNTERS_PREFIX + counter,
-            self.reserved.mark_of(counter),
+            self.reserved.mark_key(counter),
             self.history.records,
         )
         if mark is not None and mark not in records:
             # A new counter writes two keys: the counter and its mark.
-            _, (result,) = self._transact(command, (), ((command[NAME], counter, count),), ())
+            _, (result,) = self._apply_transaction(command, (), ((command[NAME], counter, count),), ())
             return tuple(result)
         self._check_space()
         old = records.get(key)
-        first, value = next_block(old, count)
-        self._write(key, old, value, 0)
-        return (first,)
+        first_id, value = allocate_id_block(old, count)
+        self._write_record(key, old, value, 0)
+        return (first_id,)
 
     def _txn(self, command: Command) -> tuple[Any, ...]:
-        return self._transact(command, *command[ARGUMENTS:])
+        return self._apply_transaction(command, *command[ARGUMENTS:])
 
-    def _transact(
+    def _apply_transaction(
         self,
         command: Command,
         conditions: tuple[Step, ...],
@@ -291,43 +299,43 @@ class Machine:
         otherwise: tuple[Step, ...],
     ) -> tuple[bool, tuple[Any, ...]]:
         draft = Draft(self.history, self.feature_level, self.wall_ms)
-        held = draft.hold(conditions)
-        steps = then if held else otherwise
-        if steps_grow(steps):
+        succeeded = draft.evaluate_conditions(conditions)
+        steps = then if succeeded else otherwise
+        if steps_need_space(steps):
             self._check_space()
-        results = draft.take(steps)
+        results = draft.execute_steps(steps)
         for lease in draft.leases:
-            self._leases_of(command).check_joinable(lease)
+            self._lease_access(command).check_attachable(lease)
         # No rejection is possible from here on.
         revision = self.history.revision + 1
         for change, record in draft.changes.items():
             if record is None:
-                self._remove(draft.deleted_keys(change), revision)
+                self._delete_keys(draft.deleted_keys(change), revision)
             else:
                 old = self.history.records.get(record[KEY])
-                self.leases.move(record[KEY], 0 if old is None else old[LEASE], record[LEASE])
+                self.leases.move_key(record[KEY], 0 if old is None else old[LEASE], record[LEASE])
                 self.history.put(old, record)
-        return held, results
+        return succeeded, results
 
     def _lock(self, command: Command) -> tuple[Any, ...]:
         """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
-        name, lease, _, value, seen = command[ARGUMENTS:]
-        self._leases_of(command).check_joinable(lease)
-        key = place_of(name, lease)
+        name, lease, _, value, seen_revision = command[ARGUMENTS:]
+        self._lease_access(command).check_attachable(lease)
+        key = waiter_key(name, lease)
         if key_size(key) > MAX_KEY_BYTES:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
             raise RequestTooLarge
-        self._check_free(key)
+        self._check_not_reserved(key)
         old = self.history.records.get(key)
         if old is None or old[LEASE] != lease or old[VALUE] != value:
             self._check_space()
             if old is None:
-                if seen and self.history.may_have_deleted(key, seen):
+                if seen_revision and self.history.may_have_deleted(key, seen_revision):
                     # The client may have left the queue since it sent this, and would hold the lock unknowingly.
                     raise Timeout
-                check_room(self.history, name)
-            self.leases.move(key, 0 if old is None else old[LEASE], lease)
-            self._write(key, old, value, lease)
+                check_queue_capacity(self.history, name)
+            self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
+            self._write_record(key, old, value, lease)
         return (self.history.records[key][CREATE_REVISION],)
 
     def _compact(self, command: Command) -> tuple[Any, ...]:
@@ -339,17 +347,17 @@ class Machine:
         return (revision,)
 
     def _alarm(self, command: Command) -> tuple[Any, ...]:
-        return (self.alarms.change(*command[ARGUMENTS:]),)
+        return (self.alarms.set_alarm(*command[ARGUMENTS:]),)
 
     def _user_set(self, command: Command) -> tuple[Any, ...]:
         name, read, write, admin = command[ARGUMENTS:]
-        return (self._write_user(name, self.users.with_rights(name, read, write, admin)),)
+        return (self._write_user(name, self.users.with_permissions(name, read, write, admin)),)
 
     def _user_remove(self, command: Command) -> tuple[Any, ...]:
         name = command[ARGUMENTS]
         had_account = self.users.accounts.remove(name)
         if name in self.users.by_name:
-            self._remove(self._keys_of_user(name), self.history.revision + 1)
+            self._delete_keys(self._user_record_keys(name), self.history.revision + 1)
         elif not had_account:
             return (0,)
         self.users.replace(name, None)
@@ -360,13 +368,13 @@ class Machine:
         return ()
 
     def _user_key_add(self, command: Command) -> tuple[Any, ...]:
-        name, holder, key = command[ARGUMENTS:]
+        name, key_owner, key = command[ARGUMENTS:]
         self._check_space()
-        return (self._write_user(name, self.users.with_key(name, holder, key)),)
+        return (self._write_user(name, self.users.with_key(name, key_owner, key)),)
 
     def _user_key_remove(self, command: Command) -> tuple[Any, ...]:
-        name, holder = command[ARGUMENTS:]
-        user = self.users.without_key(name, holder)
+        name, key_owner = command[ARGUMENTS:]
+        user = self.users.without_key(name, key_owner)
         if user is None:
             return (0,)
         self._write_user(name, user)
@@ -376,50 +384,50 @@ class Machine:
         history, names = self.history, self.users.by_name
         if command[ARGUMENTS]:
             self._check_space()
-            self.copies_users = True
+            self.has_user_copies = True
             return (create_copies(history, names, self.wall_ms),)
-        copies = find_copies(history, names) if self.copies_users else []
-        self.copies_users = False
-        return (len(self._remove(copies, history.revision + 1)),)
+        copies = find_copies(history, names) if self.has_user_copies else []
+        self.has_user_copies = False
+        return (len(self._delete_keys(copies, history.revision + 1)),)
 
     def _expire(self, command: Command) -> tuple[Any, ...]:
-        expired = 0
+        expired_count = 0
         for lease_id, generation in command[ARGUMENTS]:
             lease = self.leases.get(lease_id)
             # The expiry is stale if the lease was renewed or removed since the leader proposed it. It is premature if
             # the leader's estimate of cluster time was ahead.
             if lease is None or lease.generation != generation or lease.deadline_ms > self.cluster_ms:
                 continue
-            self._end_lease(lease)
-            expired += 1
-        return (expired,)
+            self._delete_lease(lease)
+            expired_count += 1
+        return (expired_count,)
 
     # ---------------------------------------------------------------- leases
 
     def _lease_grant(self, command: Command) -> tuple[Any, ...]:
         self._check_space()
-        ttl_ms, *wanted = command[ARGUMENTS:]
-        lease_id = wanted[0] if wanted else 0
+        ttl_ms, *requested_id = command[ARGUMENTS:]
+        lease_id = requested_id[0] if requested_id else 0
         if lease_id and self.leases.get(lease_id) is not None:
             raise LeaseExists(details=lease_id)
-        return (self.leases.grant(ttl_ms, self.cluster_ms, self._leases_of(command).owner, lease_id),)
+        return (self.leases.grant(ttl_ms, self.cluster_ms, self._lease_access(command).owner, lease_id),)
 
     def _lease_keep_alive(self, command: Command) -> tuple[Any, ...]:
-        found = list(map(self._leases_of(command).find, command[ARGUMENTS]))
-        for lease in filter(None, found):
+        leases = list(map(self._lease_access(command).find, command[ARGUMENTS]))
+        for lease in filter(None, leases):
             self.leases.renew(lease, lease.ttl_ms, self.cluster_ms)
-        return (tuple([0 if lease is None else lease.ttl_ms for lease in found]),)
+        return (tuple([0 if lease is None else lease.ttl_ms for lease in leases]),)
 
     def _lease_revoke(self, command: Command) -> tuple[Any, ...]:
-        lease = self._leases_of(command).get(command[ARGUMENTS])
-        removed = len(lease.keys)
-        self._end_lease(lease)
-        return (removed,)
+        lease = self._lease_access(command).get(command[ARGUMENTS])
+        key_count = len(lease.keys)
+        self._delete_lease(lease)
+        return (key_count,)
 
     def _lease_time_to_live(self, command: Command) -> tuple[Any, ...]:
         """Return a lease's TTL. This read goes through the log, because only entries carry the current cluster time."""
         lease_id, *with_keys = command[ARGUMENTS:]
-        lease = self._leases_of(command).get(lease_id, READ if any(with_keys) else None)
+        lease = self._lease_access(command).get(lease_id, READ if any(with_keys) else None)
         fields = self._lease_fields(lease)
         if not any(with_keys):
             return fields
@@ -429,16 +437,16 @@ class Machine:
         return *fields, tuple(sorted(lease.keys))
 
     def _lease_list(self, command: Command) -> tuple[Any, ...]:
-        found = self._leases_of(command).page(command[ARGUMENTS])
-        return (tuple([(lease.id, *self._lease_fields(lease)) for lease in found]),)
+        leases = self._lease_access(command).list_page(command[ARGUMENTS])
+        return (tuple([(lease.id, *self._lease_fields(lease)) for lease in leases]),)
 
     def _lease_fields(self, lease: LeaseState) -> tuple[int, int, int]:
         return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
 
-    def _leases_of(self, command: Command) -> LeaseAccess:
-        return LeaseAccess(self.leases, self.users, command[SESSION], self.feature_level, self.history.progress)
+    def _lease_access(self, command: Command) -> LeaseAccess:
+        return LeaseAccess(self.leases, self.users, command[SESSION], self.feature_level, self.history.report_progress)
 
-    def _end_lease(self, lease: LeaseState) -> None:
+    def _delete_lease(self, lease: LeaseState) -> None:
         """Delete a lease, and all of its keys in one revision."""
         self.history.delete(sorted(lease.keys), self.history.revision + 1)
         self.leases.drop(lease)
@@ -446,13 +454,13 @@ class Machine:
     # ---------------------------------------------------------------- internal commands of the nodes
 
     def _digest(self, _command: Command) -> tuple[Any, ...]:
-        self.digests.request(self.applied_index)
+        self.digests.record_request(self.applied_index)
         return (self.applied_index,)
 
     def _digest_report(self, command: Command) -> tuple[Any, ...]:
         """Record a digest report. It is attributed to the batch's origin, because a node reports only its own state."""
         index, version, sha256, feature_level = command[ARGUMENTS:]
-        self.digests.report(index, self._origin_node, Report(version, sha256), feature_level)
+        self.digests.record_report(index, self._origin_node, Report(version, sha256), feature_level)
         return ()
 
     def _announce(self, command: Command) -> tuple[Any, ...]:
@@ -461,9 +469,9 @@ class Machine:
         self.etcd_urls.pop(self._origin_node, None)
         if url:
             self.etcd_urls[self._origin_node] = url
-        self.users.accounts.exposed.discard(self._origin_node)
+        self.users.accounts.exposed_members.discard(self._origin_node)
         if any(is_exposed):
-            self.users.accounts.exposed.add(self._origin_node)
+            self.users.accounts.exposed_members.add(self._origin_node)
         return ()
 
     def _raise_feature_level(self, command: Command) -> tuple[Any, ...]:
@@ -471,67 +479,69 @@ class Machine:
 
         Later entries may use features of the new level, so a node whose release does not support it stops here.
         """
-        self.raise_level(command[ARGUMENTS])
+        self.upgrade_feature_level(command[ARGUMENTS])
         return ()
 
-    def raise_level(self, level: int) -> None:
+    def upgrade_feature_level(self, level: int) -> None:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)
         if level > self.feature_level:
-            reserved_at(level).take_over(self.history, self.reserved, sorted(self.users.by_name), self.wall_ms)
+            reserved_keys_at(level).migrate_records(
+                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
+            )
             if self.feature_level < 4 <= level:
-                self.unconfirmed = set(self.member_ids)
-            self.use_level(level)
+                self.unconfirmed_members = set(self.member_ids)
+            self.set_feature_level(level)
 
     def _confirm_feature_level(self, _command: Command) -> tuple[Any, ...]:
-        self.unconfirmed.discard(self._origin_node)
+        self.unconfirmed_members.discard(self._origin_node)
         return ()
 
-    def use_level(self, level: int) -> None:
+    def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
-        self.reserved, self.feature_level = reserved_at(level), level
+        self.reserved, self.feature_level = reserved_keys_at(level), level
         if level >= 3:
-            self.users.use_accounts(self.users.accounts)
+            self.users.attach_accounts(self.users.accounts)
 
     # ---------------------------------------------------------------- shared by commands
 
-    def _check_free(self, key: AnyKey) -> None:
+    def _check_not_reserved(self, key: AnyKey) -> None:
         if self.reserved.covers(self.history, key):
             raise InvalidArgument(details=RESERVED_KEY)
 
     def _check_space(self) -> None:
-        if self._full:
+        if self._is_full:
             raise NoSpace
-        if self.alarms.lack_space:
+        if self.alarms.is_out_of_space:
             raise NoSpace(details=ALARM)
 
-    def _write(self, key: str, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
+    def _write_record(self, key: str, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""
         history = self.history
-        record = successor(old, key, value, history.revision + 1, lease, self.wall_ms)
+        record = next_version(old, key, value, history.revision + 1, lease, self.wall_ms)
         history.put(old, record)
         return record[MOD_REVISION], record[VERSION]
 
-    def _keys_of_user(self, name: str) -> list[AnyKey]:
+    def _user_record_keys(self, name: str) -> list[AnyKey]:
         if self.feature_level < 4:
-            return self.reserved.keys_of_user(self.history, name)
-        return keys_to_write(self.history, name) if self.copies_users else [arguments.USERS_PREFIX + name]
+            return self.reserved.user_record_keys(self.history, name)
+        return keys_to_write(self.history, name) if self.has_user_copies else [arguments.USERS_PREFIX + name]
 
     def _write_user(self, name: str, user: User) -> int:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""
         history, revision = self.history, self.history.revision + 1
-        for key in self._keys_of_user(name):
+        for key in self._user_record_keys(name):
             old = history.records.get(key)
-            history.put(old, successor(old, key, user.to_json(), revision, 0, self.wall_ms))
+            history.put(old, next_version(old, key, user.to_json(), revision, 0, self.wall_ms))
         self.users.replace(name, user)
         return revision
 
-    def _remove(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
-        removed = self.history.delete(keys, revision)
-        for old in removed:
+    def _delete_keys(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
+        old_records = self.history.delete(keys, revision)
+        for old in old_records:
             if old[LEASE]:
                 self.leases.detach(old[LEASE], old[KEY])
-        return removed
+        return old_records
 
     _handlers: ClassVar[dict[str, Callable[[Machine, Command], tuple[Any, ...]]]] = {
         "put": _put,

@@ -18,18 +18,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from operator import itemgetter
 
-from danube_raft.kv.accounts import NO_END, ROOT, Permission
-from danube_raft.kv.spans import Span, overlap, span_of_prefix
+from danube_raft.kv.accounts import ROOT, UNBOUNDED_END, Permission
+from danube_raft.kv.spans import Span, intersect, prefix_span
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range, to_key
 from danube_raft.wire.permissions import RequiredPermission
 
 _FIRST_KEY = "\0"
-_start = itemgetter(0)
+_span_start = itemgetter(0)
 
 
-class Paths:
+class PathSet:
     """The set of keys that a list of paths covers."""
 
     __slots__ = ("_keys", "_prefixes")
@@ -47,11 +47,11 @@ class Paths:
         self._prefixes = tuple(prefixes)
         self._keys = frozenset(keys)
 
-    def cover(self, need: RequiredPermission) -> bool:
-        """Whether a single path covers the key, or the whole prefix, that `need` requires."""
-        key = need.key
-        is_below = key.startswith(self._prefixes) if isinstance(key, str) else has_prefix(key, self._prefixes)
-        return is_below or (not need.is_prefix and key in self._keys)
+    def covers(self, requirement: RequiredPermission) -> bool:
+        """Whether a single path covers the key, or the whole prefix, that `requirement` requires."""
+        key = requirement.key
+        is_under_prefix = key.startswith(self._prefixes) if isinstance(key, str) else has_prefix(key, self._prefixes)
+        return is_under_prefix or (not requirement.is_prefix and key in self._keys)
 
     def spans(self) -> Iterator[Span]:
         """Yield the covered keys as spans."""
@@ -59,29 +59,29 @@ class Paths:
         yield from ((key, next_key(key)) for key in self._keys)
 
 
-def span_of(permission: Permission) -> Span:
+def permission_span(permission: Permission) -> Span:
     """Return the key span of a role's permission."""
     start = to_key(permission.key)
     if not permission.range_end:
         return start, next_key(start)
-    return start, None if permission.range_end == NO_END else to_key(permission.range_end)
+    return start, None if permission.range_end == UNBOUNDED_END else to_key(permission.range_end)
 
 
-def _covers(spans: Sequence[Span], need: RequiredPermission) -> bool:
+def _spans_cover(spans: Sequence[Span], requirement: RequiredPermission) -> bool:
     """Whether `spans` cover a required permission. They must be sorted, disjoint and non-adjacent."""
-    start: AnyKey = need.key
-    if need.is_prefix:
-        start, end = span_of_prefix(start, *(need.span or ()))
-    after = bisect_right(spans, start or _FIRST_KEY, key=_start)
-    if not after:
+    start: AnyKey = requirement.key
+    if requirement.is_prefix:
+        start, end = prefix_span(start, *(requirement.span or ()))
+    position = bisect_right(spans, start or _FIRST_KEY, key=_span_start)
+    if not position:
         return False
-    limit = spans[after - 1][1]
-    if limit is None:
+    span_end = spans[position - 1][1]
+    if span_end is None:
         return True
-    return end is not None and end <= limit if need.is_prefix else start < limit
+    return end is not None and end <= span_end if requirement.is_prefix else start < span_end
 
 
-class Rights:
+class EffectivePermissions:
     """The permissions of one user. `roles` is None below feature level 3."""
 
     def __init__(
@@ -94,37 +94,49 @@ class Rights:
         self.admin = admin or (roles is not None and ROOT in roles)
         self.roles = roles
         self.has_write_paths = bool(write)
-        self.read = Paths(read + write)
-        self.write = Paths(write)
+        self.read = PathSet(read + write)
+        self.write = PathSet(write)
 
     # The spans are merged on first use, because each change of a role replaces the permissions of all its users.
 
     @cached_property
-    def _readable(self) -> list[Span]:
-        return self._merged(self.read, WRITE_ACCESS)
+    def _readable_spans(self) -> list[Span]:
+        return self._merge_spans(self.read, WRITE_ACCESS)
 
     @cached_property
-    def _writable(self) -> list[Span]:
-        return self._merged(self.write, READ_ACCESS)
+    def _writable_spans(self) -> list[Span]:
+        return self._merge_spans(self.write, READ_ACCESS)
 
-    def _merged(self, paths: Paths, excluded: str) -> list[Span]:
+    def _merge_spans(self, paths: PathSet, excluded_access: str) -> list[Span]:
         if self.roles is None:
             return []
-        granted = [span_of(each) for role in self.roles.values() for each in role if each.access != excluded]
-        return overlap([*paths.spans(), *granted], ("", None))
+        role_spans = [
+            permission_span(permission)
+            for role in self.roles.values()
+            for permission in role
+            if permission.access != excluded_access
+        ]
+        return intersect([*paths.spans(), *role_spans], ("", None))
 
-    def lacks(self, wanted: Iterable[RequiredPermission], may_lease: bool = False) -> RequiredPermission | None:
-        """Return the first required permission that is missing. With `may_lease`, leases need no write permission."""
-        for need in wanted:
-            if not self._cover(need) and not (may_lease and need.permission == permissions.ANY_WRITE):
-                return need
+    def find_missing(
+        self, requirements: Iterable[RequiredPermission], can_use_leases: bool = False
+    ) -> RequiredPermission | None:
+        """Return the first required permission that is missing.
+
+        With `can_use_leases`, leases need no write permission.
+        """
+        for requirement in requirements:
+            if not self._is_granted(requirement) and not (
+                can_use_leases and requirement.permission == permissions.ANY_WRITE
+            ):
+                return requirement
         return None
 
-    def _cover(self, need: RequiredPermission) -> bool:
+    def _is_granted(self, requirement: RequiredPermission) -> bool:
         if self.admin:
-            return need.permission != permissions.NODE
-        if need.permission == permissions.READ:
-            return self.read.cover(need) or _covers(self._readable, need)
-        if need.permission == permissions.WRITE:
-            return self.write.cover(need) or _covers(self._writable, need)
-        return need.permission == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable))
+            return requirement.permission != permissions.NODE
+        if requirement.permission == permissions.READ:
+            return self.read.covers(requirement) or _spans_cover(self._readable_spans, requirement)
+        if requirement.permission == permissions.WRITE:
+            return self.write.covers(requirement) or _spans_cover(self._writable_spans, requirement)
+        return requirement.permission == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable_spans))

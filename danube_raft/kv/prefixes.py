@@ -15,7 +15,7 @@ from danube_raft.wire.byte_key import AnyKey, key_bytes
 T = TypeVar("T", bound=Hashable)
 
 
-def spelled(key: AnyKey) -> str:
+def normalize_key(key: AnyKey) -> str:
     """Return a string with one character per byte of the key, so that text and binary keys compare and slice alike.
 
     ASCII keys are returned unchanged.
@@ -28,29 +28,29 @@ class PrefixTable(Generic[T]):
 
     def __init__(self) -> None:
         self._items: dict[str, dict[T, None]] = {}
-        """An ordered set of items for each prefix, normalized with `spelled`."""
+        """An ordered set of items for each prefix, normalized with `normalize_key`."""
         self._length_counts: Counter[int] = Counter()
         self._lengths: list[int] = []
         """The distinct lengths of the prefixes, sorted."""
 
     def add(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Add an item under distinct prefixes."""
-        for prefix in map(spelled, prefixes):
+        for prefix in map(normalize_key, prefixes):
             self._items.setdefault(prefix, {})[item] = None
-            self._count_length(len(prefix), 1)
+            self._update_length_count(len(prefix), 1)
 
     def remove(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Remove an item from the prefixes that it was added under."""
-        for prefix in map(spelled, prefixes):
+        for prefix in map(normalize_key, prefixes):
             items = self._items[prefix]
             del items[item]
             if not items:
                 del self._items[prefix]
-            self._count_length(len(prefix), -1)
+            self._update_length_count(len(prefix), -1)
 
-    def _count_length(self, length: int, change: int) -> None:
+    def _update_length_count(self, length: int, delta: int) -> None:
         counts = self._length_counts
-        counts[length] += change
+        counts[length] += delta
         if not counts[length]:
             counts.pop(length)
         if len(counts) != len(self._lengths):
@@ -58,11 +58,11 @@ class PrefixTable(Generic[T]):
 
     def find(self, key: AnyKey) -> list[T]:
         """The items under the prefixes of `key`, once for each such prefix."""
-        text, items = spelled(key), self._items
+        text, items = normalize_key(key), self._items
         size = len(text)
-        found: list[T] = []
+        matches: list[T] = []
         for length in self._lengths:
             if length > size:
                 break
-            found += items.get(text[:length], ())
-        return found
+            matches += items.get(text[:length], ())
+        return matches

@@ -8,8 +8,8 @@ A token holds only the position, not the request. The caller passes its other ar
 inconsistent with them is rejected.
 
 A page at a past revision may have to skip many keys that did not exist then, so the number of keys visited is limited
-too. If none of them matches, `rest` in the `Answer` gives the position to resume from, and the caller continues from
-there before it responds.
+too. If none of them matches, the token in the `ReadOutcome` gives the position to resume from, and the caller continues
+from there before it responds.
 
 A range read at the current revision visits only matching keys. `count_only` visits no keys at the current revision, and
 uses `counts.py` for past revisions. Consistency levels belong in `node/kv_server/reads.py`.
@@ -21,11 +21,11 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument
-from danube_raft.kv.counts import count_at
+from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, without_value
-from danube_raft.kv.reserved import readable
-from danube_raft.kv.spans import contains, span_of_prefix
+from danube_raft.kv.reserved import client_view
+from danube_raft.kv.spans import contains, prefix_span
 from danube_raft.kv.transaction import ReadDraft
 from danube_raft.wire import codec, transactions
 from danube_raft.wire.byte_key import AnyKey, next_key, to_key
@@ -33,7 +33,7 @@ from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.permissions import children_prefix
 
 
-class Wanted(NamedTuple):
+class RangeQuery(NamedTuple):
     """The keys to read: [start, end) at `revision`. An `end` of None is unbounded; a `revision` of None is current."""
 
     start: AnyKey
@@ -44,7 +44,7 @@ class Wanted(NamedTuple):
     reverse: bool = False
 
 
-class Bounds(NamedTuple):
+class PageLimits(NamedTuple):
     """The limits of one page. A page holds at least one record, however large it is."""
 
     max_records: int
@@ -62,16 +62,16 @@ class ReadPage(NamedTuple):
     token: bytes | None
     revision: int
     count: int  # type: ignore[assignment]  # a field, not tuple.count
-    keys: int = 1
+    keys_visited: int = 1
     """Number of keys visited."""
-    size: int = 0
+    size_bytes: int = 0
     """Bytes of the records."""
 
 
-Answer = tuple[tuple[Any, ...], int, int, bytes | None]
-"""(result fields, number of keys visited, bytes of the records, rest).
+ReadOutcome = tuple[tuple[Any, ...], int, int, bytes | None]
+"""(result fields, number of keys visited, bytes of the records, resume token).
 
-`rest` is a continue token if none of the visited keys matched. The read must then be resumed before responding."""
+The resume token is set if none of the visited keys matched. The read must then be resumed before responding."""
 
 
 def get(history: History, key: AnyKey, revision: int | None = None) -> Record | None:
@@ -79,70 +79,74 @@ def get(history: History, key: AnyKey, revision: int | None = None) -> Record | 
     if revision is None:
         return history.records.get(key)
     history.check_revision(revision)
-    return history.at(key, revision)
+    return history.record_at(key, revision)
 
 
-def read_page(history: History, span: Wanted, bounds: Bounds, keys_only: bool = False) -> ReadPage:
+def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys_only: bool = False) -> ReadPage:
     """One page of records. Raises Compacted, FutureRevision, or InvalidArgument for a bad token."""
-    revision, keys = _open(history, span)
-    max_records = min(bounds.max_records, span.limit or bounds.max_records)
-    present = revision == history.revision
-    live = history.records
+    revision, keys = _start_scan(history, query)
+    max_records = min(page_limits.max_records, query.limit or page_limits.max_records)
+    is_current = revision == history.revision
+    live_records = history.records
     records: list[Record] = []
-    looked = size = 0
-    for looked, key in enumerate(keys, 1):
-        record = live[key] if present else history.at(key, revision)
-        if looked > bounds.max_keys:
-            return ReadPage(records, _token(revision, key, span.reverse), revision, len(records), looked, size)
+    keys_visited = size = 0
+    for keys_visited, key in enumerate(keys, 1):
+        record = live_records[key] if is_current else history.record_at(key, revision)
+        if keys_visited > page_limits.max_keys:
+            return ReadPage(
+                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
+            )
         if record is None:
             continue
         if keys_only:
             record = without_value(record)
         elif not record[VALUE]:
-            record = readable(history, record)
-        more = size + wire_bytes(record)
-        if records and (more > bounds.max_bytes or len(records) >= max_records):
-            return ReadPage(records, _token(revision, key, span.reverse), revision, len(records), looked, size)
-        size = more
+            record = client_view(history, record)
+        next_size = size + wire_bytes(record)
+        if records and (next_size > page_limits.max_bytes or len(records) >= max_records):
+            return ReadPage(
+                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
+            )
+        size = next_size
         records.append(record)
-    return ReadPage(records, None, revision, len(records), looked, size)
+    return ReadPage(records, None, revision, len(records), keys_visited, size)
 
 
-def count_page(history: History, span: Wanted, bounds: Bounds) -> ReadPage:
+def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> ReadPage:
     """Count keys.
 
-    With a limit, or far back in a very long history, the count comes in pages of `bounds.max_records` keys.
+    With a limit, or far back in a very long history, the count comes in pages of `page_limits.max_records` keys.
     """
-    if span.token is None and span.limit is None:
-        revision = history.revision if span.revision is None else span.revision
+    if query.token is None and query.limit is None:
+        revision = history.revision if query.revision is None else query.revision
         history.check_revision(revision)
-        total, work = count_at(history, span[:2], revision, bounds.max_count_keys)
+        total, work = count_keys_at(history, query[:2], revision, page_limits.max_count_keys)
         if total is not None:
             return ReadPage([], None, revision, total, work)
-    revision, keys = _open(history, span)
-    most = min(bounds.max_records, span.limit or bounds.max_records)
-    looked = count = 0
-    for looked, key in enumerate(keys, 1):
-        if looked <= bounds.max_keys and history.at(key, revision) is None:
+    revision, keys = _start_scan(history, query)
+    max_count = min(page_limits.max_records, query.limit or page_limits.max_records)
+    keys_visited = count = 0
+    for keys_visited, key in enumerate(keys, 1):
+        if keys_visited <= page_limits.max_keys and history.record_at(key, revision) is None:
             continue
-        if looked > bounds.max_keys or count >= most:
-            return ReadPage([], _token(revision, key, span.reverse), revision, count, looked)
+        if keys_visited > page_limits.max_keys or count >= max_count:
+            return ReadPage([], _encode_token(revision, key, query.reverse), revision, count, keys_visited)
         count += 1
-    return ReadPage([], None, revision, count, looked)
+    return ReadPage([], None, revision, count, keys_visited)
 
 
-def _open(history: History, span: Wanted) -> tuple[int, Iterator[AnyKey]]:
+def _start_scan(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyKey]]:
     """The revision of the page, and the keys that it may contain, in order."""
-    start, end = span.start, span.end
-    revision = history.revision if span.revision is None else span.revision
+    start, end = query.start, query.end
+    revision = history.revision if query.revision is None else query.revision
     key = None
-    if span.token is not None:
-        revision, key = _position(span)
+    if query.token is not None:
+        revision, key = _decode_token(query)
     history.check_revision(revision)
-    list_keys = history.keys if revision == history.revision else history.past_keys
+    list_keys = history.keys if revision == history.revision else history.retained_keys
     if key is None:
-        return revision, list_keys(start, end, span.reverse)
-    if span.reverse:
+        return revision, list_keys(start, end, query.reverse)
+    if query.reverse:
         # A reversed page continues at `key` itself, but the upper bound is exclusive.
         return revision, list_keys(start, next_key(key), True)
     return revision, list_keys(key, end)
@@ -152,18 +156,18 @@ def _open(history: History, span: Wanted) -> tuple[int, Iterator[AnyKey]]:
 
 _TOKEN_FORMAT = 1
 _TOKEN_FIELDS = 4
-_TOKEN_PLACE = ARGS + 2
+_TOKEN_POSITION = ARGS + 2
 """Position of the continue token in every paginated request."""
 
 
-def _token(revision: int, key: AnyKey, reverse: bool) -> bytes:
+def _encode_token(revision: int, key: AnyKey, reverse: bool) -> bytes:
     return codec.pack((_TOKEN_FORMAT, revision, key, reverse))
 
 
-def _position(span: Wanted) -> tuple[int, AnyKey]:
-    assert span.token is not None
+def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
+    assert query.token is not None
     try:
-        fields = codec.unpack(span.token, _TOKEN_FIELDS)
+        fields = codec.unpack(query.token, _TOKEN_FIELDS)
     except codec.Malformed:
         fields = None
     if (
@@ -174,36 +178,36 @@ def _position(span: Wanted) -> tuple[int, AnyKey]:
         or type(fields[1]) is not int
         or fields[1] < 1
         or not isinstance(fields[2], (str, bytes))
-        or fields[3] is not span.reverse
-        or span.revision not in (None, fields[1])
-        or not contains(span[:2], key := _key(fields[2]))
+        or fields[3] is not query.reverse
+        or query.revision not in (None, fields[1])
+        or not contains(query[:2], key := _decode_key(fields[2]))
     ):
         raise InvalidArgument("the continue token is not from an earlier page of this read")
     return fields[1], key
 
 
-def _key(field: str | bytes) -> AnyKey:
+def _decode_key(field: str | bytes) -> AnyKey:
     return field if isinstance(field, str) else to_key(field)
 
 
 # ---------------------------------------------------------------- request handlers
 
 
-def answer(history: History, request: Request, bounds: Bounds) -> Answer:
+def execute_read(history: History, request: Request, page_limits: PageLimits) -> ReadOutcome:
     """Execute a validated READ request. Returns its result fields, as listed in `wire.operations`, and its cost."""
-    return _ANSWERS[request[OP]](history, request[ARGS:], bounds)
+    return _HANDLERS[request[OP]](history, request[ARGS:], page_limits)
 
 
-def resumed(request: Request, token: bytes) -> Request:
+def with_continue_token(request: Request, token: bytes) -> Request:
     """Return a copy of a paginated request that continues at `token`."""
-    return *request[:_TOKEN_PLACE], token, *request[_TOKEN_PLACE + 1 :]
+    return *request[:_TOKEN_POSITION], token, *request[_TOKEN_POSITION + 1 :]
 
 
-def _answer(page: ReadPage, fields: tuple[Any, ...]) -> Answer:
-    return fields, page.keys, page.size, None if page.count else page.token
+def _page_outcome(page: ReadPage, fields: tuple[Any, ...]) -> ReadOutcome:
+    return fields, page.keys_visited, page.size_bytes, None if page.count else page.token
 
 
-def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- common signature
+def _get(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:  # noqa: ARG001 -- common signature
     key, revision, watchable = arguments
     if watchable and revision is not None:
         history.check_revision(revision, watchable)
@@ -211,48 +215,48 @@ def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer
     if record is None:
         return (None,), 1, 0, None
     value = record[VALUE]
-    return (record if value else readable(history, record),), 1, len(value or b""), None
+    return (record if value else client_view(history, record),), 1, len(value or b""), None
 
 
-def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
-    draft = ReadDraft(history, bounds.max_count_keys)
-    fields = draft.nested(*arguments)
-    return fields, draft.records_spent + sum(map(transactions.count_items, arguments[1:])), draft.bytes_spent, None
+def _read_txn(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
+    draft = ReadDraft(history, page_limits.max_count_keys)
+    fields = draft.execute_txn(*arguments)
+    return fields, draft.records_visited + sum(map(transactions.count_items, arguments[1:])), draft.bytes_returned, None
 
 
-def _range(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
+def _range(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
     prefix, limit, token, revision, keys_only, count_only, reverse, start, end, total, watchable = arguments
     if watchable and revision is not None:
         history.check_revision(revision, watchable)
-    span = Wanted(*span_of_prefix(prefix, start, end), limit, token, revision, reverse)
-    page = count_page(history, span, bounds) if count_only else read_page(history, span, bounds, keys_only)
+    query = RangeQuery(*prefix_span(prefix, start, end), limit, token, revision, reverse)
+    page = count_page(history, query, page_limits) if count_only else read_page(history, query, page_limits, keys_only)
     fields = page.records, page.token, page.revision, page.count
     if not total:
-        return _answer(page, fields)
+        return _page_outcome(page, fields)
     if token is None and page.token is None:
-        return _answer(page, (*fields, page.count))
-    count, work = count_at(history, span[:2], page.revision, bounds.max_count_keys)
-    return _answer(page._replace(keys=page.keys + work), (*fields, count))
+        return _page_outcome(page, (*fields, page.count))
+    count, work = count_keys_at(history, query[:2], page.revision, page_limits.max_count_keys)
+    return _page_outcome(page._replace(keys_visited=page.keys_visited + work), (*fields, count))
 
 
-def _children(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
+def _get_children(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
     path, limit, token, revision = arguments
-    span = Wanted(*span_of_prefix(children_prefix(path)), limit, token, revision)
-    page = read_page(history, span, bounds, keys_only=True)
-    return _answer(page, ([record[KEY] for record in page.records], page.token, page.revision))
+    query = RangeQuery(*prefix_span(children_prefix(path)), limit, token, revision)
+    page = read_page(history, query, page_limits, keys_only=True)
+    return _page_outcome(page, ([record[KEY] for record in page.records], page.token, page.revision))
 
 
-def _bulk(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
+def _get_bulk(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
     prefix, limit, token, revision = arguments
-    page = read_page(history, Wanted(*span_of_prefix(prefix), limit, token, revision), bounds)
+    page = read_page(history, RangeQuery(*prefix_span(prefix), limit, token, revision), page_limits)
     records = [(record[KEY], record[VALUE], record[VERSION]) for record in page.records]
-    return _answer(page, (records, page.token, page.revision))
+    return _page_outcome(page, (records, page.token, page.revision))
 
 
-_ANSWERS: dict[str, Callable[[History, tuple[Any, ...], Bounds], Answer]] = {
+_HANDLERS: dict[str, Callable[[History, tuple[Any, ...], PageLimits], ReadOutcome]] = {
     "get": _get,
     "read_txn": _read_txn,
     "range": _range,
-    "get_children": _children,
-    "get_bulk": _bulk,
+    "get_children": _get_children,
+    "get_bulk": _get_bulk,
 }

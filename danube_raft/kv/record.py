@@ -34,7 +34,7 @@ _WIRE_OVERHEAD_BYTES = 48
 """Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
 
 
-def successor(old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int) -> Record:
+def next_version(old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int) -> Record:
     """Return the record after a write at `revision`. `old` is the current record, or None for a new key."""
     if old is None:
         return (key, value, revision, revision, 1, lease, wall_ms)
@@ -48,7 +48,7 @@ def tombstone(key: AnyKey, revision: int) -> Record:
     return (key, None, 0, revision, 0, 0, 0)
 
 
-def cost(record: Record) -> int:
+def record_cost(record: Record) -> int:
     """How much `record` adds to the size of the state. A key that is a string counts in characters, not in bytes."""
     value = record[VALUE]
     return OVERHEAD_BYTES + len(record[KEY]) + (0 if value is None else len(value))

@@ -33,7 +33,7 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import MAX_INTEGER
 
-STEP: Final = 1 << 32
+RECOVERY_BUMP: Final = 1 << 32
 """How far revisions and IDs advance. To get that far beyond this state, the old cluster would need 10,000 changes per
 second for five days."""
 
@@ -43,29 +43,29 @@ def relocate(machine: Machine, configuration: bytes) -> None:
 
     Raises InvalidArgument if the revisions or lease IDs cannot advance any further.
     """
-    old = machine.history
-    revision, next_lease_id = old.revision + STEP, machine.leases.next_id + STEP
-    if max(revision, next_lease_id) > MAX_INTEGER - STEP:
+    old_history = machine.history
+    revision, next_lease_id = old_history.revision + RECOVERY_BUMP, machine.leases.next_id + RECOVERY_BUMP
+    if max(revision, next_lease_id) > MAX_INTEGER - RECOVERY_BUMP:
         raise InvalidArgument("the store has been recovered too often: its revisions or lease IDs are exhausted")
-    records = {key: old.records[key] for key in old.keys("", None)}
-    for key in old.keys(*prefix_range(COUNTERS_PREFIX)):
-        if machine.reserved.covers(old, key):
-            records[key] = _moved(records[key], revision)
+    records = {key: old_history.records[key] for key in old_history.keys("", None)}
+    for key in old_history.keys(*prefix_range(COUNTERS_PREFIX)):
+        if machine.reserved.covers(old_history, key):
+            records[key] = _bump_counter(records[key], revision)
     machine.history = History.restore(revision, revision, records, {}, [])
     machine.leases.next_id = next_lease_id
     if not is_level_held(machine.history, machine.feature_level):
-        machine.raise_level(limits.FEATURE_LEVEL)
+        machine.upgrade_feature_level(limits.FEATURE_LEVEL)
     machine.configuration = configuration
     machine.origins = {}
     machine.alarms = Alarms()
-    machine.users.accounts.exposed = set()
+    machine.users.accounts.exposed_members = set()
     machine.etcd_urls = {}
-    machine.unconfirmed = set()
+    machine.unconfirmed_members = set()
 
 
-def _moved(counter: Record, revision: int) -> Record:
-    """The record of a counter, advanced by `STEP` at `revision`."""
+def _bump_counter(counter: Record, revision: int) -> Record:
+    """The record of a counter, advanced by `RECOVERY_BUMP` at `revision`."""
     key, value, create_revision, _, version, lease, created_at_ms = counter
     assert value is not None
-    last = min(int(value) + STEP, MAX_INTEGER)
-    return key, b"%d" % last, create_revision, revision, version + 1, lease, created_at_ms
+    last_id = min(int(value) + RECOVERY_BUMP, MAX_INTEGER)
+    return key, b"%d" % last_id, create_revision, revision, version + 1, lease, created_at_ms

@@ -10,7 +10,7 @@ At feature level 1, everything under /counters/ and /users/ is reserved, and use
 level creates new user records. The records under /users/ remain as copies, because clients of release 0.1.0 read them
 there. Permissions never depend on a copy, and an operator can turn the copies off (`user_copies.py`).
 
-A mark is stored with an empty value. Clients see it as `{}` (`readable`), because they decode every value as JSON by
+A mark is stored with an empty value. Clients see it as `{}` (`client_view`), because they decode every value as JSON by
 default.
 """
 
@@ -20,7 +20,7 @@ from typing import Final
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, LEASE, VALUE, Record, successor
+from danube_raft.kv.record import KEY, LEASE, VALUE, Record, next_version
 from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import (
     COUNTER_MARKS_PREFIX,
@@ -32,93 +32,95 @@ from danube_raft.wire.arguments import (
 )
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, prefix_end, prefix_range, to_key
 
-_MAY_BE: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
+_CANDIDATE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
 """Only keys with one of these prefixes can be reserved."""
-_MAY_BE_BYTES: Final = tuple(map(str.encode, _MAY_BE))
+_CANDIDATE_PREFIX_BYTES: Final = tuple(map(str.encode, _CANDIDATE_PREFIXES))
 
 
-class Reserved:
+class ReservedKeys:
     """The reserved keys of one feature level."""
 
-    __slots__ = ("_marks", "_roots", "users")
+    __slots__ = ("_mark_prefix", "_prefixes", "user_prefix")
 
-    def __init__(self, roots: tuple[str, ...], users: str, marks: str) -> None:
-        self._roots = roots
-        self._marks = marks
+    def __init__(self, prefixes: tuple[str, ...], user_prefix: str, mark_prefix: str) -> None:
+        self._prefixes = prefixes
+        self._mark_prefix = mark_prefix
         """The prefix of counter marks, or "" if this level has none."""
-        self.users = users
+        self.user_prefix = user_prefix
         """The prefix of the users' records."""
 
-    def mark_of(self, counter: str) -> str | None:
+    def mark_key(self, counter: str) -> str | None:
         """Return the key of a counter's mark, or None if this level has no marks."""
-        return self._marks + counter if self._marks else None
+        return self._mark_prefix + counter if self._mark_prefix else None
 
     def covers(self, history: History, key: AnyKey) -> bool:
         """Whether this key is reserved."""
-        if not (key.startswith(_MAY_BE) if isinstance(key, str) else key.startswith(_MAY_BE_BYTES)):
+        if not (
+            key.startswith(_CANDIDATE_PREFIXES) if isinstance(key, str) else key.startswith(_CANDIDATE_PREFIX_BYTES)
+        ):
             return False
-        if has_prefix(key, self._roots):
+        if has_prefix(key, self._prefixes):
             return True
-        if not self._marks or not isinstance(key, str) or not key.startswith(COUNTERS_PREFIX):
+        if not self._mark_prefix or not isinstance(key, str) or not key.startswith(COUNTERS_PREFIX):
             return False
-        return self._marks + key.removeprefix(COUNTERS_PREFIX) in history.records
+        return self._mark_prefix + key.removeprefix(COUNTERS_PREFIX) in history.records
 
     def count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Count the reserved keys in [start, end)."""
-        found = sum([history.count(*_within(root, start, end)) for root in self._roots])
-        if self._marks:
-            first, last = _within(COUNTERS_PREFIX, start, end)
-            found += history.count(self._mark_at(first), self._mark_at(last)) if first < last else 0
-        return found
+        total = sum([history.count(*_clip_to_prefix(prefix, start, end)) for prefix in self._prefixes])
+        if self._mark_prefix:
+            first, last = _clip_to_prefix(COUNTERS_PREFIX, start, end)
+            total += history.count(self._to_mark_bound(first), self._to_mark_bound(last)) if first < last else 0
+        return total
 
-    def _mark_at(self, bound: AnyKey) -> AnyKey:
+    def _to_mark_bound(self, bound: AnyKey) -> AnyKey:
         """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
         if not has_prefix(bound, COUNTERS_PREFIX):
-            return prefix_end(self._marks) or ""
-        return to_key(self._marks.encode() + key_bytes(bound)[len(COUNTERS_PREFIX) :])
+            return prefix_end(self._mark_prefix) or ""
+        return to_key(self._mark_prefix.encode() + key_bytes(bound)[len(COUNTERS_PREFIX) :])
 
-    def other_keys(self, history: History, start: AnyKey, end: AnyKey | None) -> list[AnyKey]:
+    def unreserved_keys(self, history: History, start: AnyKey, end: AnyKey | None) -> list[AnyKey]:
         """The keys in this span that are not reserved."""
         keys = history.keys(start, end)
-        reserved = self.count(history, start, end)
-        if not reserved:
+        reserved_count = self.count(history, start, end)
+        if not reserved_count:
             return list(keys)
-        if reserved == history.count(start, end):
+        if reserved_count == history.count(start, end):
             # Each step of a transaction could otherwise walk over all counters, and delete nothing.
             return []
         return [key for key in keys if not self.covers(history, key)]
 
-    def other_count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
+    def count_unreserved(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Count the unreserved keys in this span without iterating over them."""
         return history.count(start, end) - self.count(history, start, end)
 
-    def keys_of_user(self, history: History, name: str) -> list[AnyKey]:
+    def user_record_keys(self, history: History, name: str) -> list[AnyKey]:
         """Return a user's record key and the key of its copy, sorted. A copy that a client changed is omitted."""
-        own, copy = self.users + name, USER_COPIES_PREFIX + name
-        mine, theirs = history.records.get(own), history.records.get(copy)
-        if mine is None or theirs is None:
-            is_copied = mine is theirs
+        record_key, copy_key = self.user_prefix + name, USER_COPIES_PREFIX + name
+        record, copy_record = history.records.get(record_key), history.records.get(copy_key)
+        if record is None or copy_record is None:
+            is_copied = record is copy_record
         else:
-            is_copied = (theirs[VALUE], theirs[LEASE]) == (mine[VALUE], 0)
-        return [own, copy] if is_copied and own != copy else [own]
+            is_copied = (copy_record[VALUE], copy_record[LEASE]) == (record[VALUE], 0)
+        return [record_key, copy_key] if is_copied and record_key != copy_key else [record_key]
 
-    def take_over(self, history: History, before: Reserved, users: list[str], wall_ms: int) -> None:
+    def migrate_records(self, history: History, old_layout: ReservedKeys, users: list[str], wall_ms: int) -> None:
         """Create this level's records in one revision. Raises InvalidArgument if other keys occupy their prefixes."""
-        if before is self:
+        if old_layout is self:
             return
-        if own_count(history):
+        if count_internal_keys(history):
             raise InvalidArgument(details=RESERVED_KEY)
-        made = {self.users + name: history.records[before.users + name][VALUE] for name in users}
+        new_values = {self.user_prefix + name: history.records[old_layout.user_prefix + name][VALUE] for name in users}
         for key in history.keys(*prefix_range(COUNTERS_PREFIX)):
-            mark = self.mark_of(str(key).removeprefix(COUNTERS_PREFIX))
+            mark = self.mark_key(str(key).removeprefix(COUNTERS_PREFIX))
             if mark is not None:
-                made[mark] = b""
+                new_values[mark] = b""
         revision = history.revision + 1
-        for new, value in made.items():
-            history.put(None, successor(None, new, value or b"", revision, 0, wall_ms))
+        for new_key, value in new_values.items():
+            history.put(None, next_version(None, new_key, value or b"", revision, 0, wall_ms))
 
 
-def readable(history: History, record: Record) -> Record:
+def client_view(history: History, record: Record) -> Record:
     """The record as clients see it: the mark of a counter has a JSON value.
 
     The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
@@ -133,27 +135,27 @@ def readable(history: History, record: Record) -> Record:
     )
 
 
-def own_count(history: History) -> int:
+def count_internal_keys(history: History) -> int:
     """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
-    return sum([history.count(*prefix_range(root)) for root in RESERVED_PREFIXES])
+    return sum([history.count(*prefix_range(prefix)) for prefix in RESERVED_PREFIXES])
 
 
 def is_level_held(history: History, level: int) -> bool:
     """Whether keys keep the cluster at its feature level `level`."""
-    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and own_count(history) > 0)
+    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and count_internal_keys(history) > 0)
 
 
-def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
-    """The part of a span that is below `root`."""
-    above = prefix_end(root)
-    assert above is not None
-    return max(start, root), above if end is None else min(end, above)
+def _clip_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
+    """The part of a span that is below `prefix`."""
+    upper_bound = prefix_end(prefix)
+    assert upper_bound is not None
+    return max(start, prefix), upper_bound if end is None else min(end, upper_bound)
 
 
-_LEVEL_1 = Reserved((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
-_LEVEL_2 = Reserved(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
+_LEVEL_1 = ReservedKeys((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
+_LEVEL_2 = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
 
 
-def reserved_at(level: int) -> Reserved:
+def reserved_keys_at(level: int) -> ReservedKeys:
     """Return the reserved keys of a feature level."""
     return _LEVEL_1 if level < 2 else _LEVEL_2

@@ -25,7 +25,7 @@ from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import KEY, Record, tombstone
-from danube_raft.kv.reserved import reserved_at
+from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
     BLOCK_ITEMS,
@@ -44,58 +44,58 @@ _Block = tuple[Any, ...]
 """Up to `BLOCK_ITEMS` items of one section."""
 
 
-def restore(chunks: Iterable[bytes], report: Callable[[int], None] = lambda _: None) -> Machine:
+def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = lambda _: None) -> Machine:
     """Restore the state from `chunks`, which may be split at any byte.
 
-    `report` is called repeatedly with the percentage of the state that has been built.
+    `report_progress` is called repeatedly with the percentage of the state that has been built.
 
-    Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `collector_paused`.
+    Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `gc_paused`.
     """
-    pieces = (chunk for chunk in chunks if chunk)
-    first = next(pieces, b"\0")
-    if first[0] != FORMAT:
-        _refuse_format(first[0])
-    row = codec.StreamDecoder(BLOCK_ITEMS, MAX_ITEM_BYTES)
+    nonempty_chunks = (chunk for chunk in chunks if chunk)
+    first_chunk = next(nonempty_chunks, b"\0")
+    if first_chunk[0] != FORMAT:
+        _reject_format(first_chunk[0])
+    decoder = codec.StreamDecoder(BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
-        objects = list(chain.from_iterable(map(row.feed, chain((first[1:],), pieces))))
-        row.finish()
+        objects = list(chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))))
+        decoder.finish()
     except Malformed as error:
-        raise Corrupt(f"the snapshot is corrupt at byte {row.consumed_bytes + 1}: {error}") from None
+        raise Corrupt(f"the snapshot is corrupt at byte {decoder.consumed_bytes + 1}: {error}") from None
     try:
-        return _machine(objects, report)
+        return _restore_machine(objects, report_progress)
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(
             f"the snapshot matches its checksums, but this version cannot read the state in it: {error}"
         ) from error
 
 
-def _refuse_format(found: int) -> None:
-    if found == 0:
+def _reject_format(format_version: int) -> None:
+    if format_version == 0:
         raise Corrupt("the snapshot is empty or zeroed")
-    raise NewerFormat(f"the snapshot has format {found}, but this version reads only up to {FORMAT}")
+    raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
 
 
-def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
+def _restore_machine(objects: list[Any], report_progress: Callable[[int], None]) -> Machine:
     fields, *blocks = objects
     header = SnapshotHeader(*fields)
     check_feature_level(header.feature_level)
     sections: list[list[_Block]] = [[] for _ in SECTIONS]
     for section, block in blocks:
         sections[section].append(block)
-    absent = (0,) * (len(SECTIONS) - section_count(header.feature_level))
-    for name, found, size in zip(SECTIONS, sections, (*header.counts, *absent), strict=True):
-        items = sum(map(len, found))
-        expect(items == size, f"section '{name}' has {items} items, not {size}")
-    built = count()
+    absent_counts = (0,) * (len(SECTIONS) - section_count(header.feature_level))
+    for name, section_blocks, expected_count in zip(SECTIONS, sections, (*header.counts, *absent_counts), strict=True):
+        item_count = sum(map(len, section_blocks))
+        expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
+    block_counter = count()
 
-    def reported(found: list[_Block]) -> Iterator[_Block]:
-        for block in found:
-            report(100 * next(built) // len(blocks))
+    def with_progress(section_blocks: list[_Block]) -> Iterator[_Block]:
+        for block in section_blocks:
+            report_progress(100 * next(block_counter) // len(blocks))
             yield block
 
     (
-        present,
-        past,
+        current_records,
+        past_versions,
         events,
         leases,
         lease_keys,
@@ -106,8 +106,8 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
         accounts,
         roles,
         cluster,
-    ) = (chain.from_iterable(reported(found)) for found in sections)
-    records = {record[KEY]: record for record in map(_record, present)}
+    ) = (chain.from_iterable(with_progress(section_blocks)) for section_blocks in sections)
+    records = {record[KEY]: record for record in map(_restore_record, current_records)}
     machine = Machine()
     machine.applied_index, machine.applied_term = header.applied_index, header.applied_term
     machine.cluster_ms = header.cluster_ms
@@ -116,17 +116,17 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.etcd_urls = dict(header.etcd_urls)
     cluster_fields = list(cluster)
     gap_revision = cluster_fields.pop() if header.feature_level >= 4 else 0
-    machine.history = _history(header, records, past, events, gap_revision)
-    machine.reserved = reserved_at(header.feature_level)
-    machine.users = Users.of(machine.history, machine.reserved.users)
+    machine.history = _restore_history(header, records, past_versions, events, gap_revision)
+    machine.reserved = reserved_keys_at(header.feature_level)
+    machine.users = Users.from_history(machine.history, machine.reserved.user_prefix)
     if header.feature_level >= 3:
         _restore_cluster(machine, accounts, roles, cluster_fields)
-    machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
-    machine.sessions = _sessions(sessions, results)
+    machine.leases = _restore_leases(header.next_lease_id, leases, lease_keys, records)
+    machine.sessions = _restore_sessions(sessions, results)
     machine.alarms = Alarms(alarms)
-    machine.origins = {node: (boot, seq) for node, boot, seq in origins}
-    sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.kept_bytes)
-    expected = (header.state_bytes, header.event_bytes, header.kept_bytes)
+    machine.origins = {node: (boot_epoch, seq) for node, boot_epoch, seq in origins}
+    sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
+    expected = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
     expect(sizes == expected, f"the sizes of the state are {sizes}, not {expected}")
     return machine
 
@@ -134,70 +134,70 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
 def _restore_cluster(machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], items: list[Any]) -> None:
     """Restore the accounts, the roles and the items of the section CLUSTER."""
     if machine.feature_level >= 4:
-        *items, unconfirmed, machine.copies_users = items
-        machine.unconfirmed = set(unconfirmed)
+        *items, unconfirmed_members, machine.has_user_copies = items
+        machine.unconfirmed_members = set(unconfirmed_members)
     *auth, etcd_urls, machine.wall_ms = items
     machine.etcd_urls = dict(etcd_urls)
-    machine.users.use_accounts(_accounts(accounts, roles, auth))
+    machine.users.attach_accounts(_restore_accounts(accounts, roles, auth))
 
 
-def _record(fields: Any) -> Record:
+def _restore_record(fields: Any) -> Record:
     """Convert a decoded record to its in-memory form. A key that is not valid UTF-8 is decoded as plain bytes."""
-    key, *others = fields
-    return fields if type(key) is str else (unpacked_key(key), *others)
+    key, *other_fields = fields
+    return fields if type(key) is str else (unpacked_key(key), *other_fields)
 
 
-def _history(
+def _restore_history(
     header: SnapshotHeader,
     records: dict[AnyKey, Record],
-    past: Iterable[Record],
+    past_versions: Iterable[Record],
     items: Iterable[Any],
     gap_revision: int,
 ) -> History:
-    deleted: dict[AnyKey, AnyKey] = {}
+    deleted_keys: dict[AnyKey, AnyKey] = {}
 
-    def the_one(key: Any) -> AnyKey:
+    def intern_key(key: Any) -> AnyKey:
         """The object that all versions of this key share."""
-        own = unpacked_key(key)
-        record = records.get(own)
-        return deleted.setdefault(own, own) if record is None else record[KEY]
+        decoded_key = unpacked_key(key)
+        record = records.get(decoded_key)
+        return deleted_keys.setdefault(decoded_key, decoded_key) if record is None else record[KEY]
 
     chains: dict[AnyKey, list[Record]] = {}
-    for version in past:
-        key = the_one(version[KEY])
+    for version in past_versions:
+        key = intern_key(version[KEY])
         chains[key] = [(key, *version[1:])]
     events: list[Record] = []
     for item in items:
         if type(item) is not tuple:
             events.append(records[item])
             continue
-        key = the_one(item[KEY])
+        key = intern_key(item[KEY])
         event = tombstone(key, item[1]) if len(item) == 2 else (key, *item[1:])
         events.append(event)
         chains.setdefault(key, []).append(event)
     return History.restore(header.revision, header.compaction_revision, records, chains, events, gap_revision)
 
 
-def _leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]) -> Leases:
+def _restore_leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]) -> Leases:
     leases = []
-    for *fields, size in items:
+    for *fields, key_count in items:
         lease = LeaseState(*fields)
-        lease.keys = {records[key][KEY]: None for key in islice(keys, size)}
+        lease.keys = {records[key][KEY]: None for key in islice(keys, key_count)}
         leases.append(lease)
     return Leases.restore(next_id, leases)
 
 
-def _accounts(items: Iterable[Any], roles: Iterable[Any], auth: Iterable[Any]) -> Accounts:
+def _restore_accounts(items: Iterable[Any], roles: Iterable[Any], auth: Iterable[Any]) -> Accounts:
     accounts = Accounts()
     accounts.by_name = {name: Account(*fields) for name, *fields in items}
     accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}
-    accounts.is_enabled, accounts.revision, exposed = auth
-    accounts.exposed = set(exposed)
+    accounts.is_enabled, accounts.revision, exposed_members = auth
+    accounts.exposed_members = set(exposed_members)
     return accounts
 
 
-def _sessions(items: Iterable[Any], results: Iterator[Any]) -> Sessions:
+def _restore_sessions(items: Iterable[Any], results: Iterator[Any]) -> Sessions:
     return Sessions.restore(
-        (client_id, used_ms, floor, {serial: tuple(result) for serial, *result in islice(results, size)})
-        for client_id, used_ms, floor, size in items
+        (client_id, used_ms, low_water, {serial: tuple(result) for serial, *result in islice(results, result_count)})
+        for client_id, used_ms, low_water, result_count in items
     )

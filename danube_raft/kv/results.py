@@ -5,7 +5,7 @@ The client's session caches the result, and the node that received the request s
 For a rejected command, the status is the error code and the only field is the error's details. The details are
 replicated state and must never be reworded, because sessions cache results and digests cover sessions. Messages are
 excluded from results for the same reason: a node whose release words a message differently would count as diverged.
-`explain` builds the message when a node responds to its client.
+`error_message` builds the message when a node responds to its client.
 """
 
 from __future__ import annotations
@@ -38,47 +38,51 @@ TOO_MANY_ALARMS = "too many alarms"
 LEASE_KEYS = "lease keys"
 """Rejection details. They are part of the replicated state and must never change."""
 
-TOO_MUCH_READ = (
-    f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes ({level_2.MAX_READ_RECORDS} and "
-    f"{level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside the transaction"
+READ_LIMIT_MESSAGE = (
+    f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes "
+    f"({level_2.MAX_READ_RECORDS} and {level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside the "
+    "transaction"
 )
-LEASE_DENIED = (
+LEASE_DENIED_MESSAGE = (
     "the lease has a key that the user may not access: renewing a lease, revoking it and attaching a key need write "
     "permission on all of its keys, and listing its keys needs read permission"
 )
-EXPOSED_NODE = (
-    "authentication cannot be enabled because other hosts can reach the client port or the Raft port of a node without a credential. "
-    "Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and restart them; or let these ports listen on loopback only"
+EXPOSED_NODE_MESSAGE = (
+    "authentication cannot be enabled because other hosts can reach the client port or the Raft port of a node "
+    "without a credential. Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and "
+    "restart them; or let these ports listen on loopback only"
 )
 
-_PROBLEMS = {
-    TOO_MANY_KEYS: f"the limit of {limits.MAX_LOCK_KEYS} keys under the lock's name is reached: choose a name with no other keys "
-    "under it",
+_MESSAGES_BY_DETAILS = {
+    TOO_MANY_KEYS: f"the limit of {limits.MAX_LOCK_KEYS} keys under the lock's name is reached: choose a name with "
+    "no other keys under it",
     NO_SUCH_KEY: "a put cannot keep the value or lease of a key that does not exist",
     NO_COUNTER: "an ordinary key already has this counter's name: choose another counter name, or delete the key",
-    RESERVED_KEY: "the key is reserved: only allocate_id may write a counter, and /danube-raft/ holds the store's internal records",
+    RESERVED_KEY: "the key is reserved: only allocate_id may write a counter, and /danube-raft/ holds the store's "
+    "internal records",
     TOO_MANY_ALARMS: f"the limit of {limits.MAX_ALARMS} active alarms is reached",
     accounts.NO_USER: "there is no such user",
     accounts.USER_EXISTS: "the user already exists",
     accounts.NO_ROLE: "there is no such role",
     accounts.ROLE_EXISTS: "the role already exists",
     accounts.ROLE_NOT_GRANTED: "the user does not have that role",
-    accounts.NOT_PERMITTED: "the role has no permission for exactly that range",
+    accounts.PERMISSION_NOT_GRANTED: "the role has no permission for exactly that range",
     accounts.EMPTY_RANGE: "a permission's range requires a non-empty key, and a range end greater than the key",
     accounts.NO_ROOT_USER: "enabling authentication requires the user root: add it first",
     accounts.NO_ROOT_ROLE: "enabling authentication requires the user root to have the role root: grant it first",
-    accounts.ROOT_NEEDED: "the user root and its role root must exist while authentication is enabled",
-    accounts.EXPOSED: EXPOSED_NODE,
-    accounts.TOO_MANY: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, {limits.MAX_ROLES} roles, "
-    f"{limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS} permissions per role",
-    users.HOLDER_HAS_KEY: "this key owner already has an access key: remove it first, or choose another name",
+    accounts.ROOT_REQUIRED: "the user root and its role root must exist while authentication is enabled",
+    accounts.MEMBER_EXPOSED: EXPOSED_NODE_MESSAGE,
+    accounts.LIMIT_REACHED: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, "
+    f"{limits.MAX_ROLES} roles, {limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS} permissions "
+    "per role",
+    users.OWNER_HAS_KEY: "this key owner already has an access key: remove it first, or choose another name",
     users.KEY_IN_USE: "this access key already belongs to another key owner: generate a separate key for each",
     users.TOO_MANY_USERS: f"the limit of {limits.MAX_USERS} users is reached",
-    users.TOO_MANY_KEYS: f"the user has reached the limit of {limits.MAX_KEYS} access keys",
+    users.TOO_MANY_KEYS: f"the user has reached the limit of {limits.MAX_ACCESS_KEYS} access keys",
 }
 
 
-def refusal(error: errors.DanubeRaftError, revision: int) -> Result:
+def rejection_result(error: errors.DanubeRaftError, revision: int) -> Result:
     """Return the result of a command that was rejected with `error`."""
     return error.code, revision, (error.details,)
 
@@ -94,14 +98,14 @@ def without_records(result: Result) -> Result:
     return status, revision, tuple([None if type(field) is tuple else field for field in fields])
 
 
-def records_in(fields: tuple[Any, ...]) -> Iterator[Record]:
+def iter_records(fields: tuple[Any, ...]) -> Iterator[Record]:
     """Yield the records in a result's fields, at any depth. No other tuple starts with a str or bytes."""
     for field in fields:
         if type(field) is tuple and field:
             if isinstance(field[0], (str, bytes)):
                 yield field
             else:
-                yield from records_in(field)
+                yield from iter_records(field)
 
 
 def _value_bytes(value: Any) -> int:
@@ -111,11 +115,13 @@ def _value_bytes(value: Any) -> int:
     return VALUE_BYTES + len(value) if kind is str or kind is bytes or kind is ByteKey else VALUE_BYTES
 
 
-_TEXTS = {
+_MESSAGES_BY_CODE = {
     errors.NoSpace.code: "the store is full: delete keys or compact the history",
-    errors.RequestTooLarge.code: TOO_MUCH_READ,
+    errors.RequestTooLarge.code: READ_LIMIT_MESSAGE,
     errors.PermissionDenied.code: ("the write was denied because the user's permissions changed before it was applied"),
-    errors.Timeout.code: "the waiter's key was removed from the lock's queue after this request was sent: retry the request",
+    errors.Timeout.code: (
+        "the waiter's key was removed from the lock's queue after this request was sent: retry the request"
+    ),
     errors.Unauthenticated.code: "the credential was revoked before the write was applied",
     errors.Uncertain.code: (
         "this node cannot determine whether the write was applied: "
@@ -125,40 +131,41 @@ _TEXTS = {
 """Messages that do not depend on the details, by error code."""
 
 
-def explain(code: int, details: Any) -> str:
+def error_message(code: int, details: Any) -> str:
     """Return the client-facing message for a write that was rejected or whose outcome is unknown."""
     match code, details:
         case errors.Compacted.code, revision:
             return f"the history is already compacted to revision {revision}"
         case errors.FutureRevision.code, revision:
             return f"the store is at revision {revision}"
-        case errors.InvalidArgument.code, int(left):
-            return f"the counter has {left} IDs left"
+        case errors.InvalidArgument.code, int(remaining_ids):
+            return f"the counter has {remaining_ids} IDs left"
         case errors.InvalidArgument.code, str(problem):
-            return _PROBLEMS[problem]
+            return _MESSAGES_BY_DETAILS[problem]
         case errors.NoSpace.code, "alarm":
             return "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"
         case errors.Rejected.code, "alarm":
             return "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
         case errors.PermissionDenied.code, "lease keys":
-            return LEASE_DENIED
+            return LEASE_DENIED_MESSAGE
         case errors.LeaseExists.code, lease:
             return f"lease {lease} already exists"
         case errors.LeaseNotFound.code, lease:
             return f"lease {lease} has expired, was revoked, or was never granted to this user"
         case errors.Overloaded.code, None:
             return (
-                f"the session limit is reached because {limits.MAX_SESSIONS} clients have written in the last five minutes: "
-                "reuse one open store per application instead of opening one for each write"
+                f"the session limit is reached because {limits.MAX_SESSIONS} clients have written in the last five "
+                "minutes: reuse one open store per application instead of opening one for each write"
             )
         case errors.Overloaded.code, "share":
             return (
-                f"clients with this access key have reached the limit of {limits.MAX_KEY_SESSIONS} sessions, each of which expires ten minutes "
-                "after its last write: reuse one open store per application instead of opening one for each write"
+                f"clients with this access key have reached the limit of {limits.MAX_SESSIONS_PER_KEY} sessions, "
+                "each of which expires ten minutes after its last write: reuse one open store per application instead "
+                "of opening one for each write"
             )
         case errors.Overloaded.code, low_water:
             return f"too many writes have started since the write with serial {low_water}: complete older writes first"
         case errors.StaleSerial.code, low_water:
             return f"the write may have been applied: its session has discarded the results below serial {low_water}"
     # Clients never see the fallback message, because a node validates each command before proposing it.
-    return _TEXTS.get(code, "the command is not valid")
+    return _MESSAGES_BY_CODE.get(code, "the command is not valid")

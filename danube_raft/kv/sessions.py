@@ -35,31 +35,31 @@ from danube_raft.kv.results import Result, nested_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 
-Owner = int | tuple[str, int]
+SessionId = int | tuple[str, int]
 """The identity of a session: a client ID, or the pair (user's public key, client ID)."""
 
-SHARE = "share"
+PER_KEY_LIMIT = "share"
 """Rejection details for an access key that has reached its session limit. Must never change."""
 
-Lone = tuple[int, int, Result]
-"""The compact form of a session with one write in flight: (used_ms, serial, result). Its floor is that serial, and the
-result contains no records.
+CompactSession = tuple[int, int, Result]
+"""The compact form of a session with one write in flight: (used_ms, serial, result). Its low-water mark is that
+serial, and the result contains no records.
 
-Between commands, a session is a tuple if and only if `_slim` converts it to one. Its form therefore depends only on its
-content, and is the same on a replica that has loaded a snapshot. This matters because the two forms free the previous
-result at different points, which can determine whether a put still fits into a full store."""
+Between commands, a session is a tuple if and only if `_to_compact` converts it to one. Its form therefore depends only
+on its content, and is the same on a replica that has loaded a snapshot. This matters because the two forms free the
+previous result at different points, which can determine whether a put still fits into a full store."""
 
 
 @final
 class SessionState:
     """The cached results of one client."""
 
-    __slots__ = ("floor", "results", "sizes", "used_ms")
+    __slots__ = ("low_water", "results", "sizes", "used_ms")
 
-    def __init__(self, used_ms: int, floor: int = 0) -> None:
+    def __init__(self, used_ms: int, low_water: int = 0) -> None:
         self.used_ms = used_ms
         """Cluster time of the last write."""
-        self.floor = floor
+        self.low_water = low_water
         """The highest low-water mark so far. Results of lower serials have been discarded."""
         self.results: dict[int, Result] = {}
         self.sizes: dict[int, int] = {}
@@ -69,46 +69,46 @@ class SessionState:
 class Sessions:
     """All sessions, least recently used first. A write removes its session and reinserts it at the end."""
 
-    __slots__ = ("_by_owner", "_idle_at_ms", "_settled_at_ms", "_shares", "kept_bytes")
+    __slots__ = ("_by_id", "_counts_by_key", "_evictable_at_ms", "_idle_at_ms", "cached_bytes")
 
     def __init__(self) -> None:
-        self._by_owner: dict[Owner, Lone | SessionState] = {}
-        self.kept_bytes = 0
+        self._by_id: dict[SessionId, CompactSession | SessionState] = {}
+        self.cached_bytes = 0
         """The size that all cached results add to the state."""
         self._idle_at_ms = 0
         """No session is idle before this cluster time."""
-        self._settled_at_ms = 0
+        self._evictable_at_ms = 0
         """No session can be evicted before this cluster time."""
-        self._shares: Counter[str] = Counter()
+        self._counts_by_key: Counter[str] = Counter()
         """Number of sessions per user public key."""
 
     @classmethod
-    def restore(cls, sessions: Iterable[tuple[Owner, int, int, dict[int, Result]]]) -> Sessions:
-        """Build the sessions from a snapshot, in the form that `each` yields. Their sizes are recomputed."""
-        restored = cls()
-        restored._insert(sessions)
-        return restored
+    def restore(cls, sessions: Iterable[tuple[SessionId, int, int, dict[int, Result]]]) -> Sessions:
+        """Build the sessions from a snapshot, in the form that `export` yields. Their sizes are recomputed."""
+        table = cls()
+        table._insert(sessions)
+        return table
 
-    def _insert(self, sessions: Iterable[tuple[Owner, int, int, dict[int, Result]]]) -> None:
-        for owner, used_ms, floor, results in sessions:
-            session = SessionState(used_ms, floor)
+    def _insert(self, sessions: Iterable[tuple[SessionId, int, int, dict[int, Result]]]) -> None:
+        for session_id, used_ms, low_water, results in sessions:
+            session = SessionState(used_ms, low_water)
             for serial, result in results.items():
-                self._add(session, serial, result)
-            self._by_owner[owner] = _slim(session)
-            if type(owner) is tuple:
-                self._shares[owner[0]] += 1
+                self._add_result(session, serial, result)
+            self._by_id[session_id] = _to_compact(session)
+            if type(session_id) is tuple:
+                self._counts_by_key[session_id[0]] += 1
 
     def __len__(self) -> int:
-        return len(self._by_owner)
+        return len(self._by_id)
 
-    def each(self) -> Iterator[tuple[Owner, int, int, dict[int, Result]]]:
-        """(owner, used_ms, floor, results by serial) of each session, in their order."""
-        for owner, session in self._by_owner.items():
+    def export(self) -> Iterator[tuple[SessionId, int, int, dict[int, Result]]]:
+        """Yield (session ID, used_ms, low-water mark, results by serial) of each session, oldest first."""
+        for session_id, session in self._by_id.items():
             if isinstance(session, tuple):
                 used_ms, serial, result = session
-                yield owner, used_ms, serial, {serial: result}
+                yield session_id, used_ms, serial, {serial: result}
             else:
-                yield owner, session.used_ms, session.floor, session.results
+                yield session_id, session.used_ms, session.low_water, session.results
 
     def reallocate(self) -> None:
         """Replace every session by an equal copy, so that the memory of deleted records can be released.
@@ -117,140 +117,141 @@ class Sessions:
         being deleted are scattered over its arenas. The copies are allocated after the originals are freed, so they
         fill arenas that are in use anyway.
         """
-        packed = [codec.pack((*head, *results.items())) for *head, results in self.each()]
-        self._by_owner.clear()
-        self._shares.clear()
-        self.kept_bytes = 0
+        packed = [codec.pack((*head, *results.items())) for *head, results in self.export()]
+        self._by_id.clear()
+        self._counts_by_key.clear()
+        self.cached_bytes = 0
         # Only a full collection empties the interpreter's free lists, from which the copies would get the same
         # addresses again.
         gc.collect()
         self._insert(
-            (owner, used_ms, floor, dict(results)) for owner, used_ms, floor, *results in map(codec.unpack, packed)
+            (session_id, used_ms, low_water, dict(results))
+            for session_id, used_ms, low_water, *results in map(codec.unpack, packed)
         )
 
     def drop_idle(self, now_ms: int) -> None:
         """Drop the sessions without a write for `SESSION_IDLE_MS` of cluster time."""
         if now_ms < self._idle_at_ms:
             return
-        idle = []
-        for owner, session in self._by_owner.items():
+        idle_ids = []
+        for session_id, session in self._by_id.items():
             self._idle_at_ms = _used_ms(session) + limits.SESSION_IDLE_MS
             if now_ms < self._idle_at_ms:
                 break
-            idle.append(owner)
-        for owner in idle:
-            self._drop(owner)
+            idle_ids.append(session_id)
+        for session_id in idle_ids:
+            self._drop(session_id)
 
-    def recall(self, owner: Owner, serial: int, low_water: int, now_ms: int) -> Result | None:
-        """Return the cached result of a write. If it returns None, the caller must apply the write and call `keep`.
+    def deduplicate(self, session_id: SessionId, serial: int, low_water: int, now_ms: int) -> Result | None:
+        """Return the cached result of a write. On None, the caller must apply the write and call `cache_result`.
 
         Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
         """
-        found = self._by_owner.get(owner)
-        if type(found) is tuple and found[1] < serial == low_water:
+        existing = self._by_id.get(session_id)
+        if type(existing) is tuple and existing[1] < serial == low_water:
             return None
-        session = self._begin(owner, now_ms) if found is None else _wide(self._by_owner.pop(owner))
+        session = self._create(session_id, now_ms) if existing is None else _to_full(self._by_id.pop(session_id))
         session.used_ms = now_ms
-        if low_water > session.floor:
-            self._trim(session, low_water)
-        kept, ahead = session.results.get(serial), serial - session.floor
-        if kept is None and 0 <= ahead < shared.SESSION_SERIALS:
-            self._by_owner[owner] = session
+        if low_water > session.low_water:
+            self._discard_results(session, low_water)
+        cached_result, distance = session.results.get(serial), serial - session.low_water
+        if cached_result is None and 0 <= distance < shared.SESSION_SERIALS:
+            self._by_id[session_id] = session
             return None
-        self._by_owner[owner] = _slim(session)
-        if ahead < 0:
-            raise StaleSerial(details=session.floor)
-        if ahead >= shared.SESSION_SERIALS:
-            raise Overloaded(details=session.floor)
-        return kept
+        self._by_id[session_id] = _to_compact(session)
+        if distance < 0:
+            raise StaleSerial(details=session.low_water)
+        if distance >= shared.SESSION_SERIALS:
+            raise Overloaded(details=session.low_water)
+        return cached_result
 
-    def kept(self, owner: Owner, serial: int) -> Result | None:
-        """Return the cached result of a write, if there is one. Unlike `recall`, this changes nothing."""
-        session = self._by_owner.get(owner)
+    def cached_result(self, session_id: SessionId, serial: int) -> Result | None:
+        """Return the cached result of a write, if there is one. Unlike `deduplicate`, this changes nothing."""
+        session = self._by_id.get(session_id)
         if isinstance(session, tuple):
             return session[2] if session[1] == serial else None
         return None if session is None else session.results.get(serial)
 
-    def has_seen(self, owner: Owner, serial: int) -> bool:
-        """Whether the write with this serial was or may have been applied: its result is cached or below the floor."""
-        session = self._by_owner.get(owner)
+    def has_seen(self, session_id: SessionId, serial: int) -> bool:
+        """Whether the write with this serial was or may have been applied: its result is cached or below the mark."""
+        session = self._by_id.get(session_id)
         if isinstance(session, tuple):
             return serial <= session[1]
-        return session is not None and (serial < session.floor or serial in session.results)
+        return session is not None and (serial < session.low_water or serial in session.results)
 
-    def keep(self, owner: Owner, serial: int, result: Result, now_ms: int) -> None:
-        """Cache the result of a write for which `recall` returned None."""
-        session = self._by_owner.pop(owner)
+    def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
+        """Cache the result of a write for which `deduplicate` returned None."""
+        session = self._by_id.pop(session_id)
         if type(session) is not SessionState:
             if tuple not in map(type, result[2]):
-                self._by_owner[owner] = (now_ms, serial, result)
+                self._by_id[session_id] = (now_ms, serial, result)
                 return
-            session = _wide(session)
+            session = _to_full(session)
             session.used_ms = now_ms
-            self._trim(session, serial)
-        self._add(session, serial, result)
-        self._by_owner[owner] = _slim(session)
+            self._discard_results(session, serial)
+        self._add_result(session, serial, result)
+        self._by_id[session_id] = _to_compact(session)
 
-    def _add(self, session: SessionState, serial: int, result: Result) -> None:
-        self.kept_bytes += limits.KEPT_RESULT_BYTES
+    def _add_result(self, session: SessionState, serial: int, result: Result) -> None:
+        self.cached_bytes += limits.CACHED_RESULT_BYTES
         size = nested_bytes(result[2])
-        if size > limits.MAX_KEPT_RESULT_BYTES:
+        if size > limits.MAX_CACHED_RESULT_BYTES:
             result = without_records(result)
         elif size:
             session.sizes[serial] = size
-            self.kept_bytes += size
+            self.cached_bytes += size
         session.results[serial] = result
 
-    def _begin(self, owner: Owner, now_ms: int) -> SessionState:
-        if type(owner) is tuple and self._shares[owner[0]] >= limits.MAX_KEY_SESSIONS:
-            raise Overloaded(details=SHARE)
-        if len(self._by_owner) >= limits.MAX_SESSIONS:
-            if now_ms < self._settled_at_ms:
+    def _create(self, session_id: SessionId, now_ms: int) -> SessionState:
+        if type(session_id) is tuple and self._counts_by_key[session_id[0]] >= limits.MAX_SESSIONS_PER_KEY:
+            raise Overloaded(details=PER_KEY_LIMIT)
+        if len(self._by_id) >= limits.MAX_SESSIONS:
+            if now_ms < self._evictable_at_ms:
                 raise Overloaded
-            oldest = next(iter(self._by_owner))
-            self._settled_at_ms = _used_ms(self._by_owner[oldest]) + shared.WRITE_SETTLED_MS
-            if now_ms < self._settled_at_ms:
+            oldest = next(iter(self._by_id))
+            self._evictable_at_ms = _used_ms(self._by_id[oldest]) + shared.WRITE_SETTLED_MS
+            if now_ms < self._evictable_at_ms:
                 raise Overloaded
             self._drop(oldest)
-        if type(owner) is tuple:
-            self._shares[owner[0]] += 1
+        if type(session_id) is tuple:
+            self._counts_by_key[session_id[0]] += 1
         return SessionState(now_ms)
 
-    def _trim(self, session: SessionState, low_water: int) -> None:
+    def _discard_results(self, session: SessionState, low_water: int) -> None:
         results, sizes = session.results, session.sizes
-        forgotten: Collection[int] = range(session.floor, low_water)
-        if len(forgotten) > len(results):
-            forgotten = [serial for serial in results if serial < low_water]
-        for serial in forgotten:
+        stale_serials: Collection[int] = range(session.low_water, low_water)
+        if len(stale_serials) > len(results):
+            stale_serials = [serial for serial in results if serial < low_water]
+        for serial in stale_serials:
             if results.pop(serial, None) is not None:
-                self.kept_bytes -= limits.KEPT_RESULT_BYTES + sizes.pop(serial, 0)
-        session.floor = low_water
+                self.cached_bytes -= limits.CACHED_RESULT_BYTES + sizes.pop(serial, 0)
+        session.low_water = low_water
 
-    def _drop(self, owner: Owner) -> None:
-        session = _wide(self._by_owner.pop(owner))
-        self.kept_bytes -= len(session.results) * limits.KEPT_RESULT_BYTES + sum(session.sizes.values())
-        if type(owner) is tuple:
-            self._shares[owner[0]] -= 1
-            if not self._shares[owner[0]]:
-                del self._shares[owner[0]]
+    def _drop(self, session_id: SessionId) -> None:
+        session = _to_full(self._by_id.pop(session_id))
+        self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_BYTES + sum(session.sizes.values())
+        if type(session_id) is tuple:
+            self._counts_by_key[session_id[0]] -= 1
+            if not self._counts_by_key[session_id[0]]:
+                del self._counts_by_key[session_id[0]]
 
 
-def _used_ms(session: Lone | SessionState) -> int:
+def _used_ms(session: CompactSession | SessionState) -> int:
     return session[0] if isinstance(session, tuple) else session.used_ms
 
 
-def _slim(session: SessionState) -> Lone | SessionState:
-    """Return the compact form of a session whose only result is at its floor and has no nested tuples."""
-    result = session.results.get(session.floor)
+def _to_compact(session: SessionState) -> CompactSession | SessionState:
+    """Return the compact form of a session whose only result is at its low-water mark and has no nested tuples."""
+    result = session.results.get(session.low_water)
     if result is None or len(session.results) > 1 or session.sizes:
         return session
-    return session.used_ms, session.floor, result
+    return session.used_ms, session.low_water, result
 
 
-def _wide(session: Lone | SessionState) -> SessionState:
+def _to_full(session: CompactSession | SessionState) -> SessionState:
     if isinstance(session, SessionState):
         return session
     used_ms, serial, result = session
-    wide = SessionState(used_ms, serial)
-    wide.results[serial] = result
-    return wide
+    full_session = SessionState(used_ms, serial)
+    full_session.results[serial] = result
+    return full_session

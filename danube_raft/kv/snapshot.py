@@ -6,14 +6,15 @@
 
 Sections appear in numerical order. The header contains the number of items in each section. The items are:
 
-    PRESENT      a record, in key order
+    CURRENT      a record, in key order
     PAST         a version at or below the compaction revision that a read may still need, in key order
     EVENTS       a change above the compaction revision, in order: only the key if the change is that key's current
                  record, [key, revision] for a delete, otherwise the whole superseded version
     LEASES       [id, ttl_ms, deadline_ms, private, owner, generation, number of keys], by id
     LEASE_KEYS   a key: the sorted keys of the first lease, then those of the second, …
     ORIGINS      [node id, boot epoch, batch seq], by node
-    SESSIONS     [client id or [public key, client id], used_ms, floor, number of results], ordered by the last write, the oldest first
+    SESSIONS     [client id or [public key, client id], used_ms, low-water mark, number of results], least recently
+                 used first
     RESULTS      [serial, status, revision, fields]: those of the first session by serial, then those of the second, …
 
 From feature level 3 on, these follow:
@@ -21,9 +22,10 @@ From feature level 3 on, these follow:
     ALARMS       [member id, kind], sorted
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
-    CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
-                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the sorted ids
-                 of the unconfirmed members, whether user records are copied, and the oldest readable revision
+    CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members,
+                 the members' [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the
+                 sorted ids of the unconfirmed members, whether user records are copied, and the oldest readable
+                 revision
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
@@ -49,7 +51,7 @@ from danube_raft.wire.byte_key import AnyKey
 
 FORMAT = 1
 
-PRESENT: Final = 0
+CURRENT: Final = 0
 PAST: Final = 1
 EVENTS: Final = 2
 LEASES: Final = 3
@@ -101,7 +103,7 @@ class SnapshotHeader(NamedTuple):
     next_lease_id: int
     state_bytes: int
     event_bytes: int
-    kept_bytes: int
+    cached_result_bytes: int
     feature_level: int
     counts: tuple[int, ...]
     etcd_urls: tuple[tuple[int, str], ...] = ()
@@ -115,7 +117,7 @@ def encode(machine: Machine) -> Iterator[bytes]:
     The machine may apply entries while the caller consumes the chunks, because everything mutable is copied before this
     function returns. The copy takes about 0.5 s per million records.
     """
-    sections = _sections(machine)
+    sections = _collect_sections(machine)
     history = machine.history
     header = SnapshotHeader(
         machine.applied_index,
@@ -127,30 +129,33 @@ def encode(machine: Machine) -> Iterator[bytes]:
         machine.leases.next_id,
         history.state_bytes,
         history.event_bytes,
-        machine.sessions.kept_bytes,
+        machine.sessions.cached_bytes,
         machine.feature_level,
         tuple(map(len, sections)),
         tuple(sorted(machine.etcd_urls.items())),
     )
     packed = codec.pack(header if machine.etcd_urls and machine.feature_level < 3 else header[:-1])
-    return _chunks(bytes((FORMAT,)) + packed, sections)
+    return _encode_chunks(bytes((FORMAT,)) + packed, sections)
 
 
-def _sections(machine: Machine) -> list[list[Any]]:
+def _collect_sections(machine: Machine) -> list[list[Any]]:
     """The items of each section, in the order of the section numbers."""
-    history, leases, sessions = machine.history, machine.leases.all(), list(machine.sessions.each())
+    history, leases, sessions = machine.history, machine.leases.all(), list(machine.sessions.export())
     records, compaction_revision = history.records, history.compaction_revision
     accounts = machine.users.accounts
-    oldest = [(key, chain[0]) for key, chain in history.chains.items()]
-    level_4_items = sorted(machine.unconfirmed), machine.copies_users, history.oldest_revision
+    oldest_versions = [(key, chain[0]) for key, chain in history.chains.items()]
+    level_4_items = sorted(machine.unconfirmed_members), machine.has_user_copies, history.oldest_revision
     sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],
-        [first for _, first in sorted(oldest) if first[MOD_REVISION] <= compaction_revision],
-        [_event(event, records) for event in history.events],
-        [(x.id, x.ttl_ms, x.deadline_ms, x.private, x.owner, x.generation, len(x.keys)) for x in leases],
+        [version for _, version in sorted(oldest_versions) if version[MOD_REVISION] <= compaction_revision],
+        [_encode_event(event, records) for event in history.events],
+        [
+            (lease.id, lease.ttl_ms, lease.deadline_ms, lease.private, lease.owner, lease.generation, len(lease.keys))
+            for lease in leases
+        ],
         [key for lease in leases for key in sorted(lease.keys)],
-        [(node, boot, seq) for node, (boot, seq) in sorted(machine.origins.items())],
-        [(client_id, used_ms, floor, len(results)) for client_id, used_ms, floor, results in sessions],
+        [(node, boot_epoch, seq) for node, (boot_epoch, seq) in sorted(machine.origins.items())],
+        [(client_id, used_ms, low_water, len(results)) for client_id, used_ms, low_water, results in sessions],
         [(serial, *result) for *_, results in sessions for serial, result in sorted(results.items())],
         list(machine.alarms.active),
         [(name, *account) for name, account in sorted(accounts.by_name.items())],
@@ -158,7 +163,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
         [
             accounts.is_enabled,
             accounts.revision,
-            sorted(accounts.exposed),
+            sorted(accounts.exposed_members),
             sorted(machine.etcd_urls.items()),
             machine.wall_ms,
             *(level_4_items if machine.feature_level >= 4 else ()),
@@ -172,16 +177,16 @@ def section_count(feature_level: int) -> int:
     return ALARMS if feature_level < 3 else len(SECTIONS)
 
 
-def _event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[Any, ...]:
+def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[Any, ...]:
     if event[VALUE] is None:
         return event[KEY], event[MOD_REVISION]
     return event[KEY] if records.get(event[KEY]) is event else event
 
 
-def _chunks(start: bytes, sections: list[list[Any]]) -> Iterator[bytes]:
-    chunk, size = [start], len(start)
+def _encode_chunks(preamble: bytes, sections: list[list[Any]]) -> Iterator[bytes]:
+    chunk, size = [preamble], len(preamble)
     for section, items in enumerate(sections):
-        for block in _blocks(section, items):
+        for block in _encode_blocks(section, items):
             chunk.append(block)
             size += len(block)
             if size >= CHUNK_BYTES:
@@ -191,7 +196,7 @@ def _chunks(start: bytes, sections: list[list[Any]]) -> Iterator[bytes]:
         yield b"".join(chunk)
 
 
-def _blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
+def _encode_blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
     """The packed blocks of a section."""
     pack = codec.packer()
     size = 0
@@ -199,15 +204,15 @@ def _blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
     for item in items:
         packed = pack(item)
         if block and (size + len(packed) > BLOCK_BYTES or len(block) == BLOCK_ITEMS):
-            yield _join(section, block)
+            yield _pack_block(section, block)
             block, size = [], 0
         block.append(packed)
         size += len(packed)
     if block:
-        yield _join(section, block)
+        yield _pack_block(section, block)
 
 
-def _join(section: int, block: list[bytes]) -> bytes:
+def _pack_block(section: int, block: list[bytes]) -> bytes:
     assert len(block) > 1 or len(block[0]) <= MAX_ITEM_BYTES, "the item is larger than any message"
     head = (codec.array_header(2), codec.pack(section), codec.array_header(len(block)))
     return b"".join((*head, *block))

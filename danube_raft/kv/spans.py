@@ -11,16 +11,16 @@ from danube_raft.wire.byte_key import AnyKey, prefix_end
 Span: TypeAlias = tuple[AnyKey, AnyKey | None]
 
 
-def span_of_prefix(prefix: AnyKey, start: AnyKey | None = None, end: AnyKey | None = None) -> Span:
+def prefix_span(prefix: AnyKey, start: AnyKey | None = None, end: AnyKey | None = None) -> Span:
     """Return the span of the keys that start with `prefix` and are in [start, end)."""
-    return max(prefix, start or ""), lower_end(prefix_end(prefix), end)
+    return max(prefix, start or ""), min_end(prefix_end(prefix), end)
 
 
-def lower_end(one: AnyKey | None, other: AnyKey | None) -> AnyKey | None:
+def min_end(first: AnyKey | None, second: AnyKey | None) -> AnyKey | None:
     """Return the lower of two range ends."""
-    if one is None or other is None:
-        return other if one is None else one
-    return min(one, other)
+    if first is None or second is None:
+        return second if first is None else first
+    return min(first, second)
 
 
 def contains(span: Span, key: AnyKey) -> bool:
@@ -29,17 +29,17 @@ def contains(span: Span, key: AnyKey) -> bool:
     return start <= key and (end is None or key < end)
 
 
-def overlap(spans: Iterable[Span], other: Span) -> list[Span]:
-    """Return the intersection of `other` with the union of `spans`, as sorted, disjoint spans."""
-    found: list[Span] = []
+def intersect(spans: Iterable[Span], window: Span) -> list[Span]:
+    """Return the intersection of `window` with the union of `spans`, as sorted, disjoint spans."""
+    merged: list[Span] = []
     for start, end in sorted(
-        [(max(start, other[0]), lower_end(end, other[1])) for start, end in spans], key=itemgetter(0)
+        [(max(start, window[0]), min_end(end, window[1])) for start, end in spans], key=itemgetter(0)
     ):
         if end is not None and end <= start:
             continue
-        if found and (found[-1][1] is None or start <= found[-1][1]):
-            before, last = found[-1]
-            found[-1] = before, None if last is None or end is None else max(last, end)
+        if merged and (merged[-1][1] is None or start <= merged[-1][1]):
+            previous_start, previous_end = merged[-1]
+            merged[-1] = previous_start, None if previous_end is None or end is None else max(previous_end, end)
         else:
-            found.append((start, end))
-    return found
+            merged.append((start, end))
+    return merged

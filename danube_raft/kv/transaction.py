@@ -14,8 +14,8 @@ from operator import itemgetter
 from typing import Any, ClassVar
 
 from danube_raft.errors import InvalidArgument, RequestTooLarge
-from danube_raft.kv.counts import count_at
-from danube_raft.kv.history import PROGRESS_KEYS, History
+from danube_raft.kv.counts import count_keys_at
+from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import (
     CREATE_REVISION,
@@ -25,20 +25,20 @@ from danube_raft.kv.record import (
     VALUE,
     VERSION,
     Record,
-    successor,
+    next_version,
     wire_bytes,
     without_value,
 )
-from danube_raft.kv.reserved import readable, reserved_at
-from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, RESERVED_KEY, TOO_MUCH_READ
-from danube_raft.kv.spans import Span, contains, overlap, span_of_prefix
+from danube_raft.kv.reserved import client_view, reserved_keys_at
+from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
+from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import level_2
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
 from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, full, iter_steps
 
-_PLACES = {
+_FIELD_POSITIONS = {
     "key": KEY,
     "value": VALUE,
     "version": VERSION,
@@ -60,11 +60,15 @@ def read_limits(feature_level: int) -> tuple[int, int]:
     return MAX_READ_RECORDS, MAX_READ_BYTES
 
 
-def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
+def estimate_visited_records(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
     """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
     steps = list(iter_steps(*branches))
-    compared = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
-    spans = [(each[2], each[3] or None) for each in compared if len(each) > SHORT and each[3] is not None]
+    all_conditions = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
+    spans = [
+        (condition[2], condition[3] or None)
+        for condition in all_conditions
+        if len(condition) > SHORT and condition[3] is not None
+    ]
     counts = [history.count(*span) for span in spans]
     for step in steps:
         if step[0] in ("delete_range", "delete_prefix") and len(steps) > 1:
@@ -76,9 +80,9 @@ def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step
             _, prefix, limit, _, start, end, revision, order, _, *filters = full(step)[:13]
             if start is not None and end == next_key(start):
                 continue
-            count = history.count(*span_of_prefix(prefix, start, end))
+            count = history.count(*prefix_span(prefix, start, end))
             if revision is not None:
-                count += len(history.events) - history.position(revision)
+                count += len(history.events) - history.event_position(revision)
             elif limit is not None and order == "key" and not any(filters):
                 count = min(count, limit + 1)
             counts.append(count)
@@ -87,27 +91,27 @@ def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step
     return min(sum(counts), MAX_READ_RECORDS) if counts else None
 
 
-def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
+def allocate_id_block(counter: Record | None, count: int) -> tuple[int, bytes]:
     """Return the first of `count` new IDs and the counter's new value. Raises InvalidArgument if too few are left.
 
     A counter is a replicated record. If it lived in the leader's memory, the next leader would allocate the same IDs.
     """
     # The value is always a number, because no other command may write a counter.
-    last = 0 if counter is None else int(counter[VALUE] or 0)
-    if last + count > MAX_INTEGER:
-        raise InvalidArgument(details=MAX_INTEGER - last)
-    return last + 1, b"%d" % (last + count)
+    last_id = 0 if counter is None else int(counter[VALUE] or 0)
+    if last_id + count > MAX_INTEGER:
+        raise InvalidArgument(details=MAX_INTEGER - last_id)
+    return last_id + 1, b"%d" % (last_id + count)
 
 
-def _holds(record: Record | None, field: str, relation: str, expected: Any) -> bool:
+def _satisfies(record: Record | None, field: str, relation: str, expected: Any) -> bool:
     """Whether a record satisfies a condition. An absent key has no value, and zero in all other fields."""
     if record is None and field == "value":
         return False
-    found: Any = 0 if record is None else record[_PLACES[field]]
+    actual: Any = 0 if record is None else record[_FIELD_POSITIONS[field]]
     if field == "lease":
         # Flipping the sign bit orders the IDs as etcd's signed ones.
-        found, expected = found ^ FIRST_NEGATIVE_LEASE, expected ^ FIRST_NEGATIVE_LEASE
-    return RELATIONS[relation](found, expected)
+        actual, expected = actual ^ FIRST_NEGATIVE_LEASE, expected ^ FIRST_NEGATIVE_LEASE
+    return RELATIONS[relation](actual, expected)
 
 
 class Draft:
@@ -118,62 +122,62 @@ class Draft:
         """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
         self.leases: list[int] = []
         """The leases that the steps attach keys to."""
-        self._spans: list[Span] = []
+        self._deleted_spans: list[Span] = []
         """The deleted spans, sorted and disjoint. Their keys are enumerated only at the end, so that a rejected
         transaction costs no more than its read limit, however many keys it would delete."""
-        self._new: list[AnyKey] = []
+        self._created_keys: list[AnyKey] = []
         """Keys that the transaction creates."""
         self._history = history
         self._records = history.records
         self._feature_level = feature_level
-        self._reserved = reserved_at(feature_level)
+        self._reserved = reserved_keys_at(feature_level)
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
         self._max_records, self._max_bytes = read_limits(feature_level)
-        self.records_spent = self.bytes_spent = 0
-        self._progress_at = PROGRESS_KEYS
+        self.records_visited = self.bytes_returned = 0
+        self._next_progress_at = PROGRESS_INTERVAL_KEYS
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
-    def hold(self, conditions: Iterable[Step]) -> bool:
+    def evaluate_conditions(self, conditions: Iterable[Step]) -> bool:
         """Whether the state before the transaction satisfies all conditions."""
-        return all(map(self._hold, conditions))
+        return all(map(self._evaluate_condition, conditions))
 
-    def _hold(self, condition: Step) -> bool:
+    def _evaluate_condition(self, condition: Step) -> bool:
         if len(condition) == SHORT:
             field, key, expected = condition
             if field == EMPTY:
                 return (next(self._history.keys(*prefix_range(key)), None) is None) is expected
             record = self._records.get(key)
-            return (record is not None) is expected if field == EXISTS else _holds(record, field, EQUAL, expected)
+            return (record is not None) is expected if field == EXISTS else _satisfies(record, field, EQUAL, expected)
         field, relation, key, end, expected = condition
         if end is None:
             return (
-                self._hold((field, key, expected))
+                self._evaluate_condition((field, key, expected))
                 if relation == EQUAL
-                else _holds(self._records.get(key), field, relation, expected)
+                else _satisfies(self._records.get(key), field, relation, expected)
             )
-        found = None
-        for found in self._history.keys(key, end or None):
-            self._spend(0)
-            if not _holds(self._records[found], field, relation, expected):
+        range_key = None
+        for range_key in self._history.keys(key, end or None):
+            self._charge(0)
+            if not _satisfies(self._records[range_key], field, relation, expected):
                 return False
-        return found is not None or _holds(None, field, relation, expected)
+        return range_key is not None or _satisfies(None, field, relation, expected)
 
-    def take(self, steps: Iterable[Step]) -> tuple[Any, ...]:
+    def execute_steps(self, steps: Iterable[Step]) -> tuple[Any, ...]:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
-        return tuple([self._STEPS[step[0]](self, *full(step)[1:]) for step in steps])
+        return tuple([self._STEP_HANDLERS[step[0]](self, *full(step)[1:]) for step in steps])
 
-    def nested(
+    def execute_txn(
         self, conditions: tuple[Step, ...], then: tuple[Step, ...], otherwise: tuple[Step, ...]
     ) -> tuple[Any, ...]:
         """Evaluate one of two branches. Returns whether the conditions held, and the results of the steps."""
-        held = self.hold(conditions)
-        return held, self.take(then if held else otherwise)
+        succeeded = self.evaluate_conditions(conditions)
+        return succeeded, self.execute_steps(then if succeeded else otherwise)
 
     def deleted_keys(self, change: AnyKey | Span) -> Sequence[AnyKey]:
         """Return the keys that an item of `changes` deletes. All earlier items must already be applied."""
         if isinstance(change, tuple):
-            return self._reserved.other_keys(self._history, *change)
+            return self._reserved.unreserved_keys(self._history, *change)
         return (change,) if change in self._records else ()
 
     # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
@@ -181,75 +185,75 @@ class Draft:
     def _put(
         self, key: AnyKey, value: bytes, prev: bool, lease: int, keep_value: bool, keep_lease: bool
     ) -> tuple[Any, ...]:
-        self._check_free(key)
+        self._check_not_reserved(key)
         if lease and not keep_lease:
             self.leases.append(lease)
         if keep_value or keep_lease:
-            present = self._records.get(key)
-            if present is None or present[VALUE] is None:
+            current = self._records.get(key)
+            if current is None or current[VALUE] is None:
                 raise InvalidArgument(details=NO_SUCH_KEY)
-            value = present[VALUE] if keep_value else value
-            lease = present[LEASE] if keep_lease else lease
+            value = current[VALUE] if keep_value else value
+            lease = current[LEASE] if keep_lease else lease
         old, record = self._write(key, value, lease)
-        return self._revision, record[VERSION], self._returned(old) if prev and old is not None else None
+        return self._revision, record[VERSION], self._charge_and_render(old) if prev and old is not None else None
 
     def _delete(self, key: AnyKey, prev: bool) -> tuple[Any, ...]:
-        self._check_free(key)
-        old = self._present(key)
+        self._check_not_reserved(key)
+        old = self._current_record(key)
         if old is None:
             return 0, None
         self.changes[key] = None
-        return 1, self._returned(old) if prev and old is not None else None
+        return 1, self._charge_and_render(old) if prev and old is not None else None
 
     def _delete_prefix(self, prefix: AnyKey) -> tuple[Any, ...]:
         return (self._delete_span(prefix_range(prefix)),)
 
     def _delete_range(self, start: AnyKey, end: AnyKey | None, prev: bool) -> tuple[Any, ...]:
         span = start, end
-        old = tuple(self._free_records(span)) if prev else None
+        old = tuple(self._deletable_records(span)) if prev else None
         return self._delete_span(span), old
 
-    def _free_records(self, span: Span) -> Iterator[Record]:
+    def _deletable_records(self, span: Span) -> Iterator[Record]:
         """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
-        for record in self._records_in(span):
+        for record in self._iter_records(span):
             if self._is_reserved(record[KEY]):
-                self._spend(0)
+                self._charge(0)
             else:
-                yield self._returned(record)
+                yield self._charge_and_render(record)
 
     def _delete_span(self, span: Span) -> int:
         """Record the deletion of a span, and return the number of keys that it deletes."""
-        self._spend_on_changes()
-        count = self._reserved.other_count(self._history, *span) - self._deleted_in(span)
+        self._charge_for_changes()
+        count = self._reserved.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
-        self._spans = overlap([*self._spans, span], ("", None))
+        self._deleted_spans = intersect([*self._deleted_spans, span], ("", None))
         return count
 
-    def _deleted_in(self, span: Span) -> int:
+    def _count_deleted(self, span: Span) -> int:
         """How many keys in this span the earlier steps delete."""
         if not self.changes:
             return 0
-        parts = overlap(self._spans, span)
+        parts = intersect(self._deleted_spans, span)
         if self._feature_level >= 3:
-            self._spend(0, _RECORDS_PER_SPAN * len(parts) + len(self._spans) // _RECORDS_PER_SPAN)
-        count = sum([self._reserved.other_count(self._history, *part) for part in parts])
+            self._charge(0, _RECORDS_PER_SPAN * len(parts) + len(self._deleted_spans) // _RECORDS_PER_SPAN)
+        count = sum([self._reserved.count_unreserved(self._history, *part) for part in parts])
         for key, record in self.changes.items():
             if record is None and not isinstance(key, tuple) and contains(span, key):
-                count += not self._in_deleted_span(key)
+                count += not self._is_in_deleted_span(key)
         return count
 
     def _allocate_id(self, counter: str, count: int) -> tuple[Any, ...]:
-        key, mark = COUNTERS_PREFIX + counter, self._reserved.mark_of(counter)
+        key, mark = COUNTERS_PREFIX + counter, self._reserved.mark_key(counter)
         old = self._records.get(key)
         if mark is not None and mark not in self._records:
             if old is not None or self.changes.get(key) is not None:
                 raise InvalidArgument(details=NO_COUNTER)
             self._write(mark, b"", 0)
-        first, value = next_block(old, count)
+        first_id, value = allocate_id_block(old, count)
         self._write(key, value, 0)
-        return (first,)
+        return (first_id,)
 
-    def _check_free(self, key: AnyKey) -> None:
+    def _check_not_reserved(self, key: AnyKey) -> None:
         if self._is_reserved(key):
             raise InvalidArgument(details=RESERVED_KEY)
 
@@ -258,121 +262,121 @@ class Draft:
         return self._reserved.covers(self._history, key) or (
             isinstance(key, str)
             and key.startswith(COUNTERS_PREFIX)
-            and self._reserved.mark_of(key.removeprefix(COUNTERS_PREFIX)) in self.changes
+            and self._reserved.mark_key(key.removeprefix(COUNTERS_PREFIX)) in self.changes
         )
 
     def _write(self, key: AnyKey, value: bytes, lease: int) -> tuple[Record | None, Record]:
         old = self._records.get(key)
         if old is None:
-            self._new.append(key)
-        record = self.changes[key] = successor(old, key, value, self._revision, lease, self._wall_ms)
+            self._created_keys.append(key)
+        record = self.changes[key] = next_version(old, key, value, self._revision, lease, self._wall_ms)
         return old, record
 
     # ---------------------------------------------------------------- reading
 
     def _get(self, key: AnyKey) -> tuple[Any, ...]:
-        record = self._present(key)
-        return (None if record is None else self._returned(record),)
+        record = self._current_record(key)
+        return (None if record is None else self._charge_and_render(record),)
 
     def _range(
-        self, prefix: AnyKey, limit: int | None, keys_only: bool, start: AnyKey | None, end: AnyKey | None, revision: int | None,
-        order: str, descending: bool, min_mod: int, max_mod: int | None, min_create: int, max_create: int | None, total: bool,
-        watchable: bool,
+        self, prefix: AnyKey, limit: int | None, keys_only: bool, start: AnyKey | None, end: AnyKey | None,
+        revision: int | None, order: str, descending: bool, min_mod: int, max_mod: int | None, min_create: int,
+        max_create: int | None, total: bool, watchable: bool,
     ) -> tuple[Any, ...]:  # fmt: skip
         if revision is not None and self._feature_level >= 4:
             self._history.check_revision(revision, watchable)
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
             self._history.check_uncompacted(revision, watchable)
-        self._spend_on_changes()
-        span = span_of_prefix(prefix, start, end)
+        self._charge_for_changes()
+        span = prefix_span(prefix, start, end)
         by_key, more = order == "key", False
-        found: list[Record] = []
-        for record in self._records_in(span, revision, descending and by_key):
+        records: list[Record] = []
+        for record in self._iter_records(span, revision, descending and by_key):
             if not (
                 min_mod <= record[MOD_REVISION] <= (max_mod or MAX_INTEGER)
                 and min_create <= record[CREATE_REVISION] <= (max_create or MAX_INTEGER)
             ):
-                self._spend(0)
-            elif by_key and len(found) == limit:
+                self._charge(0)
+            elif by_key and len(records) == limit:
                 more = True
                 break
             elif by_key:
-                found.append(self._returned(without_value(record) if keys_only else record))
+                records.append(self._charge_and_render(without_value(record) if keys_only else record))
             else:
-                self._spend(0)
-                found.append(record)
+                self._charge(0)
+                records.append(record)
         if not by_key:
-            found.sort(key=itemgetter(_PLACES[order]), reverse=descending)
-            more = limit is not None and len(found) > limit
-            found = [without_value(record) if keys_only else self._readable(record) for record in found[:limit]]
-            self._spend(sum(map(wire_bytes, found)), 0)
-        return (tuple(found), more, self._count(span, revision)) if total else (tuple(found), more)
+            records.sort(key=itemgetter(_FIELD_POSITIONS[order]), reverse=descending)
+            more = limit is not None and len(records) > limit
+            records = [without_value(record) if keys_only else self._client_view(record) for record in records[:limit]]
+            self._charge(sum(map(wire_bytes, records)), 0)
+        return (tuple(records), more, self._count(span, revision)) if total else (tuple(records), more)
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""
         if revision is None:
-            new = sum([contains(span, key) for key in self._new])
-            return self._history.count(*span) + new - self._deleted_in(span)
+            created_count = sum([contains(span, key) for key in self._created_keys])
+            return self._history.count(*span) + created_count - self._count_deleted(span)
         count = 0
-        for _ in self._records_in(span, revision):
-            self._spend(0)
+        for _ in self._iter_records(span, revision):
+            self._charge(0)
             count += 1
         return count
 
-    def _present(self, key: AnyKey) -> Record | None:
+    def _current_record(self, key: AnyKey) -> Record | None:
         """Return a key's record as modified by the earlier steps."""
         if key in self.changes:
             return self.changes[key]
-        if self._spans and self._in_deleted_span(key) and not self._reserved.covers(self._history, key):
+        if self._deleted_spans and self._is_in_deleted_span(key) and not self._reserved.covers(self._history, key):
             return None
         return self._records.get(key)
 
-    def _in_deleted_span(self, key: AnyKey) -> bool:
-        after = bisect_right(self._spans, key, key=itemgetter(0))
-        return after > 0 and contains(self._spans[after - 1], key)
+    def _is_in_deleted_span(self, key: AnyKey) -> bool:
+        position = bisect_right(self._deleted_spans, key, key=itemgetter(0))
+        return position > 0 and contains(self._deleted_spans[position - 1], key)
 
-    def _records_in(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
+    def _iter_records(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
         """Yield a span's records in key order, as modified by the earlier steps or at a past revision."""
         history = self._history
-        found: Iterable[Record | None]
+        records: Iterable[Record | None]
         if revision is None:
             keys = history.keys(*span, reverse)
-            new = sorted([key for key in self._new if contains(span, key)], reverse=reverse)
-            found = map(self._present, merge(keys, new, reverse=reverse) if new else keys)
+            created_keys = sorted([key for key in self._created_keys if contains(span, key)], reverse=reverse)
+            records = map(self._current_record, merge(keys, created_keys, reverse=reverse) if created_keys else keys)
         else:
-            found = (history.at(key, revision) for key in history.past_keys(*span, reverse))
-        for record in found:
+            records = (history.record_at(key, revision) for key in history.retained_keys(*span, reverse))
+        for record in records:
             if record is None:
                 # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
-                self._spend(0)
+                self._charge(0)
             else:
                 yield record
 
-    def _returned(self, record: Record) -> Record:
+    def _charge_and_render(self, record: Record) -> Record:
         """Prepare a record for a result, and charge it to the read limit."""
-        self._spend(wire_bytes(record))
-        return self._readable(record)
+        self._charge(wire_bytes(record))
+        return self._client_view(record)
 
-    def _readable(self, record: Record) -> Record:
-        """Apply `readable` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
-        return record if record[VALUE] or self._feature_level < 3 else readable(self._history, record)
+    def _client_view(self, record: Record) -> Record:
+        """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
+        return record if record[VALUE] or self._feature_level < 3 else client_view(self._history, record)
 
-    def _spend_on_changes(self) -> None:
+    def _charge_for_changes(self) -> None:
         if self._feature_level >= 3:
-            self._spend(0, len(self.changes) // _CHANGES_PER_RECORD)
+            self._charge(0, len(self.changes) // _CHANGES_PER_RECORD)
 
-    def _spend(self, size: int, records: int = 1) -> None:
+    def _charge(self, size: int, records: int = 1) -> None:
         """Charge a read to the transaction's limits. Raises RequestTooLarge if a limit is exceeded."""
-        self.records_spent += records
-        self.bytes_spent += size
-        if self.records_spent > self._progress_at:
-            self._progress_at = self.records_spent + PROGRESS_KEYS
-            self._history.progress()
-        if self.records_spent > self._max_records or self.bytes_spent > self._max_bytes:
-            raise RequestTooLarge(TOO_MUCH_READ)
+        self.records_visited += records
+        self.bytes_returned += size
+        if self.records_visited > self._next_progress_at:
+            self._next_progress_at = self.records_visited + PROGRESS_INTERVAL_KEYS
+            self._history.report_progress()
+        if self.records_visited > self._max_records or self.bytes_returned > self._max_bytes:
+            raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
-    _STEPS: ClassVar[dict[str, Callable[..., tuple[Any, ...]]]] = {
+    _STEP_HANDLERS: ClassVar[dict[str, Callable[..., tuple[Any, ...]]]] = {
         "put": _put,
         "delete": _delete,
         "delete_prefix": _delete_prefix,
@@ -380,7 +384,7 @@ class Draft:
         "allocate_id": _allocate_id,
         "get": _get,
         "range": _range,
-        TXN: nested,
+        TXN: execute_txn,
     }
     """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
@@ -393,6 +397,6 @@ class ReadDraft(Draft):
         self._max_count_keys = max_count_keys
 
     def _count(self, span: Span, revision: int | None) -> int:
-        count, work = count_at(self._history, span, revision or self._history.revision, self._max_count_keys)
-        self._spend(0, work)
+        count, work = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)
+        self._charge(0, work)
         return super()._count(span, revision) if count is None else count

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from danube_raft.kv.history import History
-from danube_raft.kv.record import LEASE, MOD_REVISION, VALUE, successor
+from danube_raft.kv.record import LEASE, MOD_REVISION, VALUE, next_version
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey
 
@@ -43,11 +43,11 @@ def create_copies(history: History, names: Iterable[str], wall_ms: int) -> int:
     Each record is rewritten in that revision too, so that its copy is not newer.
     """
     revision = history.revision + 1
-    free = [name for name in sorted(names) if USER_COPIES_PREFIX + name not in history.records]
-    for name in free:
+    uncopied_names = [name for name in sorted(names) if USER_COPIES_PREFIX + name not in history.records]
+    for name in uncopied_names:
         record = history.records[USERS_PREFIX + name]
         value = record[VALUE]
         assert value is not None
-        history.put(record, successor(record, USERS_PREFIX + name, value, revision, 0, wall_ms))
-        history.put(None, successor(None, USER_COPIES_PREFIX + name, value, revision, 0, wall_ms))
-    return len(free)
+        history.put(record, next_version(record, USERS_PREFIX + name, value, revision, 0, wall_ms))
+        history.put(None, next_version(None, USER_COPIES_PREFIX + name, value, revision, 0, wall_ms))
+    return len(uncopied_names)

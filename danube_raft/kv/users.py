@@ -23,7 +23,7 @@ from danube_raft.errors import InvalidArgument, PermissionDenied, Unauthenticate
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import NO_USER, Account, Accounts
 from danube_raft.kv.history import History
-from danube_raft.kv.permissions import Rights
+from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.record import VALUE
 from danube_raft.wire import permissions
 from danube_raft.wire.byte_key import AnyKey, prefix_range
@@ -32,7 +32,7 @@ from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import RequiredPermission
 
-HOLDER_HAS_KEY = "holder has key"
+OWNER_HAS_KEY = "holder has key"
 KEY_IN_USE = "key in use"
 TOO_MANY_USERS = "too many users"
 TOO_MANY_KEYS = "too many keys"
@@ -40,8 +40,8 @@ NO_CREDENTIALS = "no credentials"
 INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
-LOGIN = "~t"
-"""The prefix of `key_of_login`."""
+LOGIN_KEY_PREFIX = "~t"
+"""The prefix of `login_key`."""
 
 
 def key_of_user(name: str) -> str:
@@ -53,19 +53,19 @@ def key_of_user(name: str) -> str:
     return "~" + hashlib.blake2b(name.encode(), digest_size=20).hexdigest()[1:]
 
 
-def key_of_login(name: str, account: Account) -> str:
+def login_key(name: str, account: Account) -> str:
     """Return the placeholder public key of a user who has logged in with a password.
 
     It changes with each password, which invalidates the user's tokens and any writes still in flight.
     """
-    return LOGIN + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
+    return LOGIN_KEY_PREFIX + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
 
 
-def why_unknown(key: str) -> str | None:
+def unauthenticated_details(key: str) -> str | None:
     """The details of the error Unauthenticated for a credential that is not in the index."""
     if key == ANONYMOUS:
         return NO_CREDENTIALS
-    return INVALID_TOKEN if key.startswith(LOGIN) else None
+    return INVALID_TOKEN if key.startswith(LOGIN_KEY_PREFIX) else None
 
 
 class User(NamedTuple):
@@ -84,26 +84,26 @@ class User(NamedTuple):
     @classmethod
     def from_json(cls, value: bytes) -> User:
         """Decode the value of a record."""
-        found = json.loads(value)
-        return cls(found["admin"], found["keys"], tuple(found["read"]), tuple(found["write"]))
+        fields = json.loads(value)
+        return cls(fields["admin"], fields["keys"], tuple(fields["read"]), tuple(fields["write"]))
 
 
-class Holder(NamedTuple):
+class UserCredential(NamedTuple):
     """One credential of a user, and what it permits."""
 
     user: str
-    name: str
+    key_owner: str
     """The owner of an access key; empty for a certificate or a token."""
-    rights: Rights
-    follows_etcd: bool = False
+    permissions: EffectivePermissions
+    has_etcd_lease_rules: bool = False
     """Whether etcd's rules for leases apply (`lease_access.py`): a certificate or a token, from feature level 3 on."""
 
-    def lacks(self, op: str, arguments: tuple[Any, ...]) -> RequiredPermission | None:
+    def find_missing_permission(self, op: str, arguments: tuple[Any, ...]) -> RequiredPermission | None:
         """Return the first permission that a client operation requires and this credential lacks, or None."""
         operation = OPERATIONS[op]
-        if self.rights.admin and operation.kind != INTERNAL:
+        if self.permissions.admin and operation.kind != INTERNAL:
             return None
-        return self.rights.lacks(operation.needs(arguments), self.follows_etcd)
+        return self.permissions.find_missing(operation.needs(arguments), self.has_etcd_lease_rules)
 
 
 class Users:
@@ -113,17 +113,17 @@ class Users:
         self.by_name: dict[str, User] = {}
         """The users that have a record."""
         self.accounts = Accounts(self.by_name)
-        self.by_key: dict[str, Holder] = {}
-        """Credentials by public key, `key_of_user`, `key_of_login` or ANONYMOUS."""
-        self.changes = 0
+        self.by_key: dict[str, UserCredential] = {}
+        """Credentials by public key, `key_of_user`, `login_key` or ANONYMOUS."""
+        self.change_count = 0
         """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
         self._has_roles = False
-        self._keys_of: dict[str, list[str]] = {}
+        self._keys_by_user: dict[str, list[str]] = {}
         """Each user's entries in `by_key`."""
-        self._index(())
+        self._reindex(())
 
     @classmethod
-    def of(cls, history: History, prefix: str) -> Users:
+    def from_history(cls, history: History, prefix: str) -> Users:
         """Build the users from the current records under `prefix`."""
         users = cls()
         for key in history.keys(*prefix_range(prefix)):
@@ -132,11 +132,11 @@ class Users:
             users.replace(str(key).removeprefix(prefix), User.from_json(value))
         return users
 
-    def use_accounts(self, accounts: Accounts) -> None:
+    def attach_accounts(self, accounts: Accounts) -> None:
         """Add accounts and roles, when the state reaches feature level 3 or is loaded at that level."""
-        accounts.recorded = self.by_name
+        accounts.users_with_record = self.by_name
         self.accounts, self._has_roles = accounts, True
-        self._index(self.names())
+        self._reindex(self.names())
 
     def names(self) -> list[str]:
         """The names of all users, sorted."""
@@ -148,39 +148,43 @@ class Users:
             self.by_name.pop(name, None)
         else:
             self.by_name[name] = user
-        self._index((name,))
+        self._reindex((name,))
 
     def change_accounts(self, op: str, arguments: tuple[Any, ...]) -> None:
         """Apply one of `Accounts.COMMANDS`. Raises InvalidArgument."""
-        self._index(Accounts.COMMANDS[op](self.accounts, *arguments))
+        self._reindex(Accounts.COMMANDS[op](self.accounts, *arguments))
 
-    def _index(self, names: Iterable[str]) -> None:
-        self.changes += 1
+    def _reindex(self, names: Iterable[str]) -> None:
+        self.change_count += 1
         if self.accounts.is_enabled:
             self.by_key.pop(ANONYMOUS, None)
         else:
-            self.by_key[ANONYMOUS] = Holder("", "", Rights(admin=True))
+            self.by_key[ANONYMOUS] = UserCredential("", "", EffectivePermissions(admin=True))
         for name in names:
-            for key in self._keys_of.pop(name, ()):
+            for key in self._keys_by_user.pop(name, ()):
                 del self.by_key[key]
             if name in self.by_name or name in self.accounts.by_name:
-                holders = self._holders(name)
-                self.by_key.update(holders)
-                self._keys_of[name] = list(holders)
+                credentials = self._build_credentials(name)
+                self.by_key.update(credentials)
+                self._keys_by_user[name] = list(credentials)
 
-    def _holders(self, name: str) -> dict[str, Holder]:
+    def _build_credentials(self, name: str) -> dict[str, UserCredential]:
         user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())
         roles = {role: self.accounts.roles.get(role, ()) for role in account.roles}
-        rights = Rights(user.admin, user.read, user.write, roles if self._has_roles else None)
-        holders = {key: Holder(name, holder, rights) for holder, key in user.keys.items()}
-        holders[key_of_user(name)] = Holder(name, "", rights, self._has_roles)
+        effective_permissions = EffectivePermissions(
+            user.admin, user.read, user.write, roles if self._has_roles else None
+        )
+        credentials = {
+            key: UserCredential(name, key_owner, effective_permissions) for key_owner, key in user.keys.items()
+        }
+        credentials[key_of_user(name)] = UserCredential(name, "", effective_permissions, self._has_roles)
         if account.password_hash:
-            holders[key_of_login(name, account)] = holders[key_of_user(name)]
-        return holders
+            credentials[login_key(name, account)] = credentials[key_of_user(name)]
+        return credentials
 
     # ---------------------------------------------------------------- changes
 
-    def with_rights(self, name: str, read: tuple[str, ...], write: tuple[str, ...], admin: bool) -> User:
+    def with_permissions(self, name: str, read: tuple[str, ...], write: tuple[str, ...], admin: bool) -> User:
         """Return the user with these permissions, keeping any existing access keys. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
@@ -189,39 +193,42 @@ class Users:
             user = User()
         return user._replace(admin=admin, read=read, write=write)
 
-    def with_key(self, name: str, holder: str, key: str) -> User:
+    def with_key(self, name: str, key_owner: str, key: str) -> User:
         """Return the user with an additional access key. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
             if name not in self.accounts.by_name:
                 raise InvalidArgument(details=NO_USER)
-            user = self.with_rights(name, (), (), admin=False)
-        if holder in user.keys:
-            raise InvalidArgument(details=HOLDER_HAS_KEY)
+            user = self.with_permissions(name, (), (), admin=False)
+        if key_owner in user.keys:
+            raise InvalidArgument(details=OWNER_HAS_KEY)
         if key in self.by_key:
             raise InvalidArgument(details=KEY_IN_USE)
-        if len(user.keys) >= limits.MAX_KEYS:
+        if len(user.keys) >= limits.MAX_ACCESS_KEYS:
             raise InvalidArgument(details=TOO_MANY_KEYS)
-        return user._replace(keys={**user.keys, holder: key})
+        return user._replace(keys={**user.keys, key_owner: key})
 
-    def without_key(self, name: str, holder: str) -> User | None:
+    def without_key(self, name: str, key_owner: str) -> User | None:
         """Return the user without that owner's access key, or None if there is no such key."""
         user = self.by_name.get(name)
-        if user is None or holder not in user.keys:
+        if user is None or key_owner not in user.keys:
             return None
-        return user._replace(keys={each: key for each, key in user.keys.items() if each != holder})
+        return user._replace(keys={owner: key for owner, key in user.keys.items() if owner != key_owner})
 
     # ---------------------------------------------------------------- checks
 
-    def check(self, key: str, op: str, arguments: tuple[Any, ...]) -> None:
+    def authorize(self, key: str, op: str, arguments: tuple[Any, ...]) -> None:
         """Raise Unauthenticated if the credential is unknown, or PermissionDenied if it does not permit `op`."""
-        holder = self.by_key.get(key)
-        if holder is None:
-            raise Unauthenticated(details=why_unknown(key))
-        if holder.lacks(op, arguments) is not None:
+        credential = self.by_key.get(key)
+        if credential is None:
+            raise Unauthenticated(details=unauthenticated_details(key))
+        if credential.find_missing_permission(op, arguments) is not None:
             raise PermissionDenied
 
-    def may_read(self, reader: str, key: AnyKey) -> bool:
-        """Whether the credential `reader` currently permits reading `key`."""
-        holder = self.by_key.get(reader)
-        return holder is not None and holder.rights.lacks((RequiredPermission(permissions.READ, key),)) is None
+    def can_read(self, public_key: str, key: AnyKey) -> bool:
+        """Whether the credential `public_key` currently permits reading `key`."""
+        credential = self.by_key.get(public_key)
+        return (
+            credential is not None
+            and credential.permissions.find_missing((RequiredPermission(permissions.READ, key),)) is None
+        )

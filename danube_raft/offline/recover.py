@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file.buckets import quote_name
-from danube_raft.kv.accounts import NO_END, Account, Permission
+from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import CREATED_AT_MS, VALUE, successor
-from danube_raft.kv.relocation import STEP, relocate
+from danube_raft.kv.record import CREATED_AT_MS, VALUE, next_version
+from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
 from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_any, load_native
@@ -111,7 +111,7 @@ def _describe_permission(permission: Permission) -> str:
     key, range_end, access = permission
     if not range_end:
         return f"{access} {quote_name(key)}"
-    return f"{access} from {quote_name(key)}" + ("" if range_end == NO_END else f" to {quote_name(range_end)}")
+    return f"{access} from {quote_name(key)}" + ("" if range_end == UNBOUNDED_END else f" to {quote_name(range_end)}")
 
 
 def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
@@ -219,9 +219,9 @@ def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
     for key in list(history.keys(*prefix_range(COUNTERS_PREFIX))):
         if machine.reserved.covers(history, key):
             old = history.records[key]
-            last_id = min(int(old[VALUE] or 0) + STEP, MAX_INTEGER)
-            history.put(old, successor(old, key, b"%d" % last_id, revision, 0, old[CREATED_AT_MS]))
-    machine.leases.next_id += STEP
+            last_id = min(int(old[VALUE] or 0) + RECOVERY_BUMP, MAX_INTEGER)
+            history.put(old, next_version(old, key, b"%d" % last_id, revision, 0, old[CREATED_AT_MS]))
+    machine.leases.next_id += RECOVERY_BUMP
     machine.configuration = configuration
 
 

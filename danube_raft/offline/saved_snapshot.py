@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file.bolt_reader import HEAD_BYTES, is_bolt_file
 from danube_raft.etcd_file.reader import read_etcd_file
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.state_time import StateTime, derive_state_time
@@ -76,7 +76,7 @@ def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) ->
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
     path.
     """
-    with guarded(path, "read"), path.open("rb") as file, _add_path_to_errors(path), collector_paused():
+    with guarded(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
         head = file.read(HEAD_BYTES)
         if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
             machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), on_progress)
@@ -93,7 +93,7 @@ def load_native(
     Raises Corrupt, NewerFormat or DiskFailed, with the file's path.
     """
     meta = snapshot_file.glance(path, cluster_id)
-    with _add_path_to_errors(path), collector_paused():
+    with _add_path_to_errors(path), gc_paused():
         # The file is fully verified only at the end of the iteration, which `restore` reaches.
         machine = restore(snapshot_file.read(path, cluster_id), on_progress)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):

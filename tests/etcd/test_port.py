@@ -13,7 +13,7 @@ from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.grpc.frames import Code
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.etcd import front, messages
 from danube_raft.node.transport.node_link import NodeLink
 from tests.etcd.gateway import ask
@@ -263,7 +263,7 @@ async def test_a_request_leaves_no_garbage():
     call = Call("/etcdserverpb.KV/Put")
     call.send(key=b"a", end=True)
     (stream,) = call.client.server.streams.values()
-    with collector_paused():
+    with gc_paused():
         call.link.asked.pop()[2](reply(2, 1, None))
         assert len(call.answers()) == 1
         # Only the variable refers to the stream. Whether the call's argument also counts depends on the Python version.

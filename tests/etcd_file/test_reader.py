@@ -34,7 +34,11 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
     assert (history.revision, history.compaction_revision, len(history.records)) == (11, 4, 123)
     assert history.records["/a"][:6] == ("/a", b"3", 2, 6, 3, 0)
     assert history.records["/big"][1] == b"x" * 9_000
-    assert (history.at("/a", 5)[1], history.at("/b", 9)[1], history.at("/b", 10)) == (b"2", b"1", None)
+    assert (history.record_at("/a", 5)[1], history.record_at("/b", 9)[1], history.record_at("/b", 10)) == (
+        b"2",
+        b"1",
+        None,
+    )
     # etcd 3.4.23 drops a delete at its compaction revision, and later releases keep it.
     oldest = [] if name.startswith("3.4.") else [5]
     assert [event[3] for event in history.events] == [*oldest, 6, 7, 8, 9, 10, *[11] * 120]
@@ -141,7 +145,7 @@ def test_a_revision_that_changes_a_key_twice_is_compacted(tmp_path):
     file.put(b"/later", b"1")
     loaded = load_any(file.save())
     history = loaded.machine.history
-    assert (history.compaction_revision, history.revision, history.at("/a", 12)) == (12, 13, None)
+    assert (history.compaction_revision, history.revision, history.record_at("/a", 12)) == (12, 13, None)
     assert "from revision 12" in loaded.warnings[-1]
 
 

@@ -76,7 +76,7 @@ def test_write_transaction_rejects_a_gap_from_level_4():
     steps = (("put", "/new", b""), range_step(4))
     assert store.do("txn", (), steps, ())[0]
     for machine in (store.machine, store.twin):
-        machine.use_level(4)
+        machine.set_feature_level(4)
     with pytest.raises(Compacted):
         store.do("txn", (), steps, ())
 
@@ -95,7 +95,7 @@ def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, rev
     store.do("compact", revision)
     restarted = restore(encode(store.machine))
     for machine in (store.machine, restarted):
-        machine.use_level(4)
+        machine.set_feature_level(4)
     assert list(encode(restarted)) == list(encode(store.machine))
 
 

@@ -43,7 +43,7 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
     assert history.revision == store.revision + skips_revision
     for revision in range(max(1, store.compacted + through_etcd), history.revision + 1):
         history.check_revision(revision)
-        found = filter(None, (history.at(key, revision) for key in history.past_keys("", None)))
+        found = filter(None, (history.record_at(key, revision) for key in history.retained_keys("", None)))
         assert list(map(as_model, found)) == store.records(revision)
     assert list(map(as_model, history.events)) == store.events_from(store.compacted + 1)
     leases = [[(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)]

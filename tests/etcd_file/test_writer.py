@@ -13,7 +13,7 @@ from danube_raft.etcd_file.bolt_writer import write_bolt
 from danube_raft.kv.accounts import Account, Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import without_records
-from danube_raft.kv.users import User, key_of_login
+from danube_raft.kv.users import User, login_key
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.passwords import hash_password
 
@@ -39,7 +39,7 @@ def machine():
     (lease,) = driver.result_for(ACCESS_KEY, "lease_grant", 2_500)[2]
     driver.tick(200)
     driver.do("put", b"/\xff", b"", False, lease)
-    login = key_of_login("root", driver.machine.users.accounts.by_name["root"])
+    login = login_key("root", driver.machine.users.accounts.by_name["root"])
     driver.result_for(login, "put", "/by-token", b"1", client_id=2, serial=1, low_water=1)
     return driver.machine
 
@@ -84,7 +84,7 @@ def test_an_empty_store_comes_back(tmp_path):
 def test_the_file_has_no_token_secret(tmp_path, machine):
     data = written(tmp_path, machine).read_bytes()
     assert SECRET not in data
-    assert key_of_login("root", machine.users.accounts.by_name["root"]).encode() not in data
+    assert login_key("root", machine.users.accounts.by_name["root"]).encode() not in data
 
 
 def test_retry_after_restore_is_deduplicated_without_records(tmp_path):
@@ -160,8 +160,8 @@ def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path
     file[buckets.ROLES][b"danube-raft:broker"] = protobuf.encode(b"", [protobuf.encode(0, b"/only")])
     users = after(file).users
     assert users.by_name == {"operator": User(), "broker": User(keys=BROKER.keys)}
-    assert users.may_read(ACCESS_KEY, "/only")
-    assert not users.may_read(ACCESS_KEY, "/topics")
+    assert users.can_read(ACCESS_KEY, "/only")
+    assert not users.can_read(ACCESS_KEY, "/topics")
 
 
 def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):

@@ -9,9 +9,9 @@ from kv_snapshots import whole
 from danube_raft import errors
 from danube_raft.kv import accounts, permissions
 from danube_raft.kv.accounts import Permission
-from danube_raft.kv.permissions import Rights
+from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.restorer import restore
-from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_login, key_of_user
+from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, login_key
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
@@ -60,7 +60,7 @@ def test_one_user_has_access_keys_paths_a_password_and_roles(store):
     add(store, "app", (b"/role", b"", "write"))
     store.do("user_key_add", "app", "host", "k" * 40)
     store.do("user_set", "app", (), ("/path",))
-    login = key_of_login("app", store.machine.users.accounts.by_name["app"])
+    login = login_key("app", store.machine.users.accounts.by_name["app"])
     for key in ("k" * 40, APP, login):
         assert [status(store, key, "put", each, b"") for each in ("/role", "/path", "/other")] == [
             0,
@@ -77,11 +77,11 @@ def test_one_user_has_access_keys_paths_a_password_and_roles(store):
     [
         (("user_create", "recorded", None, SECRET), accounts.USER_EXISTS), (("user_create", "root", None, SECRET), accounts.USER_EXISTS),
         (("user_password", "none", HASH, SECRET), accounts.NO_USER), (("user_grant_role", "root", "none"), accounts.NO_ROLE),
-        (("user_revoke_role", "recorded", "root"), accounts.ROLE_NOT_GRANTED), (("user_revoke_role", "root", "root"), accounts.ROOT_NEEDED),
-        (("user_remove", "root"), accounts.ROOT_NEEDED), (("role_remove", "root"), accounts.ROOT_NEEDED),
+        (("user_revoke_role", "recorded", "root"), accounts.ROLE_NOT_GRANTED), (("user_revoke_role", "root", "root"), accounts.ROOT_REQUIRED),
+        (("user_remove", "root"), accounts.ROOT_REQUIRED), (("role_remove", "root"), accounts.ROOT_REQUIRED),
         (("role_remove", "none"), accounts.NO_ROLE), (("role_add", "root"), accounts.ROLE_EXISTS),
         (("role_grant", "root", b"", b"", "read"), accounts.EMPTY_RANGE), (("role_grant", "root", b"b", b"a", "read"), accounts.EMPTY_RANGE),
-        (("role_revoke", "root", b"a", b""), accounts.NOT_PERMITTED),
+        (("role_revoke", "root", b"a", b""), accounts.PERMISSION_NOT_GRANTED),
     ],
 )  # fmt: skip
 def test_a_rejected_command_changes_nothing(store, command, details):
@@ -115,7 +115,7 @@ def test_an_anonymous_write_is_rejected_from_the_entry_that_enables_authenticati
 
 def test_a_login_ends_with_its_password_and_with_nothing_else(store):
     add(store, "app", (b"/a", b"", "write"))
-    login = key_of_login("app", store.machine.users.accounts.by_name["app"])
+    login = login_key("app", store.machine.users.accounts.by_name["app"])
     enable(store)
     store.do("role_grant", "app", b"/b", b"", "write")
     assert status(store, login, "put", "/b", b"") == 0
@@ -164,7 +164,7 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
     keys = sorted({*bounds, *[bound + b"\0" for bound in bounds], *[bound + b"\1" for bound in bounds]})
     granted = [Permission(rng.choice(bounds), rng.choice([b"", b"\0", *bounds[1:]]), "read") for _ in range(4)]
     granted = [each for each in granted if each.range_end in (b"", b"\0") or each.key < each.range_end]
-    rights = Rights(roles={"role": granted})
+    rights = EffectivePermissions(roles={"role": granted})
 
     def is_permitted(key):
         return any(
@@ -175,7 +175,7 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
         for end in (None, *bounds):
             wanted = span(READ, to_key(start), end and to_key(end))
             inside = [key for key in keys if start <= key and (end is None or key < end)]
-            assert (rights.lacks(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
+            assert (rights.find_missing(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
 
 
 def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
@@ -200,8 +200,8 @@ def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
 def test_filling_a_lease_checks_each_key_once(store, monkeypatch):
     add(store, "app", (b"/a/", b"/a0", "write"))
     store.do("lease_grant", 10_000, 7)
-    checked, covers = [], permissions._covers
-    monkeypatch.setattr(permissions, "_covers", lambda *given: checked.append(1) or covers(*given))
+    checked, covers = [], permissions._spans_cover
+    monkeypatch.setattr(permissions, "_spans_cover", lambda *given: checked.append(1) or covers(*given))
     for number in range(100):
         assert status(store, APP, "put", f"/a/{number}", b"", False, 7) == 0
     assert len(checked) == 2 * 100, "once on each replica"

@@ -5,7 +5,7 @@ import random
 import pytest
 from kv_driver import Driver
 
-from danube_raft.kv.deletion import next_piece
+from danube_raft.kv.deletion import next_delete_chunk
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import MAX_STEPS
 
@@ -14,12 +14,12 @@ ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 
 def left(store, prefix):
     """The keys that `delete_prefix` would delete."""
-    return store.machine.reserved.other_keys(store.machine.history, *prefix_range(prefix))
+    return store.machine.reserved.unreserved_keys(store.machine.history, *prefix_range(prefix))
 
 
 def piece(store, prefix, max_keys):
     """Return the next chunk of the delete."""
-    return next_piece(store.machine.history, store.machine.reserved, prefix, max_keys)
+    return next_delete_chunk(store.machine.history, store.machine.reserved, prefix, max_keys)
 
 
 def fill(store, source, count):

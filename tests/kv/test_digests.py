@@ -6,7 +6,7 @@ import pytest
 from kv_snapshots import grown, whole
 from payloads import command, payload
 
-from danube_raft.kv.digests import KEPT, Digests, Report, judge
+from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Digests, Report, compare_reports
 from danube_raft.kv.restorer import restore
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import pack_batch
@@ -56,7 +56,7 @@ def report(index, *reports):
     ],
 )
 def test_diverged_is_who_differs_from_more_than_half_of_the_voters(reports, voters, settled, hopeful, differ, diverged):
-    assert judge(reports, voters) == (settled, hopeful, differ, diverged)
+    assert compare_reports(reports, voters) == (settled, hopeful, differ, diverged)
 
 
 # ---------------------------------------------------------------- what is heard
@@ -64,23 +64,25 @@ def test_diverged_is_who_differs_from_more_than_half_of_the_voters(reports, vote
 
 def test_what_a_node_reported_first_stays_and_is_news_once():
     digests = Digests()
-    digests.report(7, 1, A, 1)
-    assert digests.of(7) == {}, "nobody asked"
-    digests.request(7)
-    digests.report(7, 1, A, 1)
-    digests.report(7, 1, B, 1)
-    digests.report(7, 2, B, 1)
-    assert digests.of(7) == {1: A, 2: B}
-    assert digests.take_news() == [7]
-    assert digests.take_news() == []
+    digests.record_report(7, 1, A, 1)
+    assert digests.reports_at(7) == {}, "nobody asked"
+    digests.record_request(7)
+    digests.record_report(7, 1, A, 1)
+    digests.record_report(7, 1, B, 1)
+    digests.record_report(7, 2, B, 1)
+    assert digests.reports_at(7) == {1: A, 2: B}
+    assert digests.pop_updated_indexes() == [7]
+    assert digests.pop_updated_indexes() == []
 
 
 def test_only_the_newest_are_kept():
     digests = Digests()
-    for index in range(1, KEPT + 3):
-        digests.request(index)
-        digests.report(index, 1, A, 1)
-    assert [index for index in range(1, KEPT + 3) if digests.of(index)] == list(range(3, KEPT + 3))
+    for index in range(1, MAX_RETAINED_DIGESTS + 3):
+        digests.record_request(index)
+        digests.record_report(index, 1, A, 1)
+    assert [index for index in range(1, MAX_RETAINED_DIGESTS + 3) if digests.reports_at(index)] == list(
+        range(3, MAX_RETAINED_DIGESTS + 3)
+    )
 
 
 # ---------------------------------------------------------------- commands
@@ -104,7 +106,7 @@ def test_a_report_is_of_the_node_that_made_the_batch():
     apply(machine, payload("digest"), (7, 1, 1))
     apply(machine, report(143, A), (8, 1, 1))
     apply(machine, report(143, B, C), (9, 4, 1))
-    assert machine.digests.of(143) == {8: A, 9: B}
+    assert machine.digests.reports_at(143) == {8: A, 9: B}
 
 
 def test_a_state_that_was_loaded_has_heard_nothing():
@@ -113,4 +115,4 @@ def test_a_state_that_was_loaded_has_heard_nothing():
     apply(machine, report(143, A), (8, 1, 1))
     restored = restore(iter([whole(machine)]))
     assert restored.digests.requested_index == 0
-    assert restored.digests.of(143) == {}
+    assert restored.digests.reports_at(143) == {}

@@ -73,9 +73,9 @@ def test_all_members_support_what_the_oldest_of_them_does(levels, supported):
     """A node that has not reported yet may have changed its release since the previous digest."""
     digests = Digests()
     for index, found in ((5, {1: 9, 2: 9, 3: 9}), (7, levels)):
-        digests.request(index)
+        digests.record_request(index)
         for node_id, level in found.items():
-            digests.report(index, node_id, Report(1, bytes(32)), level)
+            digests.record_report(index, node_id, Report(1, bytes(32)), level)
     assert digests.supported_level(7, (1, 2, 3)) == supported
 
 

@@ -5,7 +5,7 @@ from kv_driver import Driver
 
 from danube_raft.kv import history as history_module
 from danube_raft.kv.history import History
-from danube_raft.kv.record import cost
+from danube_raft.kv.record import record_cost
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def store():
 def _counted(store):
     history = store.machine.history
     held = [*history.records.values(), *(r for chain in history.chains.values() for r in chain)]
-    return sum(map(cost, history.events)), sum(map(cost, held))
+    return sum(map(record_cost, history.events)), sum(map(record_cost, held))
 
 
 def test_the_size_counters_say_what_is_there(store):
@@ -32,7 +32,7 @@ def test_the_size_counters_say_what_is_there(store):
     store.do("compact", history.revision)
     assert (history.event_bytes, history.state_bytes) == (0, 0)
     assert (history.events, history.chains, history.records) == ([], {}, {})
-    assert list(history.past_keys("", None)) == []
+    assert list(history.retained_keys("", None)) == []
 
 
 def test_compaction_leaves_what_a_read_at_its_revision_needs(store):
@@ -59,13 +59,13 @@ def test_compaction_leaves_what_a_read_at_its_revision_needs(store):
 def test_compaction_trims_a_key_once_however_often_it_was_written(store, monkeypatch):
     """Every replica stalls at the same entry, for as long as this takes."""
     trimmed = []
-    superseded = History._superseded
+    superseded = History._count_superseded
 
     def noted(history, chain, newest):
         trimmed.append(newest[0])
         return superseded(history, chain, newest)
 
-    monkeypatch.setattr(History, "_superseded", noted)
+    monkeypatch.setattr(History, "_count_superseded", noted)
     for n in range(50):
         store.do("put", f"/k{n % 2}", b"x")
     store.do("put", "/written-once", b"x")
@@ -91,7 +91,7 @@ def test_compaction_by_bytes_keeps_the_newest(store):
     history = store.machine.history
     for n in range(10):
         store.do("put", f"/k{n}", b"x" * 10_000)
-    size = cost(history.events[0])
+    size = record_cost(history.events[0])
     assert history.next_compaction(1_000, size * 8) is None
     wanted = history.next_compaction(1_000, size * 5)
     assert wanted is not None
@@ -132,7 +132,7 @@ def test_a_key_last_written_at_the_compaction_revision_keeps_no_past(store):
 
 def test_a_long_history_is_compacted_in_steps(store, monkeypatch):
     """All replicas compact at the same entry, and no other write is applied during that time."""
-    monkeypatch.setattr(history_module, "AT_ONCE", 3)
+    monkeypatch.setattr(history_module, "MAX_COMPACTED_EVENTS", 3)
     history = store.machine.history
     for number in range(4):
         store.do("put", f"/a{number}", b"")
@@ -160,9 +160,9 @@ def test_a_huge_revision_is_not_kept(store):
 
 def test_a_long_change_reports_its_progress(store, monkeypatch):
     """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
-    monkeypatch.setattr(history_module, "PROGRESS_KEYS", 10)
+    monkeypatch.setattr(history_module, "PROGRESS_INTERVAL_KEYS", 10)
     history, reports = store.machine.history, []
-    history.progress = lambda: reports.append(len(history.records))
+    history.report_progress = lambda: reports.append(len(history.records))
     lease = store.do("lease_grant", 1_000)[0]
 
     def fill():

@@ -8,12 +8,12 @@ from kv_driver import Driver
 from danube_raft.kv import key_index
 from danube_raft.kv.history import History
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import successor
+from danube_raft.kv.record import next_version
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_bulk_changes_match_a_set_and_keep_the_invariants_of_the_library(seed, monkeypatch):
-    monkeypatch.setattr(key_index, "FEW", 2)
+    monkeypatch.setattr(key_index, "BULK_THRESHOLD", 2)
     source, index, model = random.Random(seed), KeyIndex(), set()
     index._reset(8)
     for _ in range(300):
@@ -41,7 +41,7 @@ def test_past_keys_are_the_keys_with_a_record_or_a_chain(seed):
         store.do("delete_prefix", source.choice(("/", "/0", "/1", "/15", "/2")))
         if source.random() < 0.4:
             store.do("compact", source.randint(history.compaction_revision, history.revision))
-        assert list(history.past_keys("", None)) == sorted({*history.records, *history.chains})
+        assert list(history.retained_keys("", None)) == sorted({*history.records, *history.chains})
 
 
 class CountedKey(str):
@@ -63,15 +63,15 @@ def work_of_a_delete(size):
     """Key operations to delete, read in the past and compact 200 keys, beside `size` live and `size` deleted keys."""
     history, keys = History(), [CountedKey(f"/{number:06}") for number in range(2 * size + 400)]
     for key in keys:
-        history.put(None, successor(None, key, b"", history.revision + 1, 0, 0))
+        history.put(None, next_version(None, key, b"", history.revision + 1, 0, 0))
     history.compact(history.revision)
     history.delete(keys[:200], oldest := history.revision + 1)
     history.delete(keys[200 : 200 + size], history.revision + 1)
     CountedKey.uses = 0
     history.delete(keys[-400:-200], history.revision + 1)
-    assert next(history.past_keys("", None)) == keys[0]
+    assert next(history.retained_keys("", None)) == keys[0]
     history.compact(oldest)
-    assert next(history.past_keys("", None)) == keys[200]
+    assert next(history.retained_keys("", None)) == keys[200]
     return CountedKey.uses
 
 

@@ -12,7 +12,7 @@ def store():
 
 
 def _due(store):
-    return tuple(store.machine.leases.due(store.now, 1_000))
+    return tuple(store.machine.leases.find_expired(store.now, 1_000))
 
 
 def test_a_key_goes_at_its_deadline_and_not_before(store):
@@ -145,8 +145,8 @@ def test_each_expired_lease_takes_a_revision(store):
 def test_due_is_bounded_and_names_the_longest_due_first(store):
     for n in range(5):
         store.do("put_with_ttl", f"/t{n}", b"1", 100 - n)
-    assert store.machine.leases.due(10_000, 2) == [(5, 0), (4, 0)]
-    assert store.machine.leases.due(10_000, 9) == [(5, 0), (4, 0), (3, 0), (2, 0), (1, 0)]
+    assert store.machine.leases.find_expired(10_000, 2) == [(5, 0), (4, 0)]
+    assert store.machine.leases.find_expired(10_000, 9) == [(5, 0), (4, 0), (3, 0), (2, 0), (1, 0)]
     assert store.machine.leases.next_deadline() == 1_096
 
 
@@ -164,11 +164,11 @@ def test_a_lease_that_was_moved_to_and_fro_is_due_once(store):
 def test_the_index_stays_as_small_as_the_leases():
     """Renewals and removed leases must not fill the heap."""
     leases = Leases()
-    kept = leases.hold("/kept", 0, 10**9, 0)
+    kept = leases.set_key_ttl("/kept", 0, 10**9, 0)
     for n in range(10_000):
-        ended = leases.hold("/ended", 0, 10**9, n)
+        ended = leases.set_key_ttl("/ended", 0, 10**9, n)
         leases.detach(ended, "/ended")
-        assert leases.hold("/kept", kept, 10**8 - 3 * n, n) == kept
+        assert leases.set_key_ttl("/kept", kept, 10**8 - 3 * n, n) == kept
     assert len(leases._heap) < 2_000
     assert leases.next_deadline() == leases.get(kept).deadline_ms
     assert len(leases) == 1
@@ -196,7 +196,7 @@ def test_leases_with_many_keys_expire_one_after_the_other(store):
         lease = store.do("lease_grant", 100)[0]
         for number in range(lease):
             store.do("put", f"/{lease}/{number}", b"", False, lease)
-    due = store.machine.leases.due
+    due = store.machine.leases.find_expired
     assert due(store.now + 100, 1_000, 5) == [(1, 0), (2, 0)]
     assert due(store.now + 100, 1_000, 6) == [(1, 0), (2, 0), (3, 0)]
     assert due(store.now + 100, 1_000, 0) == [(1, 0)], "the first one has to end as well"

@@ -81,7 +81,7 @@ def test_counting_around_deleted_spans_counts_towards_the_read_limit():
     deletes = [("delete_range", f"/{number}/", f"/{number}0") for number in range(100, 200)]
     count = "range", "", 1, True, None, None, None, "key", False, 0, None, 0, None, True
     steps = (*deletes, *[("txn", (), (count,) * 100)] * 20)
-    assert transaction.visits(Driver().machine.history, (), steps) == transaction.MAX_READ_RECORDS
+    assert transaction.estimate_visited_records(Driver().machine.history, (), steps) == transaction.MAX_READ_RECORDS
     with pytest.raises(errors.RequestTooLarge):
         Driver().do("txn", (), steps)
 
@@ -89,10 +89,12 @@ def test_counting_around_deleted_spans_counts_towards_the_read_limit():
 def test_the_estimate_of_a_transaction_counts_ranges_but_no_single_keys():
     history = filled(300).machine.history
     one_key = "range", "", None, False, "/k/1", "/k/1\0"
-    assert transaction.visits(history, (("version", "/k/1", 0),), (one_key, ("delete", "/k/"))) is None
-    assert transaction.visits(history, (), (("range", "/k/", 1),)) == 2
+    assert (
+        transaction.estimate_visited_records(history, (("version", "/k/1", 0),), (one_key, ("delete", "/k/"))) is None
+    )
+    assert transaction.estimate_visited_records(history, (), (("range", "/k/", 1),)) == 2
     inner = "txn", (("version", "=", "/k/", "", 1),), (("delete_range", "/k/", "/k/001", True),)
-    assert transaction.visits(history, (), (("range", "/k/"),), (inner,)) == 712
+    assert transaction.estimate_visited_records(history, (), (("range", "/k/"),), (inner,)) == 712
 
 
 def test_a_read_only_transaction_is_a_read_at_any_level():
@@ -194,6 +196,6 @@ def test_alarms_are_limited_and_survive_a_snapshot_but_no_recovery():
         store.do("alarm", 0, "corrupt", True)
     restored = restore([whole(store.machine)])
     assert restored.alarms.active == store.machine.alarms.active
-    assert restored.alarms.lack_space
+    assert restored.alarms.is_out_of_space
     relocate(restored, b"")
     assert not restored.alarms.active

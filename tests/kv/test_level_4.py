@@ -129,15 +129,15 @@ def test_denied_keep_alive_renews_none_of_its_leases():
 def test_members_stay_unconfirmed_until_they_confirm_or_leave():
     machine = state(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
     machine.apply(batch(3, payload("confirm_feature_level"), (2, 1, 1)))
-    assert machine.unconfirmed == restore([whole(machine)]).unconfirmed == {1, 3}
+    assert machine.unconfirmed_members == restore([whole(machine)]).unconfirmed_members == {1, 3}
     machine.apply(members(4, 1, 2, 4))
-    assert machine.unconfirmed == {1}
+    assert machine.unconfirmed_members == {1}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_every_rise_to_level_4_needs_confirmation(level):
     rises = (batch(index, payload("raise_feature_level", each)) for index, each in ((2, level), (3, 4)))
-    assert state(members(1, 1, 2), *rises).unconfirmed == {1, 2}
+    assert state(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
@@ -149,7 +149,7 @@ def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
     relocate(machine, members(1, 9).payload)
     recovered = restore([whole(machine)])
     assert recovered.feature_level == (level if is_held else limits.FEATURE_LEVEL)
-    assert (recovered.unconfirmed, recovered.users.by_name["app"].write) == (set(), ("/a",))
+    assert (recovered.unconfirmed_members, recovered.users.by_name["app"].write) == (set(), ("/a",))
 
 
 # ---------------------------------------------------------------- copies of user records
@@ -237,4 +237,4 @@ def test_full_store_can_disable_but_not_enable_copies():
     assert store.do("user_copies", False) == (1,)
     with pytest.raises(errors.NoSpace):
         store.do("user_copies", True)
-    assert not store.machine.copies_users
+    assert not store.machine.has_user_copies

@@ -6,7 +6,7 @@ from kv_driver import Driver, request
 from danube_raft import errors
 from danube_raft.kv import limits, machine, transaction
 from danube_raft.kv.leases import Leases
-from danube_raft.kv.locks import queue
+from danube_raft.kv.locks import read_queue
 from danube_raft.kv.record import KEY
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
 
@@ -57,7 +57,7 @@ def test_only_a_granted_lease_takes_keys(store):
 
 
 def test_leases_are_listed_in_pages(store, monkeypatch):
-    monkeypatch.setattr(limits, "LEASES_PAGE", 2)
+    monkeypatch.setattr(limits, "LEASE_PAGE_SIZE", 2)
     assert [row[0] for row in store.do("lease_list")[0]] == [1, 2]
     assert [row[0] for row in store.do("lease_list", 3)[0]] == [3]
     assert store.do("lease_list", 4) == ((),)
@@ -73,7 +73,7 @@ def test_leases_count_towards_the_size_of_the_state(store, monkeypatch):
 def lock(store, name, lease, value=b""):
     """Request a lock. Returns the fencing token and the number of entries ahead in the queue."""
     (token,) = store.do("lock", name, lease, 0, value)
-    places = [record[KEY] for record in queue(store.machine.history, name)]
+    places = [record[KEY] for record in read_queue(store.machine.history, name)]
     return token, places.index(f"{name}/{lease}")
 
 
@@ -130,7 +130,7 @@ def test_a_queue_has_a_longest_length(store, monkeypatch):
     assert lock(store, "/a", 2)[1] == 1
     store.do("put", "/a/others", b"")
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
-        queue(store.machine.history, "/a")
+        read_queue(store.machine.history, "/a")
 
 
 def test_a_late_copy_never_brings_a_deleted_place_back(store):
@@ -163,13 +163,13 @@ def test_a_user_looks_through_its_own_leases_only():
     for owner in ("a", "b", ""):
         leases.grant(1_000, 0, owner)
     for each in (leases, Leases.restore(leases.next_id, leases.all())):
-        assert [lease.id for lease in each.since(0, "b")] == [2]
-        assert [lease.id for lease in each.since(3, "b")] == []
+        assert [lease.id for lease in each.iter_from(0, "b")] == [2]
+        assert [lease.id for lease in each.iter_from(3, "b")] == []
         own = each.get(2)
         assert own is not None
         each.drop(own)
-        assert [lease.id for lease in each.since(0, "b")] == []
-        assert [lease.id for lease in each.since(0, "")] == [1, 3]
+        assert [lease.id for lease in each.iter_from(0, "b")] == []
+        assert [lease.id for lease in each.iter_from(0, "")] == [1, 3]
 
 
 def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):

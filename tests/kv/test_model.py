@@ -21,8 +21,8 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import reads
 from danube_raft.kv.events import EventOptions
-from danube_raft.kv.locks import queue
-from danube_raft.kv.reserved import readable
+from danube_raft.kv.locks import read_queue
+from danube_raft.kv.reserved import client_view
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import NO_SUCH_KEY
 from danube_raft.kv.snapshot import encode
@@ -406,7 +406,7 @@ class Comparison(RuleBasedStateMachine):
     @rule(data=st.data())
     def retry(self, data):
         """A retry of any kept serial, on any node, gets the first result and changes nothing."""
-        ((_, _, floor, _),) = self.driver.machine.sessions.each()
+        ((_, _, floor, _),) = self.driver.machine.sessions.export()
         serial = data.draw(st.sampled_from(sorted(self.done)))
         sent, result = self.done[serial]
         results = self.driver.batch([sent])
@@ -429,7 +429,7 @@ class Comparison(RuleBasedStateMachine):
 
     @rule()
     def leader_proposes_expiry(self):
-        self.proposed = tuple(self.driver.machine.leases.due(self.driver.now, 3))
+        self.proposed = tuple(self.driver.machine.leases.find_expired(self.driver.now, 3))
 
     @rule()
     def expiry_is_applied(self):
@@ -529,7 +529,7 @@ class Comparison(RuleBasedStateMachine):
     def send(self, max_bytes, max_events, calls):
         self.receive(max_bytes, max_events, calls)
         for key, (prefixes, options, first) in self.watching.items():
-            progress = self.driver.watches.progress(key)
+            progress = self.driver.watches.progress_revision(key)
             events = self.must_see(prefixes, options, first, self.got[key])
             must = [event for event in events if event[3] <= progress]
             assert self.got[key][: len(must)] == must
@@ -537,7 +537,7 @@ class Comparison(RuleBasedStateMachine):
     @precondition(lambda self: self.watching)
     @rule(data=st.data(), credit=st.sampled_from([1, 300, CREDIT]))
     def give_credit(self, data, credit):
-        self.driver.watches.credit(data.draw(st.sampled_from(sorted(self.watching))), credit, CREDIT)
+        self.driver.watches.add_credit(data.draw(st.sampled_from(sorted(self.watching))), credit, CREDIT)
 
     @precondition(lambda self: self.watching)
     @rule(data=st.data())
@@ -563,7 +563,7 @@ class Comparison(RuleBasedStateMachine):
     )  # fmt: skip
     def read_pages(self, prefix, back, size, reverse, by_bytes):
         revision = None if back is None else max(1, self.model.compaction, self.model.revision - back)
-        bounds = reads.Bounds(100, 1) if by_bytes else reads.Bounds(size, 1 << 20)
+        bounds = reads.PageLimits(100, 1) if by_bytes else reads.PageLimits(size, 1 << 20)
 
         def pages(count_only):
             token = None
@@ -603,11 +603,11 @@ class Comparison(RuleBasedStateMachine):
             return
         machine, model = self.driver.machine, self.model
         assert machine.revision == model.revision
-        assert {key: [*readable(machine.history, r)[1:]] for key, r in machine.history.records.items()} == model.live
+        assert {key: [*client_view(machine.history, r)[1:]] for key, r in machine.history.records.items()} == model.live
         assert {x.id: ([x.ttl_ms, x.deadline_ms, x.private], set(x.keys)) for x in machine.leases.all()} == {
             lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()
         }
-        assert [record[0] for record in queue(machine.history, "/a")] == model.places("/a")
+        assert [record[0] for record in read_queue(machine.history, "/a")] == model.places("/a")
         deadlines = [deadline for _, deadline, _ in model.leases.values()]
         assert machine.leases.next_deadline() == min(deadlines, default=None)
 
@@ -616,7 +616,7 @@ class Comparison(RuleBasedStateMachine):
         if not hasattr(self, "model"):
             return
         for key in self.watching:
-            self.driver.watches.credit(key, CREDIT, CREDIT)
+            self.driver.watches.add_credit(key, CREDIT, CREDIT)
         self.receive(1 << 20)
         for key, (prefixes, options, first) in self.watching.items():
             assert self.got[key] == self.must_see(prefixes, options, first, self.got[key])

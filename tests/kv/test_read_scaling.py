@@ -9,7 +9,7 @@ from work import lines_run
 from danube_raft.kv import counts, event_index, events, reads
 from danube_raft.kv.events import EventOptions, Selection
 from danube_raft.kv.history import History
-from danube_raft.kv.record import successor
+from danube_raft.kv.record import next_version
 from danube_raft.kv.spans import contains
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
@@ -22,7 +22,7 @@ def put(history, *keys):
     revision = history.revision + 1
     for key in keys:
         old = history.records.get(key)
-        history.put(old, successor(old, key, b"v", revision, 0, 0))
+        history.put(old, next_version(old, key, b"v", revision, 0, 0))
 
 
 def change(history, rng):
@@ -58,9 +58,9 @@ def test_a_count_of_the_past_equals_the_number_of_records(monkeypatch, events_pe
             history.compact(rng.randint(history.compaction_revision, history.revision))
         revision = rng.randint(max(history.compaction_revision, 1), history.revision)
         span = rng.choice(["", *KEYS]), rng.choice([None, *KEYS])
-        expected = sum(contains(span, key) and history.at(key, revision) is not None for key in KEYS)
-        assert counts.count_at(history, span, revision, 10_000)[0] == expected
-        assert counts.count_at(history, span, revision, 3)[0] in (expected, None)
+        expected = sum(contains(span, key) and history.record_at(key, revision) is not None for key in KEYS)
+        assert counts.count_keys_at(history, span, revision, 10_000)[0] == expected
+        assert counts.count_keys_at(history, span, revision, 3)[0] in (expected, None)
 
 
 def random_selection(rng):
@@ -94,7 +94,7 @@ def test_watches_that_use_the_index_get_the_events_of_a_full_scan(monkeypatch, s
                 found += [(keys_of(record[0]), *record[1:]) for _, record, _ in sent]
                 assert is_split == any(each[3] == last for each in expected[len(found) :])
         assert found == expected
-        assert watches.progress(number) == history.revision
+        assert watches.progress_revision(number) == history.revision
         watches.remove(number)
     assert len(watches.index._runs) <= len(history.events) // 16 + 2
 
@@ -115,9 +115,9 @@ def test_counting_the_past_does_not_visit_the_keys(read):
         history = filled(size)
         asked = read(history.revision)
         put(history, "/k/new", "/k/newer")
-        fields = reads.answer(history, asked, BOUNDS)[0]
+        fields = reads.execute_read(history, asked, BOUNDS)[0]
         assert (fields[1][0] if fields[0] is True else fields)[-1] == size
-        return lines_run(lambda: reads.answer(history, asked, BOUNDS))
+        return lines_run(lambda: reads.execute_read(history, asked, BOUNDS))
 
     assert work(3_000) < 1.5 * work(300)
 
@@ -125,7 +125,7 @@ def test_counting_the_past_does_not_visit_the_keys(read):
 def test_counting_few_keys_does_not_visit_a_long_history():
     def work(rounds):
         history = filled(100, rounds)
-        return lines_run(lambda: counts.count_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
+        return lines_run(lambda: counts.count_keys_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
 
     assert work(50) < 1.5 * work(5)
 

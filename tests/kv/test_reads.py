@@ -99,7 +99,7 @@ def test_pages_show_one_revision_whatever_happens_meanwhile(store, limit, revers
 def test_a_page_is_bounded_in_bytes_and_holds_one_record_at_least(store):
     for n in range(4):
         store.do("put", f"/k{n}", b"x" * 1_000)
-    bounds = reads.Bounds(5_000, 2_200)
+    bounds = reads.PageLimits(5_000, 2_200)
     token, sizes = None, []
     while True:
         records, token, _, _ = store.read("range", "/k", None, token, bounds=bounds)
@@ -107,8 +107,8 @@ def test_a_page_is_bounded_in_bytes_and_holds_one_record_at_least(store):
         if token is None:
             break
     assert sizes == [2, 2]
-    assert len(store.read("range", "/k", bounds=reads.Bounds(5_000, 1))[0]) == 1
-    assert len(store.read("range", "/k", bounds=reads.Bounds(3, 1 << 20))[0]) == 3
+    assert len(store.read("range", "/k", bounds=reads.PageLimits(5_000, 1))[0]) == 1
+    assert len(store.read("range", "/k", bounds=reads.PageLimits(3, 1 << 20))[0]) == 3
     assert len(store.read("range", "/k", None, None, None, True, bounds=bounds)[0]) == 4
 
 
@@ -203,7 +203,7 @@ def test_a_count_comes_in_pages_with_a_limit_or_after_too_many_events(store, mon
     monkeypatch.setattr("danube_raft.kv.counts.EVENTS_PER_KEY", 1)
     _fill(store, *[f"/k{n}" for n in range(5)])
     store.do("delete_prefix", "/k")
-    bounds = reads.Bounds(2, 1 << 20, max_count_keys=4)
+    bounds = reads.PageLimits(2, 1 << 20, max_count_keys=4)
     token, counts = None, []
     while True:
         _, token, revision, count = store.read("range", "/", None, token, 6, False, True, bounds=bounds)
@@ -222,12 +222,12 @@ def test_the_present_never_walks_over_deleted_keys(store):
     """Otherwise a prefix whose keys come and go would get slower with every deleted key."""
     _fill(store, "/k/1", "/k/2", "/k/3")
     store.do("delete", "/k/2")
-    store.machine.history._dead = None
+    store.machine.history._deleted_keys = None
     assert _keys(store.read("range", "/k")) == ["/k/1", "/k/3"]
     assert store.read("range", "/k", None, None, None, False, True)[3] == 2
 
 
 def test_answers_have_the_shape_of_the_operation_table(store):
     _fill(store, "/a")
-    assert len(reads.answer(store.machine.history, request("range", ""), BOUNDS)[0]) == 4
+    assert len(reads.execute_read(store.machine.history, request("range", ""), BOUNDS)[0]) == 4
     assert codec.unpack(codec.pack(store.read("range", ""))) == ((store.read("get", "/a")[0],), None, 2, 1)

@@ -10,7 +10,7 @@ from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE, VERSION
-from danube_raft.kv.relocation import STEP, relocate
+from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -41,14 +41,14 @@ def moved(driver):
 def test_any_state_moves_and_is_a_state_again(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""
     machine = Machine()
-    machine.use_level(2)
+    machine.set_feature_level(2)
     for entry in entries(seed, count):
         machine.apply(entry)
     before = copied(machine)
     after = machine
     relocate(after, NEW)
     assert dump(copied(after)) == dump(after)
-    assert after.revision == after.history.compaction_revision == before.revision + STEP
+    assert after.revision == after.history.compaction_revision == before.revision + RECOVERY_BUMP
     assert (after.applied_index, after.applied_term) == (before.applied_index, before.applied_term)
     assert after.configuration == NEW
     assert after.origins == {}
@@ -60,11 +60,11 @@ def test_any_state_moves_and_is_a_state_again(seed, count):
             continue
         assert there[VALUE] is not None
         assert record[VALUE] is not None
-        assert int(there[VALUE]) == int(record[VALUE]) + STEP
+        assert int(there[VALUE]) == int(record[VALUE]) + RECOVERY_BUMP
         assert (there[MOD_REVISION], there[VERSION]) == (after.revision, record[VERSION] + 1)
     assert dump(after)["leases"] == dump(before)["leases"]
     assert dump(after)["sessions"] == dump(before)["sessions"]
-    assert after.leases.next_id == before.leases.next_id + STEP
+    assert after.leases.next_id == before.leases.next_id + RECOVERY_BUMP
 
 
 @pytest.mark.parametrize("seed", range(20, 26))
@@ -97,15 +97,15 @@ def test_whoever_goes_on_from_the_old_cluster_is_told_that_its_past_is_gone():
         driver.do("put", "/a", b"%d" % number)
     there = moved(driver)
     last = driver.machine.revision
-    for revision in (1, last, last + 1, last + STEP - 1):
+    for revision in (1, last, last + 1, last + RECOVERY_BUMP - 1):
         with pytest.raises(Compacted):
             there.read("get", "/a", revision)
-    for start in (2, last, last + 1, last + STEP):
+    for start in (2, last, last + 1, last + RECOVERY_BUMP):
         with pytest.raises(Compacted):
             there.watch(start, "/a", start)
-    there.watch("new", "/a", last + STEP + 1)
+    there.watch("new", "/a", last + RECOVERY_BUMP + 1)
     there.do("put", "/a", b"new")
-    assert [event[1][MOD_REVISION] for event in there.events()["new"]] == [last + STEP + 1]
+    assert [event[1][MOD_REVISION] for event in there.events()["new"]] == [last + RECOVERY_BUMP + 1]
 
 
 def test_what_was_read_before_the_backup_still_compares_equal_and_what_came_later_does_not():
@@ -131,7 +131,7 @@ def test_a_write_that_is_repeated_happens_once_in_the_restored_store():
     assert again is not None
     assert again[0][0] == 0
     assert there.value("/late") == b""
-    assert there.do("allocate_id", "n")[0] == 3 + STEP + 1
+    assert there.do("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
     there.check_equal()
 
 
@@ -174,7 +174,7 @@ def test_a_counter_that_has_no_ids_left_hands_out_none():
 
 def test_a_store_whose_revisions_are_used_up_does_not_move():
     machine = Machine()
-    machine.leases = Leases.restore(MAX_INTEGER - STEP - 1, [])
+    machine.leases = Leases.restore(MAX_INTEGER - RECOVERY_BUMP - 1, [])
     with pytest.raises(InvalidArgument, match="too often"):
         relocate(machine, NEW)
 

@@ -12,7 +12,7 @@ from danube_raft.errors import (
     StaleSerial,
 )
 from danube_raft.kv import limits
-from danube_raft.kv.record import cost
+from danube_raft.kv.record import record_cost
 from danube_raft.kv.results import nested_bytes
 from danube_raft.wire.limits import MAX_INTEGER
 
@@ -59,7 +59,7 @@ def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
         with pytest.raises(error, match=said) as caught:
             store.do(*command, client_id=CLIENT, serial=1)
         assert caught.value.details == details
-    kept = store.machine.sessions.kept(CLIENT, 1)
+    kept = store.machine.sessions.cached_result(CLIENT, 1)
     assert kept == (error.code, store.machine.revision, (details,))
 
 
@@ -80,5 +80,5 @@ def test_refusals_of_a_session_are_explained(monkeypatch):
 
 def test_a_record_in_a_result_counts_for_as_much_as_in_the_history():
     record = ("/é", b"value", 2, 3, 2, 0, 1_700_000_000_000)
-    assert nested_bytes((3, 2, record)) == cost(record)
+    assert nested_bytes((3, 2, record)) == record_cost(record)
     assert nested_bytes((3, 2, None)) == 0

@@ -143,16 +143,16 @@ def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypa
 
 
 def test_a_large_result_is_kept_without_its_record(store):
-    store.do("put", "/a", b"x" * limits.MAX_KEPT_RESULT_BYTES)
+    store.do("put", "/a", b"x" * limits.MAX_CACHED_RESULT_BYTES)
     first = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
-    assert len(first[2][1][1]) == limits.MAX_KEPT_RESULT_BYTES
+    assert len(first[2][1][1]) == limits.MAX_CACHED_RESULT_BYTES
     again = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
     assert again == (0, 3, (1, None))
-    assert store.machine.sessions.kept_bytes == limits.KEPT_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
 
 
 def test_all_that_is_nested_in_a_result_counts(store, monkeypatch):
-    large = ("/a", b"x" * (limits.MAX_KEPT_RESULT_BYTES // 2), 2, 2, 1, 0, 0)
+    large = ("/a", b"x" * (limits.MAX_CACHED_RESULT_BYTES // 2), 2, 2, 1, 0, 0)
     monkeypatch.setitem(Machine._handlers, "digest", lambda *_: (7, (large,), ((1, large),)))
     store.result("digest", client_id=1, serial=1)
     assert store.result("digest", client_id=1, serial=1) == (0, 1, (7, None, None))
@@ -163,16 +163,16 @@ def test_kept_results_count_for_the_size_of_the_state_until_they_are_forgotten(s
     store.do("put", "/a", b"x" * 1_000)
     for serial in (1, 2, 3):
         store.result("put", "/a", b"x" * 1_000, True, client_id=1, serial=serial, low_water=1)
-    kept = store.machine.sessions.kept_bytes
-    assert kept > 3_000 + 3 * limits.KEPT_RESULT_BYTES
+    kept = store.machine.sessions.cached_bytes
+    assert kept > 3_000 + 3 * limits.CACHED_RESULT_BYTES
     assert store.machine.state_bytes == store.machine.history.state_bytes + kept
     _put(store, 4, 3)
-    assert store.machine.sessions.kept_bytes == kept // 3 + limits.KEPT_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == kept // 3 + limits.CACHED_RESULT_BYTES
     _put(store, 50, 50)
-    assert store.machine.sessions.kept_bytes == limits.KEPT_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
     store.result("put", "/a", b"x", True, client_id=1, serial=51, low_water=51)
     store.tick(limits.SESSION_IDLE_MS)
-    assert store.machine.sessions.kept_bytes == 0
+    assert store.machine.sessions.cached_bytes == 0
 
 
 def test_requests_without_a_session_apply_each_time(store):
@@ -208,7 +208,7 @@ def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
         stamp += rng.choice((0, 0, 1, WRITE_SETTLED_MS if rng.random() < 0.1 else 1))
         # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
-            limits, "MAX_STATE_BYTES", one.state_bytes + rng.choice((0, limits.KEPT_RESULT_BYTES, 5_000))
+            limits, "MAX_STATE_BYTES", one.state_bytes + rng.choice((0, limits.CACHED_RESULT_BYTES, 5_000))
         )
         put = payload(
             "put",
@@ -233,12 +233,12 @@ def test_reallocating_the_sessions_changes_neither_the_state_nor_a_retry():
         (("public key", 1), 5, 5, (0, 5, (1,))),
     ]
     for now_ms, (owner, serial, low_water, result) in enumerate(writes):
-        assert sessions.recall(owner, serial, low_water, now_ms) is None
-        sessions.keep(owner, serial, result, now_ms)
-    before = list(sessions.each()), sessions.kept_bytes, dict(sessions._shares)
+        assert sessions.deduplicate(owner, serial, low_water, now_ms) is None
+        sessions.cache_result(owner, serial, result, now_ms)
+    before = list(sessions.export()), sessions.cached_bytes, dict(sessions._counts_by_key)
     sessions.reallocate()
-    assert (list(sessions.each()), sessions.kept_bytes, sessions._shares) == before
+    assert (list(sessions.export()), sessions.cached_bytes, sessions._counts_by_key) == before
     for owner, serial, low_water, result in writes:
-        kept = sessions.recall(owner, serial, low_water, 10)
+        kept = sessions.deduplicate(owner, serial, low_water, 10)
         assert kept == result
         assert kept is not result

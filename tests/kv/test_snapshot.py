@@ -87,7 +87,7 @@ def test_orders_that_decide_nothing_are_not_in_the_bytes():
     other.origins = dict(reversed(other.origins.items()))
     other.history.records = dict(reversed(other.history.records.items()))
     other.history.chains = dict(reversed(other.history.chains.items()))
-    for *_, results in other.sessions.each():
+    for *_, results in other.sessions.export():
         for serial in sorted(results, reverse=True):
             results[serial] = results.pop(serial)
     assert whole(other) == whole(machine)
@@ -123,8 +123,8 @@ def test_an_index_is_not_state():
     driver = Driver()
     driver.do("put_with_ttl", "/a", b"1", 10)
     driver.do("put_with_ttl", "/a", b"1", 500)
-    driver.machine.leases.due(driver.now + 50, 5)
-    assert driver.machine.leases.all()[0].indexed_ms != driver.twin.leases.all()[0].indexed_ms
+    driver.machine.leases.find_expired(driver.now + 50, 5)
+    assert driver.machine.leases.all()[0].heap_deadline_ms != driver.twin.leases.all()[0].heap_deadline_ms
     assert whole(driver.machine) == whole(driver.twin)
 
 
@@ -173,17 +173,17 @@ def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
     driver.twin = restore(encode(driver.machine))
     history, other = driver.machine.history, driver.twin.history
     for revision in range(max(1, history.compaction_revision), history.revision + 1):
-        for key in history.past_keys("", None):
-            assert other.at(key, revision) == history.at(key, revision)
+        for key in history.retained_keys("", None):
+            assert other.record_at(key, revision) == history.record_at(key, revision)
     for event in history.events:
-        assert other.previous(event) == history.previous(event)
-    assert list(other.past_keys("", None)) == list(history.past_keys("", None))
+        assert other.previous_version(event) == history.previous_version(event)
+    assert list(other.retained_keys("", None)) == list(history.retained_keys("", None))
     assert other.count("/a", "/b") == history.count("/a", "/b")
     driver.now = driver.machine.cluster_ms
     for _ in range(8):
         driver.now += 40
         assert driver.twin.leases.next_deadline() == driver.machine.leases.next_deadline()
-        assert driver.twin.leases.due(driver.now, 5) == driver.machine.leases.due(driver.now, 5)
+        assert driver.twin.leases.find_expired(driver.now, 5) == driver.machine.leases.find_expired(driver.now, 5)
         driver.expire()
         driver.result("put_with_ttl", "/a/1", b"", 30, client_id=3, serial=1000)
     driver.tick(3_600_000)
@@ -275,7 +275,7 @@ def test_watches_go_on_over_a_restored_history():
     driver.machine = restore(encode(driver.machine))
     driver.watches.attach(driver.machine.history)
     assert driver.watch("w", "/a", 2, prev=True) == 2
-    driver.watches.credit("w", CREDIT, CREDIT)
+    driver.watches.add_credit("w", CREDIT, CREDIT)
     driver.do("delete", "/a")
     assert [event[1][3] for event in driver.events()["w"]] == [2, 3, 4]
 

@@ -20,7 +20,7 @@ from danube_raft.wire import codec
 def rich():
     """A snapshot that has items in every section."""
     machine = grown()
-    machine.use_level(3)
+    machine.set_feature_level(3)
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
         machine.users.change_accounts("user_create", (name, b"hash", b"s" * 32))
@@ -62,7 +62,7 @@ def test_a_section_with_too_few_or_too_many_items_is_named(rich, section):
             restore([changed(rich, "counts", tuple(counts))])
 
 
-@pytest.mark.parametrize("field", ["state_bytes", "event_bytes", "kept_bytes"])
+@pytest.mark.parametrize("field", ["state_bytes", "event_bytes", "cached_result_bytes"])
 def test_a_state_of_another_size_than_the_header_says_is_refused(rich, field):
     with pytest.raises(Corrupt, match="the sizes of the state are"):
         restore([changed(rich, field, 1)])
@@ -90,6 +90,6 @@ def test_nothing_is_built_before_the_last_checksum_has_matched(rich, monkeypatch
         yield rich
         raise Corrupt("the file does not match its SHA-256")
 
-    monkeypatch.setattr(restorer, "_machine", None)
+    monkeypatch.setattr(restorer, "_restore_machine", None)
     with pytest.raises(Corrupt, match="does not match its SHA-256"):
         restore(read())

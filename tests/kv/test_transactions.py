@@ -5,7 +5,7 @@ from kv_driver import Driver, request
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
-from danube_raft.kv.reserved import Reserved
+from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import check_call
 from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_STEPS
 
@@ -196,7 +196,7 @@ def test_a_repeated_transaction_happens_once(store):
     header = {"client_id": 5, "serial": 1}
     first = store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header)
     assert store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header) == first
-    large = b"x" * (limits.MAX_KEPT_RESULT_BYTES + 1)
+    large = b"x" * (limits.MAX_CACHED_RESULT_BYTES + 1)
     store.do("put", "/large", large)
     header["serial"] = 2
     assert store.do("txn", (), (("get", "/large"),), **header)[1][0][0][1] == large
@@ -219,7 +219,7 @@ def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
 
 def test_a_refused_transaction_never_walks_the_keys_that_it_would_delete(store, monkeypatch):
     """With 100,000 keys, each transaction would take 50 ms on every replica, and one entry can hold thousands."""
-    monkeypatch.setattr(Reserved, "other_keys", lambda *_: pytest.fail("it did"))
+    monkeypatch.setattr(ReservedKeys, "unreserved_keys", lambda *_: pytest.fail("it did"))
     with pytest.raises(errors.LeaseNotFound):
         store.do("txn", (), (("delete_prefix", "/a"), ("put", "/z", b"", False, 99)))
     assert store.value("/a") == b"1"
@@ -285,5 +285,5 @@ def test_deletes_do_not_walk_over_all_counters_again_and_again(store, monkeypatc
     store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
     with pytest.raises(errors.RequestTooLarge):
         store.do("txn", (), (("delete_range", "/c", None, True),))
-    monkeypatch.setattr(Reserved, "covers", None)
+    monkeypatch.setattr(ReservedKeys, "covers", None)
     assert store.do("txn", (), (("delete_range", "/c"),) * MAX_STEPS) == (True, ((0, None),) * MAX_STEPS)

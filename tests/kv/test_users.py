@@ -15,7 +15,7 @@ from danube_raft.errors import (
     Unauthenticated,
 )
 from danube_raft.kv import limits
-from danube_raft.kv.permissions import Paths, Rights
+from danube_raft.kv.permissions import EffectivePermissions, PathSet
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import Users, key_of_user
@@ -32,7 +32,7 @@ def store():
     driver = Driver()
     yield driver
     driver.check_equal()
-    users = Users.of(driver.machine.history, USERS_PREFIX)
+    users = Users.from_history(driver.machine.history, USERS_PREFIX)
     assert users.by_name == driver.machine.users.by_name, "the records are the truth"
     assert users.by_key.keys() == driver.machine.users.by_key.keys()
 
@@ -62,9 +62,9 @@ def denied(result):
     ],
 )  # fmt: skip
 def test_a_path_covers_its_key_and_what_is_below(path, covered, not_covered):
-    paths = Paths((path,))
-    assert all(paths.cover(RequiredPermission(permissions.READ, *each)) for each in covered)
-    assert not any(paths.cover(RequiredPermission(permissions.READ, *each)) for each in not_covered)
+    paths = PathSet((path,))
+    assert all(paths.covers(RequiredPermission(permissions.READ, *each)) for each in covered)
+    assert not any(paths.covers(RequiredPermission(permissions.READ, *each)) for each in not_covered)
 
 
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
@@ -72,25 +72,25 @@ TEXT = st.text("/ab0\U0010ffff", max_size=5)
 
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
 def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, prefix):
-    rights = Rights(read=(path,))
+    rights = EffectivePermissions(read=(path,))
     arguments = (prefix, None, None, None, False, False, False, start, end, False)
     inside = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
-    if inside and rights.lacks(permissions.read_range(arguments)) is None:
-        assert rights.lacks(permissions.read_key((key,))) is None
+    if inside and rights.find_missing(permissions.read_range(arguments)) is None:
+        assert rights.find_missing(permissions.read_key((key,))) is None
 
 
 def test_a_range_over_what_is_below_a_path_is_granted():
     """No range may extend beyond the permission, as was possible in etcd (GHSA-xg4h-6gfc-h4m8)."""
-    rights = Rights(read=("/t",))
+    rights = EffectivePermissions(read=("/t",))
     for prefix, start, end in (
         ("", "/t/", "/t0"),
         ("/t/", None, None),
         ("", "/t/a", "/t/b"),
         ("", "/x", "/x"),
     ):
-        assert rights.lacks(permissions.read_range((prefix, *[None] * 6, start, end, False))) is None
+        assert rights.find_missing(permissions.read_range((prefix, *[None] * 6, start, end, False))) is None
     for prefix, start, end in (("", "/t/", "/t1"), ("", "/t", "/t0"), ("", "/t/", None), ("", None, "/t0")):
-        assert rights.lacks(permissions.read_range((prefix, *[None] * 6, start, end, False))) is not None
+        assert rights.find_missing(permissions.read_range((prefix, *[None] * 6, start, end, False))) is not None
 
 
 # ---------------------------------------------------------------- records
@@ -145,7 +145,7 @@ def test_a_write_happens_once_although_its_key_was_gone_meanwhile(store):
 
 def test_users_and_keys_are_refused_for_a_reason(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_USERS", 2)
-    monkeypatch.setattr(limits, "MAX_KEYS", 2)
+    monkeypatch.setattr(limits, "MAX_ACCESS_KEYS", 2)
     with pytest.raises(InvalidArgument, match="no such user"):
         store.do("user_key_add", "u", "h", KEY)
     with_user(store)
@@ -227,7 +227,7 @@ def test_nobody_reads_or_uses_up_the_serials_of_another_key(store):
 
 
 def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_KEY_SESSIONS", 2)
+    monkeypatch.setattr(limits, "MAX_SESSIONS_PER_KEY", 2)
     with_user(store, write=("/a",))
     for client_id in (1, 2):
         assert store.result_for(KEY, "put", "/a", b"v", client_id=client_id, serial=1)[0] == 0

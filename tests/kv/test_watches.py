@@ -36,7 +36,7 @@ def test_put_and_delete_are_seen_in_order_and_nothing_of_other_prefixes(store):
     store.do("delete", "/a/1")
     store.do("put", "/b", b"x")
     assert {k: _short(v) for k, v in store.events().items()} == {"w": [(0, "/a/1", 2), (1, "/a/1", 4)]}
-    assert store.watches.progress("w") == 5
+    assert store.watches.progress_revision("w") == 5
 
 
 def test_a_deleted_record_has_no_value_and_the_revision_of_the_delete(store):
@@ -62,11 +62,11 @@ def test_a_watch_from_the_past_replays_and_goes_on(store):
 def test_a_watch_from_the_future_waits_and_gets_nothing_older(store):
     """It must not get old events first, as in etcd#20221."""
     store.watch("w", "", 5)
-    assert store.watches.progress("w") == 1
+    assert store.watches.progress_revision("w") == 1
     for n in range(3):
         store.do("put", f"/a{n}", b"x")
         assert store.events() == {}
-    assert store.watches.progress("w") == 4
+    assert store.watches.progress_revision("w") == 4
     store.do("put", "/five", b"x")
     store.do("put", "/six", b"x")
     assert _short(store.events()["w"]) == [(0, "/five", 5), (0, "/six", 6)]
@@ -112,10 +112,10 @@ def test_a_slow_watch_whose_events_are_gone_gets_compacted_and_is_removed(store)
     for _ in range(4):
         store.do("put", "/a", b"x")
         assert store.events() == {}
-    assert (store.watches.progress("slow"), store.watches.progress("idle")) == (1, 5)
+    assert (store.watches.progress_revision("slow"), store.watches.progress_revision("idle")) == (1, 5)
     store.do("compact", 3)
     assert store.events() == {"slow": ["compacted"]}
-    assert store.watches.progress("slow") is None
+    assert store.watches.progress_revision("slow") is None
     assert len(store.watches) == 1
 
 
@@ -126,10 +126,10 @@ def test_without_credit_nothing_is_sent_and_nothing_is_lost(store):
         store.do("put", f"/a{n}", b"x")
         found = store.events()
         assert _short(found.get("w", [])) == ([(0, "/a0", 2)] if n == 0 else [])
-    assert store.watches.progress("w") == 2
-    store.watches.credit("w", 1 << 20, 1 << 21)
+    assert store.watches.progress_revision("w") == 2
+    store.watches.add_credit("w", 1 << 20, 1 << 21)
     assert _short(store.events()["w"]) == [(0, "/a1", 3), (0, "/a2", 4)]
-    assert store.watches.progress("w") == 4
+    assert store.watches.progress_revision("w") == 4
 
 
 def test_credit_falls_by_what_was_sent_and_is_capped(store):
@@ -138,9 +138,9 @@ def test_credit_falls_by_what_was_sent_and_is_capped(store):
     store.do("put", "/a", b"x" * 50)
     size = len(store.watches.collect(1 << 20).frames[0][1])
     assert store.watches._watches["w"].credit == 100 - size
-    store.watches.credit("w", 10_000, 500)
+    store.watches.add_credit("w", 10_000, 500)
     assert store.watches._watches["w"].credit == 500
-    store.watches.credit("nobody", 5, 5)
+    store.watches.add_credit("nobody", 5, 5)
 
 
 def test_one_frame_is_packed_for_all_that_stand_together(store, monkeypatch):
@@ -167,17 +167,17 @@ def test_a_thousand_prefixes_do_not_cost_a_thousand_compares_per_event(store, mo
         store.watch(n, f"/topics/{n:04d}/")
     store.events()
     compared = []
-    real = Selection.includes
+    real = Selection.passes_filters
 
     def counted(self, history, event):
         compared.append(event[0])
         return real(self, history, event)
 
-    monkeypatch.setattr(Selection, "includes", counted)
+    monkeypatch.setattr(Selection, "passes_filters", counted)
     store.batch([request("put", f"/topics/{n:04d}/x", b"x") for n in range(300)])
     assert len(store.events()) == 300
     assert len(compared) == 300
-    assert store.watches.progress(999) == 301
+    assert store.watches.progress_revision(999) == 301
 
 
 def test_a_large_revision_goes_in_frames_that_say_more(store):
@@ -193,7 +193,7 @@ def test_a_large_revision_goes_in_frames_that_say_more(store):
         for keys, names, last, more in _frames(store, 200):
             for key in keys:
                 frames[key].append((names, last, more))
-        if store.watches.progress("front") == store.watches.progress("past") == 13:
+        if store.watches.progress_revision("front") == store.watches.progress_revision("past") == 13:
             break
     assert frames["front"] == frames["past"]
     names = [name for names, _, _ in frames["front"] for name in names]
@@ -209,11 +209,11 @@ def test_progress_never_claims_a_revision_that_is_half_delivered(store):
     store.events()
     store.do("delete_prefix", "/k")
     collected = store.watches.collect(200)
-    assert collected.more or store.watches.progress("w") == 11
-    assert store.watches.progress("w") == 11
+    assert collected.more or store.watches.progress_revision("w") == 11
+    assert store.watches.progress_revision("w") == 11
     while store.watches.collect(200).more:
         pass
-    assert store.watches.progress("w") == 12
+    assert store.watches.progress_revision("w") == 12
 
 
 def test_an_event_larger_than_frame_and_credit_gets_through(store):
@@ -240,7 +240,7 @@ def test_options_choose_and_strip_events(store, options, expected):
     found = store.events()
     for key in ("front", "past"):
         assert [(e[0], e[1][1]) for e in found.get(key, [])] == expected
-        assert store.watches.progress(key) == 4
+        assert store.watches.progress_revision(key) == 4
 
 
 def test_keys_only_strips_the_previous_record_too(store):
@@ -261,7 +261,7 @@ def test_a_removed_watch_gets_nothing_and_leaves_nothing(store):
     assert list(store.events()) == ["x"]
     store.watches.remove("x")
     watches = store.watches
-    assert (watches._groups, watches._lagging, watches._stalled) == ({}, {}, {})
+    assert (watches._groups, watches._catch_up_queue, watches._stalled_groups) == ({}, {}, {})
     assert (watches._by_prefix._items, watches._by_prefix._lengths) == ({}, [])
 
 
@@ -366,7 +366,7 @@ def test_a_watch_with_no_history_at_all(store):
     watches = Watches(History())
     watches.add("w", "", 1, CREDIT)
     assert watches.collect(1 << 20) == ([], [], False)
-    assert watches.progress("w") == 1
+    assert watches.progress_revision("w") == 1
 
 
 def test_what_one_turn_may_look_at_never_ends_inside_a_revision(store, monkeypatch):
@@ -388,9 +388,9 @@ def test_progress_waits_for_events_that_were_dealt_out_but_not_sent(store):
     store.watch("w", "/a")
     store.events()
     store.batch([request("put", "/b", b"x"), request("put", "/a", b"x"), request("compact", 3)])
-    assert store.watches.progress("w") == 2
+    assert store.watches.progress_revision("w") == 2
     store.events()
-    assert store.watches.progress("w") == 3
+    assert store.watches.progress_revision("w") == 3
 
 
 def test_a_watch_without_credit_moves_over_what_does_not_concern_it(store):
@@ -399,7 +399,7 @@ def test_a_watch_without_credit_moves_over_what_does_not_concern_it(store):
     store.watches.add("poor", "/b", 2, 0)
     store.watches.add("rich", "/b", 2, 100)
     store.events()
-    assert (store.watches.progress("poor"), store.watches.progress("rich")) == (4, 4)
+    assert (store.watches.progress_revision("poor"), store.watches.progress_revision("rich")) == (4, 4)
 
 
 def test_one_call_sends_so_much_and_the_next_ones_the_rest(store):
@@ -447,7 +447,7 @@ def test_a_huge_revision_is_distributed_in_several_calls_and_arrives_whole(store
     store.do("delete_prefix", "/k")
     store.do("put", "/o", b"x")
     assert store.watches.collect(1 << 20, max_events=4) == ([], [], True)
-    assert (store.watches.progress("front"), store.watches.progress("other")) == (11, 12)
+    assert (store.watches.progress_revision("front"), store.watches.progress_revision("other")) == (11, 12)
     store.watch("late", "/")
     store.do("put", "/k", b"y")
     found = []

@@ -9,7 +9,7 @@ from real_cluster import RealCluster
 from real_node import RealNode
 
 from danube_raft.errors import Compacted
-from danube_raft.kv.relocation import STEP
+from danube_raft.kv.relocation import RECOVERY_BUMP
 
 KEYS = 23
 """What `fill` writes: the counter has a mark beside it."""
@@ -45,8 +45,8 @@ def assert_continues(node, old):
         for record in old["records"]:
             if not record.key.startswith("/counters/"):
                 assert here[record.key] == record
-        assert store.allocate_monotonic_id("ids") == old["last_id"] + STEP + 1
-        assert store.put("/k/1", "new").revision == old["revision"] + STEP + 2
+        assert store.allocate_monotonic_id("ids") == old["last_id"] + RECOVERY_BUMP + 1
+        assert store.put("/k/1", "new").revision == old["revision"] + RECOVERY_BUMP + 2
         with pytest.raises(Compacted):
             store.get("/k/1", revision=old["revision"])
         node.kill_all()

@@ -27,8 +27,8 @@ def digest(machine):
         leases.next_id,
         [
             (client_id, used_ms, floor, sorted(results.items()))
-            for client_id, used_ms, floor, results in sessions.each()
+            for client_id, used_ms, floor, results in sessions.export()
         ],
-        sessions.kept_bytes,
+        sessions.cached_bytes,
     )
     return blake2b(repr(parts).encode(), digest_size=16).hexdigest()

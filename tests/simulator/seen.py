@@ -41,7 +41,7 @@ class SeenSessions(Sessions):
         super().__init__()
         self.recalled = 0
 
-    def recall(self, owner, serial, low_water, now_ms):
-        kept = super().recall(owner, serial, low_water, now_ms)
+    def deduplicate(self, owner, serial, low_water, now_ms):
+        kept = super().deduplicate(owner, serial, low_water, now_ms)
         self.recalled += kept is not None
         return kept

@@ -6,10 +6,10 @@ payload, as all other nodes do. Their results must be equal and, on request, so 
 
 from danube_raft.errors import from_wire
 from danube_raft.kv import reads
-from danube_raft.kv.events import ALL, EventOptions, Selection, poll
+from danube_raft.kv.events import DEFAULT_OPTIONS, EventOptions, Selection, poll
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import explain
+from danube_raft.kv.results import error_message
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import client, codec
 from danube_raft.wire.byte_key import to_key
@@ -18,7 +18,7 @@ from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 
 NODE = 7
 WALL_MS = 1_700_000_000_000
-BOUNDS = reads.Bounds(5_000, 1 << 20)
+BOUNDS = reads.PageLimits(5_000, 1 << 20)
 ACCOUNTS = ("by_name", "roles", "is_enabled", "revision", "exposed")
 CREDIT = 1 << 30
 
@@ -45,7 +45,7 @@ def dump(machine):
         "records": sorted(history.records.items()),
         "chains": sorted(history.chains.items()),
         "events": list(history.events),
-        "keys": (list(history.keys("", None)), list(history.past_keys("", None))),
+        "keys": (list(history.keys("", None)), list(history.retained_keys("", None))),
         "leases": [
             (x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, x.owner, sorted(x.keys)) for x in leases.all()
         ],
@@ -53,19 +53,19 @@ def dump(machine):
         "accounts": [getattr(machine.users.accounts, name) for name in ACCOUNTS],
         "next_lease": leases.next_id,
         "feature_level": machine.feature_level,
-        "unconfirmed": sorted(machine.unconfirmed),
-        "copies_users": machine.copies_users,
+        "unconfirmed": sorted(machine.unconfirmed_members),
+        "copies_users": machine.has_user_copies,
         "sessions": [
             (client_id, used_ms, floor, sorted(results.items()))
-            for client_id, used_ms, floor, results in sessions.each()
+            for client_id, used_ms, floor, results in sessions.export()
         ],
-        "kept_bytes": sessions.kept_bytes,
+        "kept_bytes": sessions.cached_bytes,
     }
 
 
 def kept_serials(machine):
     """The serials with retained results, by owner, least recent writer first."""
-    return {owner: list(results) for owner, _, _, results in machine.sessions.each()}
+    return {owner: list(results) for owner, _, _, results in machine.sessions.export()}
 
 
 class Driver:
@@ -75,7 +75,7 @@ class Driver:
         self.machine = Machine()
         self.twin = Machine()
         for machine in (self.machine, self.twin):
-            machine.use_level(level)
+            machine.set_feature_level(level)
         self.watches = Watches(self.machine.history)
         self.now = 1_000
         self.seq = 0
@@ -131,11 +131,11 @@ class Driver:
         """Like `result`, but returns only the fields, or raises the error."""
         status, _, fields = self.result(op, *args, **header)
         if status:
-            raise from_wire(status, explain(status, *fields), *fields)
+            raise from_wire(status, error_message(status, *fields), *fields)
         return fields
 
     def read(self, op, *args, bounds=BOUNDS):
-        return reads.answer(self.machine.history, request(op, *args), bounds)[0]
+        return reads.execute_read(self.machine.history, request(op, *args), bounds)[0]
 
     def value(self, key, revision=None):
         record = self.read("get", key, revision)[0]
@@ -143,13 +143,13 @@ class Driver:
 
     def expire(self):
         """Propose the expiries that are due, as the leader's kv-server does. Returns their number."""
-        return self.do("expire", tuple(self.machine.leases.due(self.now, 1_000)))[0]
+        return self.do("expire", tuple(self.machine.leases.find_expired(self.now, 1_000)))[0]
 
     def watch(self, key, prefixes, start=None, **options):
         """Open a watch with more credit than it will need."""
         return self.watches.add(key, keys_of(prefixes), start, CREDIT, EventOptions(**options))
 
-    def poll(self, prefixes, after, options=ALL, max_bytes=1 << 20):
+    def poll(self, prefixes, after, options=DEFAULT_OPTIONS, max_bytes=1 << 20):
         """Serve a long poll."""
         return poll(self.watches.index, Selection(keys_of(prefixes), options), after, max_bytes)[:3]
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from danube_raft.errors import LeaseExists, LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
 from danube_raft.grpc.call import Rpc, Status
-from danube_raft.kv.limits import LEASES_PAGE
+from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused, signed, unsigned
 from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan
@@ -95,7 +95,7 @@ def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
         # The last ID is requested again, because its successor may need a higher feature level.
         reply = yield Ask("lease_list", (found.pop()[0] if found else 0,))
         found += reply[R_RESULT]
-        if len(reply[R_RESULT]) < LEASES_PAGE:
+        if len(reply[R_RESULT]) < LEASE_PAGE_SIZE:
             break
     answer = messages.LeaseLeasesResponse()
     for lease, *_ in sorted(found, key=itemgetter(2)):

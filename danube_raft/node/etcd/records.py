@@ -99,11 +99,11 @@ AUTH_ERRORS: Final = {
     accounts.NO_ROLE: (Status.FAILED_PRECONDITION, "role name not found"),
     accounts.ROLE_EXISTS: (Status.FAILED_PRECONDITION, "role name already exists"),
     accounts.ROLE_NOT_GRANTED: (Status.FAILED_PRECONDITION, "role is not granted to the user"),
-    accounts.NOT_PERMITTED: (Status.FAILED_PRECONDITION, "permission is not granted to the role"),
+    accounts.PERMISSION_NOT_GRANTED: (Status.FAILED_PRECONDITION, "permission is not granted to the role"),
     accounts.NO_ROOT_USER: (Status.FAILED_PRECONDITION, "root user does not exist"),
     accounts.NO_ROOT_ROLE: (Status.FAILED_PRECONDITION, "root user does not have root role"),
     accounts.EMPTY_RANGE: (Status.INVALID_ARGUMENT, "invalid auth management"),
-    accounts.ROOT_NEEDED: (Status.INVALID_ARGUMENT, "invalid auth management"),
+    accounts.ROOT_REQUIRED: (Status.INVALID_ARGUMENT, "invalid auth management"),
 }
 LOGIN_NEEDED: Final = {
     NO_CREDENTIALS: (Status.INVALID_ARGUMENT, "user name is empty"),
@@ -123,7 +123,7 @@ def refusal_of(reply: Reply) -> EtcdError:
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        known = (Status.FAILED_PRECONDITION, message) if details == accounts.EXPOSED else _INVALID.get(details)
+        known = (Status.FAILED_PRECONDITION, message) if details == accounts.MEMBER_EXPOSED else _INVALID.get(details)
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         known = LOGIN_NEEDED.get(details, known)
     elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:

@@ -23,9 +23,16 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
-from danube_raft.kv.lease_access import KEYS_LEVEL, LeaseAccess
-from danube_raft.kv.permissions import Rights
-from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, Holder, User, key_of_user, why_unknown
+from danube_raft.kv.lease_access import KEY_CHECK_FEATURE_LEVEL, LeaseAccess
+from danube_raft.kv.permissions import EffectivePermissions
+from danube_raft.kv.users import (
+    INVALID_TOKEN,
+    NO_CREDENTIALS,
+    User,
+    UserCredential,
+    key_of_user,
+    unauthenticated_details,
+)
 from danube_raft.node.handler import SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -43,10 +50,10 @@ PATHS_NAMED = 5
 """Maximum number of a user's paths or roles that a permission error lists."""
 
 EVERYTHING = User(admin=True, read=("*",), write=("*",))
-ADMIN = Holder("", "", Rights(admin=True))
+ADMIN = UserCredential("", "", EffectivePermissions(admin=True))
 """The owner of an admin's access key, or any client if the cluster has no cluster key."""
 NOTHING = User()
-MEMBER = Holder("", "", Rights())
+MEMBER = UserCredential("", "", EffectivePermissions())
 NO_SENDER = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
 _LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
@@ -106,8 +113,8 @@ class Access(Service):
         if holder is None:
             return ""
         if holder.user:
-            return holder.user if holder.name in ("", holder.user) else f"{holder.user} ({holder.name})"
-        return "admin" if holder.rights.admin else "node"
+            return holder.user if holder.key_owner in ("", holder.user) else f"{holder.user} ({holder.key_owner})"
+        return "admin" if holder.permissions.admin else "node"
 
     def may_name_host(self, key: str) -> bool:
         """Whether to trust the client host in an envelope. `key` is the result of `sender`.
@@ -115,9 +122,9 @@ class Access(Service):
         Users are not trusted, because they could attribute their load to another host.
         """
         holder = self.find(key)
-        return holder is not None and not holder.name
+        return holder is not None and not holder.key_owner
 
-    def find(self, key: str) -> Holder | None:
+    def find(self, key: str) -> UserCredential | None:
         """Return the owner of a public key, or None if the key is unknown to this node."""
         if key in self._admins or not (key or self.has_keys):
             return ADMIN
@@ -140,37 +147,37 @@ class Access(Service):
         """
         return not self.has_keys or not self._caught_up() or self.find(key) is not None
 
-    def holder(self, key: str) -> Holder:
+    def holder(self, key: str) -> UserCredential:
         """Return the owner of a public key. Raises Unauthenticated."""
         found = self.find(key)
         if found is None:
-            details = NO_CREDENTIALS if key == NO_SENDER else why_unknown(key)
+            details = NO_CREDENTIALS if key == NO_SENDER else unauthenticated_details(key)
             raise self._refused("unauthenticated", Unauthenticated(_UNKNOWN[details], details))
         return found
 
     def is_admin(self, request: ClientRequest) -> bool:
         """Whether the sender has admin permissions."""
         holder = self.find(request.key)
-        return holder is not None and holder.rights.admin
+        return holder is not None and holder.permissions.admin
 
     def _whoami(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         holder = self.holder(request.key)
         user = self._user(holder)
         found = {
             "user": holder.user,
-            "holder": holder.name,
-            "admin": holder.rights.admin,
+            "holder": holder.key_owner,
+            "admin": holder.permissions.admin,
             "read": user.read,
             "write": user.write,
             "client_port": self._client_ports,
         }
-        roles = holder.rights.roles
+        roles = holder.permissions.roles
         self._replica.answer(request, ({**found, "roles": roles} if roles else found,))
 
-    def _user(self, holder: Holder) -> User:
+    def _user(self, holder: UserCredential) -> User:
         if holder.user:
             return self._replica.machine.users.by_name.get(holder.user, NOTHING)
-        return EVERYTHING if holder.rights.admin else NOTHING
+        return EVERYTHING if holder.permissions.admin else NOTHING
 
     # ---------------------------------------------------------------- authorization
 
@@ -178,9 +185,9 @@ class Access(Service):
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
         holder, fields = self.holder(request.key), request.fields
         op = fields[OP]
-        lacking = holder.lacks(op, fields[ARGS:])
+        lacking = holder.find_missing_permission(op, fields[ARGS:])
         if lacking is None:
-            if op in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEYS_LEVEL:
+            if op in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
                 self._check_lease_keys(request, holder)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
@@ -192,12 +199,14 @@ class Access(Service):
             "permission_denied", PermissionDenied(_denial(holder, self._user(holder), op, lacking)), holder
         )
 
-    def _check_lease_keys(self, request: ClientRequest, holder: Holder) -> None:
-        """Check the keys of a lease on arrival, because the state machine does so only from `KEYS_LEVEL` on."""
-        if holder.rights.admin:
+    def _check_lease_keys(self, request: ClientRequest, holder: UserCredential) -> None:
+        """Check the keys of a lease on arrival, because the state machine does so only from `KEY_CHECK_FEATURE_LEVEL` on."""
+        if holder.permissions.admin:
             return
         machine, fields = self._replica.machine, request.fields
-        leases = LeaseAccess(machine.leases, machine.users, (request.key, 0), KEYS_LEVEL, machine.history.progress)
+        leases = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), KEY_CHECK_FEATURE_LEVEL, machine.history.report_progress
+        )
         try:
             leases.check_request(fields[OP], fields[ARGS:])
         except PermissionDenied as error:
@@ -215,13 +224,13 @@ class Access(Service):
 
     # ---------------------------------------------------------------- rejections
 
-    def _refused(self, reason: str, error: DanubeRaftError, holder: Holder = ADMIN) -> DanubeRaftError:
+    def _refused(self, reason: str, error: DanubeRaftError, holder: UserCredential = ADMIN) -> DanubeRaftError:
         if not self._caught_up():
             return NoLeader(NOT_CAUGHT_UP)
         self._replica.counters[reason] += 1
         if len(self._refusals) < LINES_MAX:
             # Escape the message, because a key may contain line breaks that would forge log lines.
-            who = f" (key owner {holder.name})" if holder.name else ""
+            who = f" (key owner {holder.key_owner})" if holder.key_owner else ""
             self._refusals.append(ascii(error.message)[1:-1] + who)
         else:
             self._more_refusals += 1
@@ -239,7 +248,7 @@ class Access(Service):
         self.wake(self._lines.due_at)
 
 
-def _denial(holder: Holder, user: User, op: str, lacking: RequiredPermission) -> str:
+def _denial(holder: UserCredential, user: User, op: str, lacking: RequiredPermission) -> str:
     """Build the message of a permission error: what was denied, and what the user is permitted to do."""
     who = f"user {holder.user}" if holder.user else "a node"
     right, needed, below, span = lacking
@@ -248,12 +257,14 @@ def _denial(holder: Holder, user: User, op: str, lacking: RequiredPermission) ->
         return f"{who} may not use {op}: it has no write permission"
     if right not in (permissions.READ, permissions.WRITE):
         return f"{who} may not use {op}: admin permission is required"
-    if holder.rights.roles:
+    if holder.permissions.roles:
         what = f"the key range [{span[0]!r}, {span[1]!r})" if span else f"the prefix {key}" if below else key
-        return f"{who} may not {right} {what}; its roles are {_listed(tuple(holder.rights.roles))}"
+        return f"{who} may not {right} {what}; its roles are {_listed(tuple(holder.permissions.roles))}"
     if (
         below
-        and holder.rights.lacks((RequiredPermission(right, key), RequiredPermission(right, key + "/", is_prefix=True)))
+        and holder.permissions.find_missing(
+            (RequiredPermission(right, key), RequiredPermission(right, key + "/", is_prefix=True))
+        )
         is None
     ):
         return f"{who} may {right} {key} and the keys below it, but the prefix {key} also matches {key}2: use {key}/"

@@ -146,7 +146,7 @@ class StatusService(Service):
         machine = self._replica.machine
         if machine.feature_level == 1:
             return {}
-        copies = len(find_copies(machine.history, machine.users.by_name)) if machine.copies_users else 0
+        copies = len(find_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
         return {
             "user_copies": copies,
             "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - copies,
@@ -327,7 +327,7 @@ class Announcement(Service):
         machine, role = self._replica.machine, self._replica.role
         node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed
         has_url = machine.etcd_urls.get(node_id, "") == self._url
-        if has_url and (node_id in machine.users.accounts.exposed) == is_exposed:
+        if has_url and (node_id in machine.users.accounts.exposed_members) == is_exposed:
             self.wake(NEVER)
             return
         if role.is_member and role.leader_id:

@@ -30,9 +30,9 @@ from danube_raft.errors import (
     NoSpace,
     RequestTooLarge,
 )
-from danube_raft.kv.accounts import EXPOSED
-from danube_raft.kv.quota import grows
-from danube_raft.kv.results import EXPOSED_NODE
+from danube_raft.kv.accounts import MEMBER_EXPOSED
+from danube_raft.kv.quota import needs_space
+from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -106,7 +106,7 @@ class Admission(Service):
                 self._check_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
-                raise InvalidArgument(EXPOSED_NODE, EXPOSED)
+                raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_EXPOSED)
         if self.caught_up or kind not in (READ, WATCH, WRITE):
             return
         knows = UNKNOWN < self._committed <= self._replica.machine.applied_index
@@ -135,7 +135,7 @@ class Admission(Service):
         if self._space.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
-        if self._space.low and grows(machine.history, machine.leases, command_of(request.fields)):
+        if self._space.low and needs_space(machine.history, machine.leases, command_of(request.fields)):
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
 
     # ---------------------------------------------------------------- catching up

@@ -25,10 +25,10 @@ from hashlib import blake2b
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
-from danube_raft.kv.deletion import deleted_count, next_piece
+from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import Result, explain
-from danube_raft.kv.sessions import Owner
+from danube_raft.kv.results import Result, error_message
+from danube_raft.kv.sessions import SessionId
 from danube_raft.node.kv_server.housekeeping import EXPIRE
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Pace, Quota, Replica, Service, Waiting
@@ -62,7 +62,7 @@ class Pieces:
         key, client_id = sender if type(sender) is tuple else ("", sender)
         name = b"%d %d" % (client_id, serial) if serial else number
         session = 1 + int.from_bytes(blake2b(name, digest_size=6).digest())
-        self.owner: Owner = (key, session) if key else session
+        self.owner: SessionId = (key, session) if key else session
         """Owner of the chunks' session. It includes the sender's access key, so its permissions apply to each chunk."""
         self.next = 1
         """Serial of the first chunk that is not applied yet."""
@@ -75,7 +75,7 @@ class Pieces:
 
     def update(self, machine: Machine) -> None:
         """Count the chunks that were applied since the last call, whichever node proposed them."""
-        while (kept := machine.sessions.kept(self.owner, self.next)) is not None:
+        while (kept := machine.sessions.cached_result(self.owner, self.next)) is not None:
             self.next += 1
             self.removed += _removed_by(kept)
             self.refused = kept[0] != STATUS_OK
@@ -155,11 +155,11 @@ class DeleteService(Service):
     def _size_of(self, request: ClientRequest) -> int:
         machine, fields = self._replica.machine, request.fields
         if fields[OP] == DELETE_PREFIX:
-            return machine.reserved.other_count(machine.history, *prefix_range(fields[ARGS]))
+            return machine.reserved.count_unreserved(machine.history, *prefix_range(fields[ARGS]))
         if fields[OP] == "lease_revoke":
             lease = machine.leases.get(fields[ARGS])
             return 0 if lease is None else len(lease.keys)
-        return max([deleted_count(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]])
+        return max([max_deleted_keys(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]])
 
     def _pieces_of(self, request: ClientRequest) -> Pieces:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
@@ -219,9 +219,9 @@ class DeleteService(Service):
         machine, prefix = self._replica.machine, delete.request.fields[ARGS]
         sender, serial = pieces.command[SESSION], pieces.command[SERIAL]
         pieces.update(machine)
-        result = machine.sessions.kept(sender, serial) if serial else None
+        result = machine.sessions.cached_result(sender, serial) if serial else None
         is_seen = bool(serial) and machine.sessions.has_seen(sender, serial)
-        left = 0 if is_seen else machine.reserved.other_count(machine.history, *prefix_range(prefix))
+        left = 0 if is_seen else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
         if result is not None or (not serial and not left):
             self._answer(delete, pieces, result or (STATUS_OK, machine.revision, (0,)))
         elif delete.is_closing or 1 < pieces.next <= pieces.proposed:
@@ -248,7 +248,7 @@ class DeleteService(Service):
             self._pace.free_at = now + LOOK_MS
             return
         self._queue.append(delete)
-        condition, steps = next_piece(
+        condition, steps = next_delete_chunk(
             history, self._replica.machine.reserved, delete.request.fields[ARGS], self._piece_keys
         )
         pieces.proposed = pieces.next
@@ -280,7 +280,7 @@ class DeleteService(Service):
             self._refuse(delete, "the user's permissions changed")
             return
         else:
-            fields = explain(status, *fields), *fields
+            fields = error_message(status, *fields), *fields
         request = delete.request
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
 

@@ -27,7 +27,7 @@ from typing import NoReturn
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
 from danube_raft.kv import limits
-from danube_raft.kv.digests import KEPT, Verdict, judge
+from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Verdict, compare_reports
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import Admission
@@ -46,7 +46,7 @@ DIGEST = "digest"
 REPORT = "digest_report"
 DIGEST_CHILD = b"dr-digest"
 
-NOTHING = Verdict(settled=False, hopeful=True, differ=False, diverged=())
+NOTHING = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -84,7 +84,7 @@ class DigestService(Service):
         self._worker = JobRunner(begin, replica.config.snapshot_max_ms)
         self._hashed_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
-        self._compared: deque[int] = deque(maxlen=KEPT)
+        self._compared: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
         """Indexes of the digests that were requested while this process was serving."""
         self._last_at = 0
         """Time at which this node last proposed or applied a digest request."""
@@ -97,11 +97,11 @@ class DigestService(Service):
         """Start the digest interval, and reschedule after the first entry, which lists the members of a new cluster."""
         self.listen()
         self._last_at = now
-        self._replica.machine.digests.changed = self.listen
+        self._replica.machine.digests.on_change = self.listen
 
     def state_replaced(self, now: int) -> None:
         """Discard the digests of the old state, which do not apply to the new state."""
-        self._replica.machine.digests.changed = self.listen
+        self._replica.machine.digests.on_change = self.listen
         self._compared.clear()
         self._worker.abandon(now)
         self.wake()
@@ -121,7 +121,7 @@ class DigestService(Service):
             # A new cluster's readiness waits for this digest, so request another immediately.
             self._has_asked = False
             return
-        if self._judged[1].hopeful:
+        if self._judged[1].is_majority_possible:
             self._judge(self._judged[0], waits=False)
         self._compared.append(index)
         if self._worker.is_busy:
@@ -138,7 +138,7 @@ class DigestService(Service):
     def tick(self, now: int) -> None:
         """Poll the hashing job, compare new reports, and request the next digest if it is due."""
         self._worker.tick(now)
-        for index in self._replica.machine.digests.take_news():
+        for index in self._replica.machine.digests.pop_updated_indexes():
             self._judge(index)
             self._raiser.record_reports(index)
             self._confirmation.record_reports(index)
@@ -155,11 +155,11 @@ class DigestService(Service):
             log.warning("failed to compute the digest at index %d: %s", index, outcome.reason)
             return
         self._made += 1
-        if not self._replica.machine.digests.knows(index):
+        if not self._replica.machine.digests.is_tracked(index):
             log.warning(
                 "the digest at index %d cannot be compared: more than %d newer digests were requested while it was computed",
                 index,
-                KEPT - 1,
+                MAX_RETAINED_DIGESTS - 1,
             )
             return
         if self._confirmation.can_report_digest():
@@ -169,8 +169,8 @@ class DigestService(Service):
         machine, node_id = self._replica.machine, self._replica.identity.node_id
         if index not in self._compared or not machine.configuration:
             return
-        reports = machine.digests.of(index)
-        verdict = judge(reports, unpack_configuration(machine.configuration).voters)
+        reports = machine.digests.reports_at(index)
+        verdict = compare_reports(reports, unpack_configuration(machine.configuration).voters)
         hashes = ", ".join(f"{self._name(each)}: {reports[each].sha256.hex()[:16]}" for each in sorted(reports))
         if node_id in verdict.diverged:
             # This applies even if the other nodes have completed a later digest, which this node may have skipped.
@@ -179,11 +179,11 @@ class DigestService(Service):
         if index < before[0]:
             return
         self._judged = (index, verdict)
-        if waits and (verdict.hopeful or self._judged == before):
+        if waits and (verdict.is_majority_possible or self._judged == before):
             return
-        if verdict.differ:
+        if verdict.has_mismatch:
             self._differ(index, verdict, hashes)
-        elif verdict.settled:
+        elif verdict.has_majority:
             self._difference = ""
 
     def _give_up_state(self, index: int, why: str) -> NoReturn:
@@ -242,7 +242,7 @@ class DigestService(Service):
     def _answer_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests
         index = request.fields[ARGS] or digests.requested_index
-        rows = [(node_id, *report) for node_id, report in sorted(digests.of(index).items())]
+        rows = [(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
         self._replica.answer(request, (index, rows))
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion
 from danube_raft.kv import limits
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import (
@@ -320,7 +320,7 @@ class KvServer(Handler):
         began = self._reported_at = self._stopwatch()
         replica, size = self.replica, 0
         # A garbage collection in the middle of a large delete would be slow.
-        with collector_paused():
+        with gc_paused():
             for entry in message.entries:
                 if entry.index <= self._begun_index:
                     continue
@@ -355,7 +355,7 @@ class KvServer(Handler):
     def _replace_state(self, machine: Machine, now: int) -> None:
         """Replace the state machine with one that was loaded from a snapshot."""
         self.replica.machine = machine
-        machine.history.progress = self._report_progress
+        machine.history.report_progress = self._report_progress
         self._begun_index = machine.applied_index
         for service in self._services:
             service.state_replaced(now)

@@ -102,7 +102,7 @@ class Housekeeping(Service):
     def _expire(self, now: int) -> None:
         config, leases = self._replica.config, self._replica.machine.leases
         time_ms = self._time_base_ms + now - self._time_at_ms
-        due = leases.due(time_ms, config.expire_max_leases, config.delete_max_keys)
+        due = leases.find_expired(time_ms, config.expire_max_leases, config.delete_max_keys)
         idle = now - self._time_at_ms >= config.lease_checkpoint_ms and len(leases) > 0
         if due or idle:
             self._check_at = now + config.expiry_check_ms

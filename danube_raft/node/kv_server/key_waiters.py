@@ -50,7 +50,7 @@ class KeyWaiters(Waiting[K]):
         seen, self.seen = self.seen, history.revision
         if seen == history.revision or not self:
             return []
-        first = history.position(seen + 1)
+        first = history.event_position(seen + 1)
         if seen < history.compaction_revision or len(history.events) - first > MAX_EVENTS:
             return self.take(lambda _: True)
         found: list[tuple[int, tuple[K, ClientRequest]]] = []

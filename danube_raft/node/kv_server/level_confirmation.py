@@ -6,9 +6,9 @@ although authentication is enabled.
 
     a member confirms  ⇒  it has applied the rise, and no batch that it created before can be applied any more
 
-- From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed`). Each confirms once,
-  with a command, so a member that fails later does not block `auth_enable`. A rise from level 3 needs confirmation too,
-  because the leader may propose it on reports that precede the rise to level 3.
+- From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed_members`). Each confirms
+  once, with a command, so a member that fails later does not block `auth_enable`. A rise from level 3 needs
+  confirmation too, because the leader may propose it on reports that precede the rise to level 3.
 - Level 3 has no such command. A report for a digest that follows the rise counts as confirmation.
 - A node that joins later, including the replacement of a member, needs no confirmation. It accepts no anonymous write
   before it has applied the entry that adds it (`admission.py`), and that entry follows the rise.
@@ -77,7 +77,7 @@ class LevelConfirmation(Service):
 
     def tick(self, now: int) -> None:
         """Propose this node's confirmation if the state lacks it."""
-        is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed
+        is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed_members
         self.listen(is_unconfirmed)
         if not is_unconfirmed:
             return
@@ -93,12 +93,12 @@ class LevelConfirmation(Service):
     def record_reports(self, index: int) -> None:
         """Process new reports for the digest at `index`."""
         if self._reached_index is not None and index > self._reached_index:
-            self._reporters.update(self._replica.machine.digests.of(index))
+            self._reporters.update(self._replica.machine.digests.reports_at(index))
 
     def _enable_auth(self, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
         needs_digest = machine.feature_level == AUTH_LEVEL
-        awaited = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed
+        awaited = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed_members
         if not awaited or machine.users.accounts.is_enabled:
             self._writes.write(request, now)
             return

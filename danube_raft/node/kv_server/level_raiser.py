@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from danube_raft.config import NEVER
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.reserved import is_level_held, own_count
+from danube_raft.kv.reserved import count_internal_keys, is_level_held
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
@@ -60,7 +60,7 @@ class LevelRaiser(Service):
         """Whether readiness must wait, because the level is about to rise or this node has yet to confirm it."""
         if self._has_stopped_waiting:
             return False
-        return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed
+        return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed_members
 
     def _is_bootstrapping(self) -> bool:
         """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""
@@ -104,7 +104,7 @@ class LevelRaiser(Service):
     def record_reports(self, index: int) -> None:
         """Process new reports for the digest at `index`. The next digest retries a lost proposal."""
         machine = self._replica.machine
-        for node_id in machine.digests.of(index):
+        for node_id in machine.digests.reports_at(index):
             self._supported_levels[node_id] = machine.digests.supported_level(index, (node_id,))
         if self._replica.role.role != "leader" or not machine.configuration:
             return
@@ -122,7 +122,7 @@ class LevelRaiser(Service):
                 HOLD_FEATURE_LEVEL_KEY,
             )
             return False
-        blocking_keys = own_count(machine.history) if machine.feature_level == 1 else 0
+        blocking_keys = count_internal_keys(machine.history) if machine.feature_level == 1 else 0
         if blocking_keys and blocking_keys != self._blocking_keys:
             log.warning(
                 "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "

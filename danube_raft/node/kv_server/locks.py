@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
-from danube_raft.kv.locks import LIST_WORK, age, all_held, place_of, queue
+from danube_raft.kv.locks import MAX_LIST_WORK, list_held_locks, queue_order, read_queue, waiter_key
 from danube_raft.kv.record import KEY, Record, wire_bytes
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
@@ -48,13 +48,13 @@ class LockService(Service):
     def _list(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
-        found, work = all_held(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
+        found, work = list_held_locks(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
         size = count = 0
         while count < len(found) and size < self._replica.config.page_max_bytes:
             size += len(found[count].name) + wire_bytes(found[count].holder)
             count += 1
         self._reads.spend(work, size)
-        self._replica.answer(request, (found[:count], count == len(found) and work <= LIST_WORK))
+        self._replica.answer(request, (found[:count], count == len(found) and work <= MAX_LIST_WORK))
 
     def _lock(self, request: ClientRequest, now: int) -> None:
         fields = request.fields
@@ -70,9 +70,9 @@ class LockService(Service):
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         name, lease = request.fields[ARGS : ARGS + 2]
         try:
-            places, key = self._queue(name), place_of(name, lease)
-            ahead = bisect_left(places, (token, key), key=age)
-            if places[ahead : ahead + 1] == [] or age(places[ahead]) != (token, key):
+            places, key = self._queue(name), waiter_key(name, lease)
+            ahead = bisect_left(places, (token, key), key=queue_order)
+            if places[ahead : ahead + 1] == [] or queue_order(places[ahead]) != (token, key):
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
             if ahead and may_wait:
                 self._wait(token, request, (key, places[ahead - 1][KEY]))
@@ -90,7 +90,7 @@ class LockService(Service):
             self._queues.clear()
             self._read_at = history.revision
         if name not in self._queues:
-            self._queues[name] = queue(history, name)
+            self._queues[name] = read_queue(history, name)
         return self._queues[name]
 
     def _wait(self, token: int, request: ClientRequest, keys: Prefixes) -> None:

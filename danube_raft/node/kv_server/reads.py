@@ -148,7 +148,7 @@ class ReadService(Service):
         self.messages = {ReadReady: self._confirmed}
         self._replica = replica
         self._queue = queue
-        self._bounds = pages.Bounds(config.page_max_records, config.page_max_bytes)
+        self._bounds = pages.PageLimits(config.page_max_records, config.page_max_bytes)
         self._waiting: Waiting[Need] = Waiting(queue.quota)
         self._next_round = 1
         """ID of the unsent round, which new reads join."""
@@ -264,7 +264,7 @@ class ReadService(Service):
             self._replica.answer(request, fields)
             return
         try:
-            fields, keys, size, rest = pages.answer(self._replica.machine.history, request.fields, self._bounds)
+            fields, keys, size, rest = pages.execute_read(self._replica.machine.history, request.fields, self._bounds)
         except DanubeRaftError:
             if request.fields[OP] == "read_txn":
                 # Its last step may have failed after the others did all the permitted work.
@@ -274,7 +274,7 @@ class ReadService(Service):
         if rest is None:
             self._replica.answer(request, fields)
         else:
-            later = request._replace(fields=pages.resumed(request.fields, rest))
+            later = request._replace(fields=pages.with_continue_token(request.fields, rest))
             self._queue.add(later, self._answer)
 
     def report(self) -> KvStatus:

@@ -33,7 +33,7 @@ from functools import partial
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader, NoSpace
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.memory import Shrinkage
@@ -167,7 +167,7 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- the state
 
-    @collector_paused()
+    @gc_paused()
     def _load(self, chosen: local.LoadSnapshot, now: int) -> None:
         """Load the chosen snapshot or an empty state. If the snapshot is unusable, report the remaining candidates."""
         machine = self.files.load(chosen.index, chosen.term)
@@ -177,7 +177,7 @@ class SnapshotService(Service):
         self._replace_state(machine, now)
         self._loaded(machine, now)
 
-    @collector_paused()
+    @gc_paused()
     def _install(self, point: local.SnapshotInstalled, now: int) -> None:
         """Switch to the leader's snapshot, unless this node has already applied its index."""
         machine = self.files.install(point.index, point.term)

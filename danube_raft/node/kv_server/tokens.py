@@ -17,7 +17,7 @@ import hashlib
 import hmac
 
 from danube_raft.kv.accounts import Account
-from danube_raft.kv.users import LOGIN, Users, key_of_login
+from danube_raft.kv.users import LOGIN_KEY_PREFIX, Users, login_key
 from danube_raft.wire.credentials import NodeKeys, derive_secret
 
 LABEL = "danube-raft tokens"
@@ -39,7 +39,7 @@ class Tokens:
         return self._token(name, account, self._signing[0])
 
     def _token(self, name: str, account: Account, signing: bytes) -> bytes:
-        login = key_of_login(name, account).removeprefix(LOGIN)
+        login = login_key(name, account).removeprefix(LOGIN_KEY_PREFIX)
         signed = b"%d %b" % (self._cluster_id, account.secret)
         return f"{login}.{hashlib.blake2b(signed, key=signing, digest_size=16).hexdigest()}".encode()
 
@@ -48,13 +48,13 @@ class Tokens:
         login = self._verified.get(token)
         if login is not None:
             return login
-        login = LOGIN + token.partition(b".")[0].decode(errors="replace")
+        login = LOGIN_KEY_PREFIX + token.partition(b".")[0].decode(errors="replace")
         holder = users.by_key.get(login)
         if holder is None:
-            return LOGIN
+            return LOGIN_KEY_PREFIX
         account = users.accounts.by_name[holder.user]
         if not any(hmac.compare_digest(token, self._token(holder.user, account, key)) for key in self._signing):
-            return LOGIN
+            return LOGIN_KEY_PREFIX
         if len(self._verified) >= VERIFIED_MAX:
             self._verified.clear()
         self._verified[token] = login

@@ -39,7 +39,7 @@ class UserQueries:
     def _users(self, request: ClientRequest) -> Answer:
         users, wanted = self._replica.machine.users, request.fields[ARGS]
         holder = self._access.holder(request.key)
-        if not holder.rights.admin and wanted != holder.user:
+        if not holder.permissions.admin and wanted != holder.user:
             raise PermissionDenied("reading other users requires admin permission")
         found = {}
         for name in (wanted,) if wanted else users.names():
@@ -54,7 +54,7 @@ class UserQueries:
 
     def _roles(self, request: ClientRequest) -> Answer:
         roles, wanted = self._replica.machine.users.accounts.roles, request.fields[ARGS]
-        rights = self._access.holder(request.key).rights
+        rights = self._access.holder(request.key).permissions
         if not rights.admin and wanted not in (rights.roles or ()):
             raise PermissionDenied("reading the roles of other users requires admin permission")
         found = {name: roles[name] for name in ((wanted,) if wanted else sorted(roles)) if name in roles}

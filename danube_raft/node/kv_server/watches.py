@@ -29,7 +29,7 @@ from typing import cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
-from danube_raft.kv.events import EventOptions, Selection, check_complete, compacted, event_bytes, poll
+from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
@@ -101,7 +101,7 @@ class WatchService(Service):
         self._opened = 0
         self._fed_revision = 0
         self._users_changes = 0
-        """Value of `Users.changes` when the permissions of all watches were last checked."""
+        """Value of `Users.change_count` when the permissions of all watches were last checked."""
         self._unsent = False
         """Whether a watch may have events to send even though the revision has not changed."""
         self._check_at = NEVER
@@ -155,7 +155,7 @@ class WatchService(Service):
         is_relayed = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_relayed:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
-            check_complete(self._replica.machine.history, chosen, from_revision - 1)
+            check_events_retained(self._replica.machine.history, chosen, from_revision - 1)
         first = self._watches.add(key, prefixes, from_revision, credit, chosen)
         watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision), is_relayed)
         if is_relayed and first <= self._revision:
@@ -174,7 +174,7 @@ class WatchService(Service):
         watch = self._open.get(key)
         if watch is not None:
             watch.active_at = now
-            self._watches.credit(key, credit, self._config.watch_credit_max_bytes)
+            self._watches.add_credit(key, credit, self._config.watch_credit_max_bytes)
             self._unsent = True
             self.wake()
 
@@ -198,7 +198,7 @@ class WatchService(Service):
     def _answer_positions(self) -> None:
         requests, self._position_requests = self._position_requests, []
         for request in requests:
-            positions = [self._watches.progress((request.envelope, each)) for each in request.fields[ARGS]]
+            positions = [self._watches.progress_revision((request.envelope, each)) for each in request.fields[ARGS]]
             self._replica.answer(request, (positions,))
 
     def _drop(self, key: WatchKey) -> None:
@@ -294,7 +294,7 @@ class WatchService(Service):
             self.wake(now + 1)
 
     def _feed(self, now: int) -> None:
-        if self._replica.machine.users.changes != self._users_changes:
+        if self._replica.machine.users.change_count != self._users_changes:
             self._check_rights()
         moved = self._revision != self._fed_revision
         self._fed_revision = self._revision
@@ -311,7 +311,7 @@ class WatchService(Service):
 
     def _check_rights(self) -> None:
         """After a change to users, close the watches and polls that are no longer permitted."""
-        self._users_changes = self._replica.machine.users.changes
+        self._users_changes = self._replica.machine.users.change_count
         for key, watch in list(self._open.items()):
             try:
                 self._replica.check(watch.request)
@@ -332,11 +332,11 @@ class WatchService(Service):
             for key in keys:
                 self._replies.add_frame(*_own(key), revision, frame)
         for key in collected.compacted:
-            self._replies.error(*_own(key), revision, compacted(self._replica.machine.history))
+            self._replies.error(*_own(key), revision, compacted_error(self._replica.machine.history))
             self._drop(_own(key))
-        for advanced in map(_own, self._watches.advanced):
+        for advanced in map(_own, self._watches.advanced_keys):
             opened_at = self._replaying.get(advanced)
-            if opened_at is not None and (self._watches.progress(advanced) or 0) >= opened_at:
+            if opened_at is not None and (self._watches.progress_revision(advanced) or 0) >= opened_at:
                 del self._replaying[advanced]
                 self._mark(advanced, self._open[advanced])
         self._unsent = collected.more
@@ -351,14 +351,14 @@ class WatchService(Service):
                 )
                 self._replies.error(*key, self._revision, error)
                 self._drop(key)
-            elif (self._watches.progress(key) or 0) > watch.marked:
+            elif (self._watches.progress_revision(key) or 0) > watch.marked:
                 self._mark(key, watch)
         self._check_at = now + self._config.watch_progress_ms if self._open else NEVER
 
     def _mark(self, key: WatchKey, watch: _OpenWatch) -> None:
         watch.owed = not (self._replica.role.leader_id or watch.is_relayed)
         if not watch.owed:
-            watch.marked = max(self._watches.progress(key) or 0, watch.marked)
+            watch.marked = max(self._watches.progress_revision(key) or 0, watch.marked)
             extra = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
             self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked, *extra))
 

@@ -31,8 +31,8 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import Result, explain, nested_bytes
-from danube_raft.kv.transaction import visits
+from danube_raft.kv.results import Result, error_message, nested_bytes
+from danube_raft.kv.transaction import estimate_visited_records
 from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
@@ -87,7 +87,7 @@ class Batch:
 
 def found_in(machine: Machine, command: Command) -> Result:
     """Return the cached session result of a write that an installed snapshot may contain, or Uncertain."""
-    return machine.kept(command) or (Uncertain.code, machine.revision, (None,))
+    return machine.cached_result(command) or (Uncertain.code, machine.revision, (None,))
 
 
 def _is_over(batch: Batch, now: int) -> bool:
@@ -372,7 +372,7 @@ class WriteService(Service):
         """
         self._queue.quota.check(request, joins=False)
         op, fields = request.fields[OP], request.fields
-        records = visits(self._replica.machine.history, *fields[ARGS:]) if op == "txn" else None
+        records = estimate_visited_records(self._replica.machine.history, *fields[ARGS:]) if op == "txn" else None
         if records is not None or op == "lease_list":
             request = request._replace(size=request.size + RECORD_BYTES * max(records or 0, RECORDS_MIN))
         self.write(request._replace(then=self._answer_in_turn), now)
@@ -462,7 +462,7 @@ class WriteService(Service):
         for waiter, (status, revision, result) in zip(batch.waiters, results, strict=True):
             if isinstance(waiter, ClientRequest):
                 if status != STATUS_OK:
-                    result = explain(status, *result), *result
+                    result = error_message(status, *result), *result
                 elif waiter.then is not None:
                     waiter.then(waiter, revision, result)
                     continue

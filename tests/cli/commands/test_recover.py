@@ -15,7 +15,7 @@ from snapshot_store import spoil
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import STEP
+from danube_raft.kv.relocation import RECOVERY_BUMP
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.recover import create_cluster, read_data_dir
 from danube_raft.offline.saved_snapshot import load_native, read_configuration
@@ -73,7 +73,7 @@ def identity(path):
 def assert_state(machine, expected):
     """The same keys, moved forward."""
     assert machine.history.records == expected.history.records
-    assert machine.revision == machine.history.compaction_revision == expected.revision + STEP
+    assert machine.revision == machine.history.compaction_revision == expected.revision + RECOVERY_BUMP
     assert machine.applied_index == expected.applied_index
 
 
@@ -197,7 +197,7 @@ def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
     machine = sound(path)
     # The rise from level 1 takes one revision, because it writes the store's own records.
     assert (old.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
-    assert machine.revision == old.revision + STEP + 1
+    assert machine.revision == old.revision + RECOVERY_BUMP + 1
     new = identity(path)
     assert read_configuration(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
     with closing(InspectedLog(path / "log")) as log:

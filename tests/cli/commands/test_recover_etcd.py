@@ -4,7 +4,7 @@ import pytest
 from etcd_files import Edited, real, written
 from kv_driver import Driver
 
-from danube_raft.kv.relocation import STEP
+from danube_raft.kv.relocation import RECOVERY_BUMP
 from danube_raft.offline.saved_snapshot import load_native
 
 
@@ -27,7 +27,9 @@ def test_status_summarizes_the_file(run, tmp_path):
     assert found.items() >= wanted.items()
 
 
-@pytest.mark.parametrize(("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + STEP, 11 + STEP))])
+@pytest.mark.parametrize(
+    ("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + RECOVERY_BUMP, 11 + RECOVERY_BUMP))]
+)
 def test_the_revisions_of_etcd_continue_unless_they_are_bumped(recover, tmp_path, options, revisions):
     assert recover(real(tmp_path), *options).code == 0
     history = state(tmp_path).history
@@ -60,6 +62,6 @@ def test_an_old_backup_reissues_no_id(recover, tmp_path, through_etcd):
     file = written(tmp_path, driver.machine)
     assert recover(Edited(file).save() if through_etcd else file).code == 0
     machine = state(tmp_path)
-    assert int(machine.history.records["/counters/ids"][1]) == 50 + STEP
-    assert machine.leases.next_id == 2 + STEP
-    assert machine.revision == (3 if through_etcd else 2 + STEP)
+    assert int(machine.history.records["/counters/ids"][1]) == 50 + RECOVERY_BUMP
+    assert machine.leases.next_id == 2 + RECOVERY_BUMP
+    assert machine.revision == (3 if through_etcd else 2 + RECOVERY_BUMP)

@@ -147,7 +147,7 @@ class Scenario:
         self.backups.append(SavedBackup(path, model.oldest, model.revision, 0))
         state, directory = read_snapshot(path), RecoveredDir(self._directory / f"node{self.cluster}")
         if is_release_0_3:
-            state.machine.use_level(3)
+            state.machine.set_feature_level(3)
         directory.hold(empty=True)
         try:
             create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange)

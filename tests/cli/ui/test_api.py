@@ -13,7 +13,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.accounts import Permission
-from danube_raft.kv.permissions import Rights
+from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft_cli.diagnostics.checks import CheckResult
 from danube_raft_cli.ui import api as module
@@ -220,7 +220,9 @@ def test_a_search_scans_overlapping_permissions_once_and_nothing_else(answers, s
         Permission(b"/ui/f", b"", WRITE_ACCESS),
         Permission(b"/ui/g", b"", READ_ACCESS),
     ]
-    monkeypatch.setattr(answers, "_load_permissions", lambda: ({}, Rights(read=("/ui/c",), roles={"app": role})))
+    monkeypatch.setattr(
+        answers, "_load_permissions", lambda: ({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
+    )
     found, pages = search_all(answers, text="ui")
     assert found == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
     assert sum(page["scanned"] for page in pages) == len(found)

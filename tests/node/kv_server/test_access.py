@@ -20,7 +20,7 @@ from wire_samples import REQUESTS
 from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.permissions import Paths
+from danube_raft.kv.permissions import PathSet
 from danube_raft.node.handler import KV
 from danube_raft.node.system.logs import LINES_MAX, WINDOW_MS
 from danube_raft.wire import local, permissions
@@ -68,7 +68,7 @@ LEAST = {
 @pytest.fixture
 def node(tmp_path):
     node = KeyedKv(tmp_path)
-    node.machine.use_level(FEATURE_LEVEL)
+    node.machine.set_feature_level(FEATURE_LEVEL)
     return node
 
 
@@ -523,12 +523,12 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
             session = {"client_id": 7, "serial": 1 + number % 3, "low_water": 1} if number % 4 else {}
             node.ask(op, number, *args, key=user, **session)
             node.settle()
-        covered = Paths(paths[0] + paths[1])
+        covered = PathSet(paths[0] + paths[1])
         bodies = node.bodies()
         told = b"".join(bodies)
         names = {name for body in bodies for reply in unpack_replies(body) for name in texts(reply)}
         for key in KEYS:
-            if not covered.cover(RequiredPermission(permissions.READ, key)):
+            if not covered.covers(RequiredPermission(permissions.READ, key)):
                 assert value_of(key) not in told, (op, args, key)
                 # A key in a rejection is one that the user supplied.
                 assert key not in names, (op, args, key)

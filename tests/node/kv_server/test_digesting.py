@@ -12,7 +12,7 @@ from stepped_kv import FOLLOWER, SteppedKv, batch, members, planted, puts, state
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
-from danube_raft.kv.digests import KEPT
+from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.digests import DIGEST_CHILD, DigestService, hash_state
@@ -144,7 +144,7 @@ def test_a_digest_runs_while_a_snapshot_is_written(tmp_path):
 
 def test_a_hash_of_an_index_that_is_forgotten_is_told_to_people_alone(tmp_path, caplog):
     node = serving(tmp_path)
-    node.commit(*[digest(2 + more) for more in range(KEPT + 1)])
+    node.commit(*[digest(2 + more) for more in range(MAX_RETAINED_DIGESTS + 1)])
     node.advance(20)
     assert proposed(node) == []
     assert "the digest at index 2 cannot be compared" in caplog.text

@@ -176,7 +176,7 @@ def test_node_confirms_the_rise_from_level_3(tmp_path):
     node = raised_from_level_2(tmp_path, 3)
     node.write("raise_feature_level", 4)
     assert "confirm_feature_level" in node.commit_proposals()
-    assert node.machine.unconfirmed == {2, 3}
+    assert node.machine.unconfirmed_members == {2, 3}
 
 
 def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
@@ -232,7 +232,7 @@ def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
 @pytest.mark.parametrize("command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)])
 def test_lease_keys_are_checked_on_arrival_below_level_4(tmp_path, level, command):
     node = KeyedKv(tmp_path)
-    node.machine.use_level(level)
+    node.machine.set_feature_level(level)
     key = node.add("app", write=("/a",))
     node.ask("lease_grant", 1, 60_000, key=key)
     node.ask("lock", 2, "/a/lock", 1, key=key)

@@ -60,7 +60,7 @@ def test_an_expiry_that_got_lost_is_proposed_again(tmp_path):
 
 def test_compactions_follow_one_another_until_the_history_fits(monkeypatch):
     """Otherwise a large delete would fill the store with its own events."""
-    monkeypatch.setattr(history, "AT_ONCE", 3)
+    monkeypatch.setattr(history, "MAX_COMPACTED_EVENTS", 3)
     node = SteppedNode(replace(Config(), history_max_events=10))
     for number in range(40):
         node.ask("put", f"/k{number}", b"")

@@ -9,7 +9,7 @@ from payloads import payload
 from stepped_kv import SteppedKv, batch, planted, put, puts, state
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
-from danube_raft.kv.gc_tuning import collector_paused
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN
@@ -57,7 +57,7 @@ def test_the_old_state_is_freed_without_a_garbage_collection(tmp_path):
     node = follower(tmp_path)
     machine = leader(tmp_path, *puts(1, 20))
     before = weakref.ref(node.machine.users)
-    with collector_paused():
+    with gc_paused():
         install(node, machine)
         assert before() is None
 

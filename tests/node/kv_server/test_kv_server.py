@@ -104,7 +104,7 @@ def test_a_long_replay_reports_its_progress(node, monkeypatch):
 
 def test_one_long_entry_reports_its_progress(node, monkeypatch):
     """This also holds for the first entry after a start, and for a state loaded from a snapshot."""
-    monkeypatch.setattr(history, "PROGRESS_KEYS", 2)
+    monkeypatch.setattr(history, "PROGRESS_INTERVAL_KEYS", 2)
     reports = []
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))

@@ -6,7 +6,7 @@ from stepped_kv import ENVELOPE
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.users import LOGIN, key_of_login, key_of_user
+from danube_raft.kv.users import LOGIN_KEY_PREFIX, key_of_user, login_key
 from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.access import NO_SENDER
 from danube_raft.node.kv_server.tokens import Tokens
@@ -20,7 +20,7 @@ NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)
 @pytest.fixture
 def node(tmp_path):
     node = KeyedKv(tmp_path)
-    node.machine.use_level(FEATURE_LEVEL)
+    node.machine.set_feature_level(FEATURE_LEVEL)
     node.write("user_create", "root", HASH, b"s" * 32)
     node.write("user_grant_role", "root", "root")
     return node
@@ -36,7 +36,7 @@ def sender(node, credentials, key=None):
 
 
 def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node):
-    token, login = node.kv.access.tokens.issue("root", account(node)), key_of_login("root", account(node))
+    token, login = node.kv.access.tokens.issue("root", account(node)), login_key("root", account(node))
     presented = [
         Credentials(True), Credentials(True, token, b"app"), Credentials(False), Credentials(False, token), Credentials(False, token, b"app"),
         Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
@@ -52,7 +52,7 @@ def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node)
         login,
         login,
         key_of_user("a b"),
-        LOGIN,
+        LOGIN_KEY_PREFIX,
     ]
 
 
@@ -64,11 +64,11 @@ def test_only_the_node_itself_may_present_credentials_of_others(node):
 def test_a_token_is_bound_to_the_cluster_and_survives_the_rotation_of_its_key(node):
     token, users = Tokens(1, KEYS).issue("root", account(node)), node.machine.users
     rotating = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
-    assert Tokens(1, rotating).login_of(token, users) == key_of_login("root", account(node))
+    assert Tokens(1, rotating).login_of(token, users) == login_key("root", account(node))
     for tokens in (Tokens(2, KEYS), Tokens(1, None), Tokens(1, KEYS._replace(cluster=(NEXT_KEY,)))):
-        assert tokens.login_of(token, users) == LOGIN
+        assert tokens.login_of(token, users) == LOGIN_KEY_PREFIX
     for forged in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
-        assert Tokens(1, KEYS).login_of(forged, users) == LOGIN
+        assert Tokens(1, KEYS).login_of(forged, users) == LOGIN_KEY_PREFIX
 
 
 def test_no_response_to_a_client_contains_a_hash(node):

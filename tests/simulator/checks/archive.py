@@ -41,7 +41,7 @@ class Archive:
     def collect(self, _compacted=0):
         """Copy the new events from the history."""
         upto = self.events[-1][MOD_REVISION] if self.events else 0
-        new = list(map(_as_clients_see, self._history.events[self._history.position(upto + 1) :]))
+        new = list(map(_as_clients_see, self._history.events[self._history.event_position(upto + 1) :]))
         self.events += new
         for event in new:
             self._chains.setdefault(event[KEY], []).append(event)

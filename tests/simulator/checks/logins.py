@@ -46,9 +46,9 @@ class LeaseObserver(Machine):
         super().__init__()
         self.observed = []
 
-    def _command(self, command):
+    def _apply_command(self, command):
         self.observed.append(self._lease_use(command))
-        return super()._command(command)
+        return super()._apply_command(command)
 
     def _lease_use(self, command):
         op, session, arguments = command[NAME], command[SESSION], command[ARGUMENTS:]

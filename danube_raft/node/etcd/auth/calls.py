@@ -48,7 +48,7 @@ LOGIN_BYTES: Final = 16 << 10
 _FAILED: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
 _NO_USER: Final = AUTH_ERRORS[accounts.NO_USER]
 _NO_ROLE: Final = AUTH_ERRORS[accounts.NO_ROLE]
-_EVERY_KEY: Final = b"", accounts.NO_END, FULL_ACCESS
+_EVERY_KEY: Final = b"", accounts.UNBOUNDED_END, FULL_ACCESS
 
 
 def _one(ask: Ask) -> Plan:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
-from danube_raft.kv.events import WireEvent, event_bytes, revision_of
+from danube_raft.kv.events import WireEvent, event_bytes, event_revision
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill
 from danube_raft.wire.byte_key import key_bytes
@@ -77,7 +77,7 @@ def events_part(events: Sequence[WireEvent], bare_revision: int) -> bytes:
             made.kv.key, made.kv.mod_revision = key_bytes(record[0]), record[3]
         else:
             fill(made.kv, record)
-        if previous is not None and revision_of(event) != bare_revision:
+        if previous is not None and event_revision(event) != bare_revision:
             fill(made.prev_kv, previous)
     return bytes(response.SerializeToString())
 

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted, Unauthenticated
-from danube_raft.kv.events import revision_of
+from danube_raft.kv.events import event_revision
 from danube_raft.node.etcd.records import DENIALS, FINAL, LOGIN_NEEDED, bound_of, end_of, refusal_of
 from danube_raft.node.etcd.service import BARRIER, NODE, TIMEOUT_MS, Client
 from danube_raft.node.etcd.watches import encoding
@@ -251,21 +251,21 @@ class RangeWatch:
 
     def may_report(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
-        if self._events and revision_of(self._events[0]) <= revision:
+        if self._events and event_revision(self._events[0]) <= revision:
             return False
         return self.is_created and self.floor <= revision
 
     def _send(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
         events, self._events = self._events, []
-        if events and revision_of(events[-1]) > revision:
-            count = bisect_right(events, revision, key=revision_of)
+        if events and event_revision(events[-1]) > revision:
+            count = bisect_right(events, revision, key=event_revision)
             events, self._events = events[:count], events[count:]
         if not events:
             return
         self.floor, self.is_idle = revision, False
         # Watches that were opened at different times share their events, unless these include the oldest revision.
-        bare = self._oldest if self._oldest >= revision_of(events[0]) else 0
+        bare = self._oldest if self._oldest >= event_revision(events[0]) else 0
         whole = encoding.events_part(events, bare)
         is_split = self._is_fragmented and len(whole) > FRAGMENT_BYTES - encoding.ENVELOPE_BYTES
         for part in encoding.fragments(events, bare, FRAGMENT_BYTES) if is_split else (whole,):
