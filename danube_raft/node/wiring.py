@@ -109,7 +109,7 @@ def build_handler(
     handler = _build_kv_server(boot, counters, report_progress, is_own_process, on_state_loaded)
     limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
-        port_context, counters, handler.knows, AUTHENTICATION_FAILURE, limit, handler.trusts
+        port_context, counters, handler.should_accept_key, AUTHENTICATION_FAILURE, limit, handler.is_trusted_key
     )
     etcd_ipc_address = etcd_address(boot.sockets) if is_own_process and boot.config.etcd_listen else ""
     port = endpoints[CLIENTS] = ClientPort(port_context, boot.config, counters, boot.keys, etcd_ipc_address)

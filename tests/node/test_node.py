@@ -10,7 +10,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientDisconnected, FromClient, FromPeer
-from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
+from danube_raft.node.kv_server.watches import NOTIFY_RETRY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.codec import pack
@@ -334,14 +334,14 @@ def test_a_full_connection_ends_its_streams_and_they_are_told_until_they_know():
     other = (b"other", b"")
     node.send("put", "/a", b"1", envelope=other)
     node.settle()
-    node.advance(5 * REPORT_EVERY_MS)
+    node.advance(5 * NOTIFY_RETRY_MS)
     node.full = set()
     node.send("put", "/a", b"2", envelope=other)
     node.settle()
     assert node.take(watch) == [], "nothing follows the lost frame"
-    node.advance(REPORT_EVERY_MS)
+    node.advance(NOTIFY_RETRY_MS)
     assert [reply[2] for reply in node.take(watch)] == [errors.Overloaded.code]
-    node.advance(10 * REPORT_EVERY_MS)
+    node.advance(10 * NOTIFY_RETRY_MS)
     assert node.take(watch) == []
     again = node.send("watch", "/a", 2)
     node.settle()

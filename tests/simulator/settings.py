@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.service import OWNERS_SHARE
+from danube_raft.node.kv_server.service import OWNER_SHARE_DIVISOR
 
 NODES_MAX = 7
 SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
@@ -160,7 +160,7 @@ def choose(options):
     chosen = _with_logins(options.seed, _with_update(options.seed, chosen))
     if random.Random(f"{options.seed}/keys").random() >= KEYS_SHARE:
         return chosen
-    room = max(chosen.config.waiting_max_commands, KEY_ROOM * OWNERS_SHARE)
+    room = max(chosen.config.waiting_max_commands, KEY_ROOM * OWNER_SHARE_DIVISOR)
     return chosen._replace(keys_for_users=True, config=replace(chosen.config, waiting_max_commands=room))
 
 

@@ -16,7 +16,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.handler import Handler
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.durable_mark import Mark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN
@@ -383,7 +383,7 @@ def test_an_unhurried_is_the_product_s_in_more_steps():
         for polls in itertools.count(1):
             outcome = job.poll()
             if outcome is not None:
-                return made_of(outcome), polls
+                return decode_snapshot_meta(outcome), polls
         raise AssertionError
 
     expected, _ = made(SlicedJob)

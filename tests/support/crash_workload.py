@@ -23,7 +23,7 @@ from danube_raft.kv.snapshot import encode
 from danube_raft.node import boot
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.node.system.forked_job import ForkedJob, JobFailure
@@ -183,7 +183,7 @@ class Work:
         self._saved = SnapshotFiles(self._snapshots, Counter())
         self._saved.open()
         # Consensus would choose the same snapshot, because the log continues after each of them.
-        self._saved.load(*next(iter(self._saved.found().points), (0, 0)))
+        self._saved.load(*next(iter(self._saved.describe_candidates().points), (0, 0)))
         self._writer = log_writer(self._root)
         self._seq = 0
         self._waiting = []
@@ -227,7 +227,7 @@ class Work:
             select.select([], [], [], POLL_S)
         assert not isinstance(outcome, JobFailure), outcome.reason
         promise(number)
-        self._saved.made(made_of(outcome))
+        self._saved.add(decode_snapshot_meta(outcome))
 
     def _install(self, number, step):
         chain = self._chains.setdefault(step.index, FOREIGN_CHAIN)

@@ -11,7 +11,7 @@ from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.system.forked_job import SlicedJob
@@ -81,7 +81,7 @@ class SteppedKv(SteppedHandler):
         self.settled = 0
         self.store = SnapshotDir(directory, CLUSTER_ID) if store is None else store
         boot = Boot(config, Identity(node_id, CLUSTER_ID, boot_epoch), None, 3, read_only, keys=keys)
-        saved = SnapshotFiles(self.store, self.counters, settled=self._settle, read_only=read_only)
+        saved = SnapshotFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
         self.kv = KvServer(boot, self.counters, saved, begin)
         super().__init__(self.kv)
         self.tick()
@@ -104,7 +104,7 @@ class SteppedKv(SteppedHandler):
     def serve(self, index=0, term=0):
         """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
         self.hear(local.LoadSnapshot(index, term), FOLLOWER)
-        self.hear(local.ReadReady(FIRST_ROUND, index))
+        self.hear(local.ReadReady(FIRST_ROUND_ID, index))
         assert self.kv.admission.caught_up
         self.take(local.ReadIndex)
 
@@ -119,7 +119,7 @@ class SteppedKv(SteppedHandler):
 
     def make(self, term=1):
         """Request a snapshot and complete it."""
-        self.kv.snapshots.request(self.now)
+        self.kv.snapshots.request_snapshot(self.now)
         self.tick()
         return self.snapshot(term)
 

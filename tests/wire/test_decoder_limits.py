@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.requests import REQUEST_ITEMS, Bodies
+from danube_raft.node.kv_server.requests import MAX_ARRAY_ITEMS, BodySplitter
 from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import FRAME_BYTES, MAX_PREFIXES
@@ -16,7 +16,7 @@ NESTED = b"\xdd\x00\x1f\xff\xff" * 128
 
 def peak_bytes(body):
     """The peak memory needed to reject this body."""
-    bodies = Bodies(Config())
+    bodies = BodySplitter(Config())
     tracemalloc.start()
     try:
         requests, trouble = bodies.split(body)
@@ -39,11 +39,11 @@ def test_empty_maps_take_no_memory():
 
 
 def test_the_longest_array_of_a_request_is_accepted():
-    assert MAX_PREFIXES <= REQUEST_ITEMS
-    body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * REQUEST_ITEMS))
-    assert Bodies(Config()).split(body)[1] == ""
-    body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * (REQUEST_ITEMS + 1)))
-    assert Bodies(Config()).split(body)[1]
+    assert MAX_PREFIXES <= MAX_ARRAY_ITEMS
+    body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * MAX_ARRAY_ITEMS))
+    assert BodySplitter(Config()).split(body)[1] == ""
+    body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * (MAX_ARRAY_ITEMS + 1)))
+    assert BodySplitter(Config()).split(body)[1]
 
 
 def test_a_continue_token_has_four_items():

@@ -21,5 +21,5 @@ Invariants of all services (`service.py`):
   have been applied, or may still be.
 - **Every queue is bounded**, in total and per user. A request beyond the limit fails with Overloaded, so memory use
   stays bounded.
-- **Event-loop iterations (`turn`) are short.** Work that exceeds the budget is deferred to the next iteration.
+- **Event-loop iterations (`tick`) are short.** Work that exceeds the budget is deferred to the next iteration.
 """

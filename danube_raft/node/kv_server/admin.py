@@ -18,7 +18,7 @@ from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service
 from danube_raft.node.kv_server.usage import Usage
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
@@ -40,16 +40,16 @@ from danube_raft.wire.status import (
 )
 
 DIAGNOSTICS = "diagnostics"
-LOOKING_MS = 30_000
+USAGE_IDLE_MS = 30_000
 USAGE_WORK = 5_000
 """Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
-AGAIN_MS = 300
-CHANGE_MS = 1_000
+QUERY_RETRY_MS = 300
+CHANGE_TIMEOUT_MS = 1_000
 """A membership change fails as Uncertain if the leader does not respond within this time."""
 ANNOUNCE_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
 
-FOR_USERS: Final = (
+USER_STATUS_FIELDS: Final = (
     "node_id",
     "cluster_id",
     "role",
@@ -82,64 +82,69 @@ class StatusService(Service):
         self,
         replica: Replica,
         pid: int,
-        own_report: Callable[[int], KvStatus],
+        kv_status: Callable[[int], KvStatus],
         access: Access,
         host: Host,
     ) -> None:
-        self.operations = dict.fromkeys(("status", DIAGNOSTICS), self._ask)
-        self.of_supervisor: SupervisorDiagnostics = {}
+        self.operations = dict.fromkeys(("status", DIAGNOSTICS), self._queue_request)
+        self.supervisor_diagnostics: SupervisorDiagnostics = {}
         self._host = host
         self._samples = Samples()
-        self._counted = (0, 0)
+        self._sampled_totals = (0, 0)
         """Request and error totals at the last sample."""
-        self.messages = {StatusReply: self._answer}
+        self.messages = {StatusReply: self._on_status_reply}
         self._replica = replica
         self._pid = pid
-        self._own_report = own_report
+        self._kv_status = kv_status
         self._access = access
-        self._waiting: Waiting[int] = Waiting(
+        self._waiting: PendingRequests[int] = PendingRequests(
             Quota(replica.config, "{} status requests are already pending; retry shortly")
         )
-        self._next = 1
-        self._asked: set[int] = set()
-        """StatusRequest IDs to send in this iteration: `_next` for `status`, `_next + 1` for `diagnostics`."""
+        self._next_id = 1
+        self._unsent_ids: set[int] = set()
+        """StatusRequest IDs to send in this iteration: `_next_id` for `status`, `_next_id + 1` for `diagnostics`."""
 
-    def _ask(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        number = self._next + (request.fields[OP] == DIAGNOSTICS)
-        self._waiting.add(number, request)
-        self._asked.add(number)
+    def _queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        status_id = self._next_id + (request.fields[OP] == DIAGNOSTICS)
+        self._waiting.add(status_id, request)
+        self._unsent_ids.add(status_id)
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
-        self._replica.send(*[StatusRequest(number, number > self._next) for number in sorted(self._asked)])
-        self._asked.clear()
-        self._next += 2
+        self._replica.send(
+            *[StatusRequest(status_id, status_id > self._next_id) for status_id in sorted(self._unsent_ids)]
+        )
+        self._unsent_ids.clear()
+        self._next_id += 2
 
-    def sample(self, writes: Histogram, now: int) -> None:
+    def record_sample(self, write_latencies: Histogram, now: int) -> None:
         """Record the activity since the last sample, if a new sample is due."""
         if self._samples.is_due(now):
-            before, self._counted = (
-                self._counted,
+            previous_totals, self._sampled_totals = (
+                self._sampled_totals,
                 (self._replica.requests, self._replica.replies.errors.total()),
             )
             self._samples.add(
-                now, self._counted[0] - before[0], self._counted[1] - before[1], *writes.summarize_recent()
+                now,
+                self._sampled_totals[0] - previous_totals[0],
+                self._sampled_totals[1] - previous_totals[1],
+                *write_latencies.summarize_recent(),
             )
 
-    def _answer(self, message: StatusReply, now: int) -> None:
-        requests = [request for _, request in self._waiting.take(lambda number: number == message.id)]
+    def _on_status_reply(self, message: StatusReply, now: int) -> None:
+        requests = [request for _, request in self._waiting.pop_matching(lambda status_id: status_id == message.id)]
         if requests and requests[0].fields[OP] == DIAGNOSTICS:
-            found: NodeDiagnostics = {
+            diagnostics: NodeDiagnostics = {
                 **cast("ConsensusDiagnostics", message.status),
-                **self.of_supervisor,
+                **self.supervisor_diagnostics,
                 **self._host.facts(),
                 **self._count_users_keys(),
                 "requests": self._samples.report(now),
             }
             for request in requests:
-                self._replica.answer(request, (found,))
+                self._replica.respond(request, (diagnostics,))
         else:
-            self._answer_status(requests, cast("ConsensusStatus", message.status), now)
+            self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
 
     def _count_users_keys(self) -> NodeDiagnostics:
         """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
@@ -152,48 +157,50 @@ class StatusService(Service):
             "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - copies,
         }
 
-    def _answer_status(self, requests: list[ClientRequest], theirs: ConsensusStatus, now: int) -> None:
-        own, me = self._own_report(now), self._replica.identity
+    def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
+        kv_status, identity = self._kv_status(now), self._replica.identity
         result: NodeStatus = {
-            "node_id": me.node_id,
-            "cluster_id": me.cluster_id,
-            "boot_epoch": me.boot_epoch,
+            "node_id": identity.node_id,
+            "cluster_id": identity.cluster_id,
+            "boot_epoch": identity.boot_epoch,
             "version": __version__,
             "python": interpreter(),
-            **theirs,
-            **own,
-            "pids": {**theirs["pids"], KV: self._pid},
-            "counters": {**theirs.get("counters", {}), **own["counters"]},
+            **consensus_status,
+            **kv_status,
+            "pids": {**consensus_status["pids"], KV: self._pid},
+            "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
         # Consensus omits most fields until the log-writer has read the log.
-        for_users = {name: result[name] for name in FOR_USERS if name in result}
+        user_status = {name: result[name] for name in USER_STATUS_FIELDS if name in result}
         for request in requests:
-            self._replica.answer(request, (result if self._access.is_admin(request) else for_users,))
+            self._replica.respond(request, (result if self._access.is_admin(request) else user_status,))
 
 
 class UsageService(Service):
-    """Serves `usage`. Counting starts with the first request and stops `LOOKING_MS` after the last."""
+    """Serves `usage`. Counting starts with the first request and stops `USAGE_IDLE_MS` after the last."""
 
     def __init__(self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host) -> None:
-        self.operations = {"usage": lambda request, now: queue.serve(request, self._answer, now)}
+        self.operations = {"usage": lambda request, now: queue.serve(request, self._serve_usage, now)}
         self._replica = replica
         self._queue = queue
         self._watches = watches
-        self._begin = partial(Usage, host.peer_address, access.name, access.may_name_host, watches.request_of)
-        self._until = 0
+        self._new_usage = partial(
+            Usage, host.peer_address, access.display_name, access.can_forward_host, watches.find_origin
+        )
+        self._collect_until = 0
 
-    def _answer(self, request: ClientRequest, now: int) -> None:
+    def _serve_usage(self, request: ClientRequest, now: int) -> None:
         replies = self._replica.replies
-        usage = replies.usage = replies.usage or self._begin(now)
-        self._until = now + LOOKING_MS
-        watches = [each.origin for each in self._watches.requests()]
+        usage = replies.usage = replies.usage or self._new_usage(now)
+        self._collect_until = now + USAGE_IDLE_MS
+        watches = [watch_request.origin for watch_request in self._watches.requests()]
         self._queue.spend(len(watches) + USAGE_WORK, 0)
-        self._replica.answer(request, (usage.report(watches, now),))
+        self._replica.respond(request, (usage.report(watches, now),))
 
-    def count_turn(self, now: int) -> None:
+    def finish_iteration(self, now: int) -> None:
         """Call this at the end of each event-loop iteration while counting is active."""
         replies = self._replica.replies
-        if now >= self._until:
+        if now >= self._collect_until:
             replies.usage = None
         elif replies.usage is not None:
             replies.usage.tick(now)
@@ -209,36 +216,38 @@ class MemberService(Service):
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = dict.fromkeys(("members", "member_history", "change_members"), self._ask)
-        self.messages = {LeaderResult: self._answer}
+        self.operations = dict.fromkeys(("members", "member_history", "change_members"), self._queue_request)
+        self.messages = {LeaderResult: self._on_leader_result}
         self._replica = replica
-        self._waiting: Waiting[LeaderRequest] = Waiting(
+        self._waiting: PendingRequests[LeaderRequest] = PendingRequests(
             Quota(replica.config, "{} membership requests are already pending; retry shortly")
         )
-        self._numbers = itertools.count(1)
-        self._new: dict[tuple[Any, ...], LeaderRequest] = {}
+        self._request_ids = itertools.count(1)
+        self._unsent: dict[tuple[Any, ...], LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""
-        self._again_at = 0
+        self._retry_at = 0
 
-    def _ask(self, request: ClientRequest, now: int) -> None:
-        wanted = (request.fields[OP], *request.fields[ARGS:])
-        forwarded = self._new.get(wanted) or LeaderRequest(next(self._numbers), wanted)
-        if wanted[0] == "change_members":
-            request = request._replace(deadline=min(request.deadline, now + CHANGE_MS))
+    def _queue_request(self, request: ClientRequest, now: int) -> None:
+        query = (request.fields[OP], *request.fields[ARGS:])
+        leader_request = self._unsent.get(query) or LeaderRequest(next(self._request_ids), query)
+        if query[0] == "change_members":
+            request = request._replace(deadline=min(request.deadline, now + CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
-        self._waiting.add(forwarded, request)
-        self._new[wanted] = forwarded
+        self._waiting.add(leader_request, request)
+        self._unsent[query] = leader_request
         self.wake()
 
-    def _answer(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
-        for _, request in self._waiting.take(lambda wanted: wanted.id == message.id):
+    def _on_leader_result(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
+        for _, request in self._waiting.pop_matching(lambda leader_request: leader_request.id == message.id):
             code, result = message.response
             if code:
-                self._replica.refuse(request, from_wire(code, result))
+                self._replica.reject(request, from_wire(code, result))
             else:
-                self._replica.answer(request, self._told(result) if request.fields[OP] == "members" else (result,))
+                self._replica.respond(
+                    request, self._add_etcd_urls(result) if request.fields[OP] == "members" else (result,)
+                )
 
-    def _told(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _add_etcd_urls(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
         """Add each member's etcd client URL to a `members` result."""
         rows: Sequence[MemberStatus] = result[0]
         urls = self._replica.machine.etcd_urls
@@ -246,20 +255,20 @@ class MemberService(Service):
         return members, *result[1:]
 
     def tick(self, now: int) -> None:
-        for _, request in self._waiting.late(now):
+        for _, request in self._waiting.pop_overdue(now):
             error = Uncertain if request.fields[OP] == "change_members" else Timeout
-            self._replica.refuse(request, error("timed out waiting for the leader to respond; retry the request"))
+            self._replica.reject(request, error("timed out waiting for the leader to respond; retry the request"))
         if not len(self._waiting):
-            self._new.clear()
+            self._unsent.clear()
             return
-        due = list(self._new.values())
-        if now >= self._again_at:
+        to_send = list(self._unsent.values())
+        if now >= self._retry_at:
             pending = self._waiting.keys()
-            due += [each for each in pending if each.request[0] != "change_members" and each not in due]
-            self._again_at = now + AGAIN_MS
-        self._replica.send(*due)
-        self._new.clear()
-        self.wake(min(self._again_at, self._waiting.deadline))
+            to_send += [retry for retry in pending if retry.request[0] != "change_members" and retry not in to_send]
+            self._retry_at = now + QUERY_RETRY_MS
+        self._replica.send(*to_send)
+        self._unsent.clear()
+        self.wake(min(self._retry_at, self._waiting.deadline))
 
 
 class LeadershipService(Service):
@@ -272,36 +281,36 @@ class LeadershipService(Service):
     def __init__(self, replica: Replica) -> None:
         self.operations = {"leadership_poll": self._poll}
         self._replica = replica
-        self._waiting: Waiting[tuple[int, int]] = Waiting(
+        self._waiting: PendingRequests[tuple[int, int]] = PendingRequests(
             Quota(replica.config, "{} leadership polls are already pending; retry shortly")
         )
 
     @property
-    def _present(self) -> tuple[int, int]:
+    def _term_and_leader(self) -> tuple[int, int]:
         return self._replica.role.term, self._replica.role.leader_id
 
     def _poll(self, request: ClientRequest, now: int) -> None:
         known_term, known_leader, wait_ms = request.fields[ARGS:]
         request = request._replace(deadline=now + min(wait_ms, REQUEST_MS))
-        if (known_term, known_leader) != self._present or request.deadline <= now:
-            self._answer(request)
+        if (known_term, known_leader) != self._term_and_leader or request.deadline <= now:
+            self._respond(request)
             return
-        self._waiting.add(self._present, request)
+        self._waiting.add(self._term_and_leader, request)
         self.wake(request.deadline)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        present = self._present
-        for _, request in self._waiting.take(lambda known: known != present):
-            self._answer(request)
+        term_and_leader = self._term_and_leader
+        for _, request in self._waiting.pop_matching(lambda last_seen: last_seen != term_and_leader):
+            self._respond(request)
 
     def tick(self, now: int) -> None:
-        for _, request in self._waiting.late(now):
-            self._answer(request)
+        for _, request in self._waiting.pop_overdue(now):
+            self._respond(request)
         self.wake(self._waiting.deadline)
 
-    def _answer(self, request: ClientRequest) -> None:
+    def _respond(self, request: ClientRequest) -> None:
         role = self._replica.role
-        self._replica.answer(request, (role.leader_id, role.term, role.role))
+        self._replica.respond(request, (role.leader_id, role.term, role.role))
 
 
 class Announcement(Service):

@@ -47,13 +47,13 @@ from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
-ASK_MS = 20
+UNCONFIRMED_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
-LEAVE_MS = 500
+SHUTDOWN_WAIT_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
-PLENTY = DiskSpaceStatus(low=False)
+ENOUGH_SPACE = DiskSpaceStatus(low=False)
 UNKNOWN = -1
-FIRST_ROUND = 1 << 40
+FIRST_ROUND_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -64,36 +64,37 @@ class Admission(Service):
 
     def __init__(self, replica: Replica) -> None:
         self.messages = {
-            ReadReady: self._confirmed,
-            DiskSpaceStatus: self._space_changed,
-            TransferLeadershipReply: self._handing_over,
+            ReadReady: self._on_read_ready,
+            DiskSpaceStatus: self._on_space_changed,
+            TransferLeadershipReply: self._on_transfer_reply,
         }
         self.caught_up = False
         self._replica = replica
-        self._goal = UNKNOWN
+        self._catch_up_index = UNKNOWN
         """Reads are served once everything up to this index is applied."""
-        self._ask_at = NEVER
-        self._next_round = FIRST_ROUND
-        self._committed = UNKNOWN
+        self._read_index_at = NEVER
+        self._next_round_id = FIRST_ROUND_ID
+        self._initial_commit_index = UNKNOWN
         """Stale reads are served once everything that was known to be committed at the start is applied."""
-        self._open_at = NEVER
-        self._space = PLENTY
-        self._leave_by = NEVER
-        self._hand_over: TransferLeadershipReply | None = None
+        self._open_port_at = NEVER
+        self._space = ENOUGH_SPACE
+        self._shutdown_deadline = NEVER
+        self._transfer_reply: TransferLeadershipReply | None = None
 
     def start(self, now: int) -> None:
-        self._open_at = now + self._replica.config.election_max_ms
+        self._open_port_at = now + self._replica.config.election_max_ms
         self.listen()
-        self.wake(self._open_at)
+        self.wake(self._open_port_at)
 
     def check(self, request: ClientRequest) -> None:
         """Raise an error if the request cannot be admitted."""
-        if self._leave_by != NEVER:
+        if self._shutdown_deadline != NEVER:
             raise NoLeader("this node is shutting down; try another node")
-        seen, mine = request.fields[MIN_REVISION], self._replica.identity.cluster_id
-        if seen is not None and seen[0] != mine:
+        min_revision, cluster_id = request.fields[MIN_REVISION], self._replica.identity.cluster_id
+        if min_revision is not None and min_revision[0] != cluster_id:
             raise ClusterIdMismatch(
-                f"this node belongs to cluster {mine}, but the request is for cluster {seen[0]}: use endpoints of one cluster only"
+                f"this node belongs to cluster {cluster_id}, but the request is for cluster {min_revision[0]}: "
+                "use endpoints of one cluster only"
             )
         # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
         kind = READ if request.fields[OP] == "lock_list" else OPERATIONS[request.fields[OP]].kind
@@ -109,8 +110,8 @@ class Admission(Service):
                 raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_EXPOSED)
         if self.caught_up or kind not in (READ, WATCH, WRITE):
             return
-        knows = UNKNOWN < self._committed <= self._replica.machine.applied_index
-        if not (knows and kind == READ and request.fields[CONSISTENCY] == STALE):
+        can_serve_stale = UNKNOWN < self._initial_commit_index <= self._replica.machine.applied_index
+        if not (can_serve_stale and kind == READ and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP)
 
     def _check_level(self, request: ClientRequest) -> None:
@@ -130,7 +131,7 @@ class Admission(Service):
 
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
-        if self._space == PLENTY or OPERATIONS[request.fields[OP]].kind != WRITE:
+        if self._space == ENOUGH_SPACE or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         if self._space.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
@@ -142,64 +143,64 @@ class Admission(Service):
 
     def role_changed(self, now: int) -> None:
         """Request a read index once there is a leader to confirm it."""
-        if self._committed == UNKNOWN:
-            self._committed = self._replica.role.commit_index
-        if self._goal == UNKNOWN:
-            self._ask_at = now if self._replica.role.leader_id else NEVER
+        if self._initial_commit_index == UNKNOWN:
+            self._initial_commit_index = self._replica.role.commit_index
+        if self._catch_up_index == UNKNOWN:
+            self._read_index_at = now if self._replica.role.leader_id else NEVER
             self.wake()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
-    def _confirmed(self, answer: ReadReady, now: int) -> None:
-        if answer.id < FIRST_ROUND or self._goal != UNKNOWN:
+    def _on_read_ready(self, reply: ReadReady, now: int) -> None:
+        if reply.id < FIRST_ROUND_ID or self._catch_up_index != UNKNOWN:
             return
-        if answer.index != UNKNOWN:
-            self._goal, self._ask_at = answer.index, NEVER
-        elif self._ask_at != NEVER:
-            self._ask_at = now + ASK_MS
+        if reply.index != UNKNOWN:
+            self._catch_up_index, self._read_index_at = reply.index, NEVER
+        elif self._read_index_at != NEVER:
+            self._read_index_at = now + UNCONFIRMED_RETRY_MS
         self.wake()
 
-    def _space_changed(self, space: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
+    def _on_space_changed(self, space: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
         self._space = space
         if space.read_only_index >= 0:
             # This node never stores anything after that index.
-            self._goal, self._ask_at = space.read_only_index, NEVER
+            self._catch_up_index, self._read_index_at = space.read_only_index, NEVER
             self.wake()
 
     def tick(self, now: int) -> None:
         if self.caught_up:
             return
-        if now >= self._ask_at:
-            self._ask_at = now + READ_RETRY_MS
-            self._replica.send(ReadIndex(self._next_round))
-            self._next_round += 1
-        if UNKNOWN < self._goal <= self._replica.machine.applied_index:
+        if now >= self._read_index_at:
+            self._read_index_at = now + READ_RETRY_MS
+            self._replica.send(ReadIndex(self._next_round_id))
+            self._next_round_id += 1
+        if UNKNOWN < self._catch_up_index <= self._replica.machine.applied_index:
             self.caught_up = True
             self.listen(False)
-        if self.caught_up or now >= self._open_at:
-            if self._open_at != NEVER:
+        if self.caught_up or now >= self._open_port_at:
+            if self._open_port_at != NEVER:
                 self._replica.outbox.append((CLIENTS, OpenPort()))
-            self._open_at = NEVER
-        self.wake(min(self._ask_at, self._open_at))
+            self._open_port_at = NEVER
+        self.wake(min(self._read_index_at, self._open_port_at))
 
-    def leave(self, waiting_writes: int, now: int) -> bool:
+    def advance_shutdown(self, waiting_writes: int, now: int) -> bool:
         """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
-        if self._leave_by == NEVER:
-            self._leave_by = now + LEAVE_MS
+        if self._shutdown_deadline == NEVER:
+            self._shutdown_deadline = now + SHUTDOWN_WAIT_MS
             self._replica.send(TransferLeadership())
-        if now >= self._leave_by:
+        if now >= self._shutdown_deadline:
             return True
-        self.wake(self._leave_by)
-        if self._hand_over is None or waiting_writes:
+        self.wake(self._shutdown_deadline)
+        if self._transfer_reply is None or waiting_writes:
             return False
-        return not self._hand_over.started or self._replica.role.leader_id not in (
+        return not self._transfer_reply.started or self._replica.role.leader_id not in (
             0,
             self._replica.identity.node_id,
         )
 
-    def _handing_over(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
-        self._hand_over = reply
+    def _on_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
+        self._transfer_reply = reply
 
 
 class AuthGuard:
@@ -215,7 +216,7 @@ class AuthGuard:
         self._is_marked = marker.read()
         self._is_exposed = replica.config.is_exposed
 
-    def may_respond(self) -> bool:
+    def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
         is_enabled = self._replica.machine.users.accounts.is_enabled
         if is_enabled != self._is_marked and self._admission.caught_up:

@@ -5,7 +5,8 @@ that deletes more than a few keys is therefore queued here until the earlier one
 straight to `writes.py`.
 
 A `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most of the keys in
-chunks (`Pieces`), interleaved with other large deletes. It then proposes the request itself, which deletes the rest.
+chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which deletes the
+rest.
 
 A client that waits for a long time retries on other nodes, and each of them continues the same delete. The response
 still has the correct total, because the chunks are writes of a session that these nodes share:
@@ -31,7 +32,7 @@ from danube_raft.kv.results import Result, error_message
 from danube_raft.kv.sessions import SessionId
 from danube_raft.node.kv_server.housekeeping import EXPIRE
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Pace, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.service import Pacer, PendingRequests, Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
@@ -39,61 +40,61 @@ from danube_raft.wire.commands import NO_SESSION, SERIAL, SESSION, Command
 from danube_raft.wire.limits import SESSION_SERIALS
 
 DELETE_PREFIX = "delete_prefix"
-FEW = 10
+SMALL_DELETE_KEYS = 10
 """A request that deletes at most this many keys bypasses the queue."""
-PIECES = 10
-"""A chunk has at most `delete_max_keys / PIECES` keys. Smaller requests are batched up to the same size."""
-HISTORY_FULL = 2
+CHUNK_DIVISOR = 10
+"""A chunk has at most `delete_max_keys / CHUNK_DIVISOR` keys. Smaller requests are batched up to the same size."""
+HISTORY_OVERFLOW_FACTOR = 2
 """Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
-LOOK_MS = 20
+COMPACTION_CHECK_MS = 20
 """Interval between checks for that compaction."""
 
 
-class Pieces:
+class DeleteChunks:
     """Tracks the chunks of one `delete_prefix` that this node has applied."""
 
-    def __init__(self, command: Command, number: bytes) -> None:
+    def __init__(self, command: Command, fallback_id: bytes) -> None:
         """`command` is the request's command.
 
-        `number` identifies a request that has no serial. Such a request is never retried on another node.
+        `fallback_id` identifies a request that has no serial. Such a request is never retried on another node.
         """
         self.command = command
         sender, serial = command[SESSION], command[SERIAL]
         key, client_id = sender if type(sender) is tuple else ("", sender)
-        name = b"%d %d" % (client_id, serial) if serial else number
-        session = 1 + int.from_bytes(blake2b(name, digest_size=6).digest())
-        self.owner: SessionId = (key, session) if key else session
+        request_name = b"%d %d" % (client_id, serial) if serial else fallback_id
+        session_id = 1 + int.from_bytes(blake2b(request_name, digest_size=6).digest())
+        self.owner: SessionId = (key, session_id) if key else session_id
         """Owner of the chunks' session. It includes the sender's access key, so its permissions apply to each chunk."""
-        self.next = 1
+        self.next_serial = 1
         """Serial of the first chunk that is not applied yet."""
-        self.proposed = 0
+        self.proposed_serial = 0
         """Serial of the last chunk that this node proposed."""
-        self.removed = 0
+        self.deleted_keys = 0
         """Number of keys that the applied chunks deleted."""
-        self.refused = False
+        self.is_rejected = False
         """Whether the last applied chunk was rejected."""
 
     def update(self, machine: Machine) -> None:
         """Count the chunks that were applied since the last call, whichever node proposed them."""
-        while (kept := machine.sessions.cached_result(self.owner, self.next)) is not None:
-            self.next += 1
-            self.removed += _removed_by(kept)
-            self.refused = kept[0] != STATUS_OK
+        while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
+            self.next_serial += 1
+            self.deleted_keys += _count_deleted_keys(result)
+            self.is_rejected = result[0] != STATUS_OK
 
-    def total(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
+    def add_to_result(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
         """Add the chunks' count to the request's result.
 
         A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
         """
-        return (result[0] + self.removed,) if [type(field) for field in result] == [int] else result
+        return (result[0] + self.deleted_keys,) if [type(field) for field in result] == [int] else result
 
 
-def _removed_by(piece: Result) -> int:
+def _count_deleted_keys(chunk_result: Result) -> int:
     """Return the number of keys that a chunk deleted.
 
     Returns 0 if the chunk was rejected, or if the result is not a chunk's because a client uses the same session ID.
     """
-    match piece:
+    match chunk_result:
         case (0, _, (True, tuple(steps))):
             return sum([step[0] for step in steps if type(step) is tuple and step and type(step[0]) is int])
     return 0
@@ -102,14 +103,14 @@ def _removed_by(piece: Result) -> int:
 class LargeDelete:
     """A queued request. `size` is the number of keys that it deletes, according to this node's state."""
 
-    def __init__(self, request: ClientRequest, size: int, pieces: Pieces | None) -> None:
+    def __init__(self, request: ClientRequest, key_count: int, chunks: DeleteChunks | None) -> None:
         self.request = request
-        self.size = size
-        self.pieces = pieces
+        self.key_count = key_count
+        self.chunks = chunks
         """None if the request is proposed as a single command."""
-        self.is_closing = False
+        self.is_final_proposed = False
         """Whether the request itself has been proposed, after its chunks."""
-        self.is_over = False
+        self.is_finished = False
 
 
 class DeleteService(Service):
@@ -118,41 +119,41 @@ class DeleteService(Service):
     def __init__(self, replica: Replica, writes: WriteService) -> None:
         self._replica = replica
         self._writes = writes
-        self._pass_on = {
+        self._write_handlers = {
             DELETE_PREFIX: writes.write,
             "lease_revoke": writes.write,
-            "txn": writes.reading_write,
+            "txn": writes.write_with_reads,
         }
-        self.operations = dict.fromkeys(self._pass_on, self._take)
+        self.operations = dict.fromkeys(self._write_handlers, self._route_request)
         self._max_keys = replica.config.delete_max_keys
-        self._piece_keys = max(1, self._max_keys // PIECES)
-        self._waiting: Waiting[LargeDelete] = Waiting(
+        self._chunk_keys = max(1, self._max_keys // CHUNK_DIVISOR)
+        self._waiting: PendingRequests[LargeDelete] = PendingRequests(
             Quota(replica.config, "{} large deletes are already pending; retry shortly")
         )
         self._queue: deque[LargeDelete] = deque()
         """The requests of `_waiting` in processing order. May also contain completed requests."""
-        self._arrivals = 0
-        self._pace = Pace()
+        self._request_count = 0
+        self._pacer = Pacer()
 
     # ---------------------------------------------------------------- requests
 
-    def _take(self, request: ClientRequest, now: int) -> None:
-        size, pieces = self._size_of(request), None
+    def _route_request(self, request: ClientRequest, now: int) -> None:
+        key_count, chunks = self._count_affected_keys(request), None
         if request.fields[OP] == DELETE_PREFIX:
-            pieces = self._pieces_of(request)
+            chunks = self._track_chunks(request)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
-            request = request._replace(then=partial(self._answer_whole, pieces))
-            if size <= self._max_keys and not pieces.removed:
-                pieces = None
-        if size <= FEW and pieces is None:
-            self._pass_on[request.fields[OP]](request, now)
+            request = request._replace(on_success=partial(self._respond_unchunked, chunks))
+            if key_count <= self._max_keys and not chunks.deleted_keys:
+                chunks = None
+        if key_count <= SMALL_DELETE_KEYS and chunks is None:
+            self._write_handlers[request.fields[OP]](request, now)
             return
-        delete = LargeDelete(request, size, pieces)
+        delete = LargeDelete(request, key_count, chunks)
         self._waiting.add(delete, request)
         self._queue.append(delete)
         self.wake()
 
-    def _size_of(self, request: ClientRequest) -> int:
+    def _count_affected_keys(self, request: ClientRequest) -> int:
         machine, fields = self._replica.machine, request.fields
         if fields[OP] == DELETE_PREFIX:
             return machine.reserved.count_unreserved(machine.history, *prefix_range(fields[ARGS]))
@@ -161,140 +162,151 @@ class DeleteService(Service):
             return 0 if lease is None else len(lease.keys)
         return max([max_deleted_keys(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]])
 
-    def _pieces_of(self, request: ClientRequest) -> Pieces:
+    def _track_chunks(self, request: ClientRequest) -> DeleteChunks:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
         identity = self._replica.identity
-        self._arrivals += 1
-        number = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._arrivals)
-        pieces = Pieces(self._writes.command(request), number)
-        pieces.update(self._replica.machine)
-        return pieces
+        self._request_count += 1
+        fallback_id = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._request_count)
+        chunks = DeleteChunks(self._writes.build_command(request), fallback_id)
+        chunks.update(self._replica.machine)
+        return chunks
 
-    def leave(self) -> None:
+    def fail_queued(self) -> None:
         """Fail all queued requests on shutdown, so that their clients continue on another node."""
-        for delete, _ in self._waiting.take(lambda _: True):
-            self._refuse(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
+        for delete, _ in self._waiting.pop_matching(lambda _: True):
+            self._fail(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
 
     # ---------------------------------------------------------------- scheduling
 
     def tick(self, now: int) -> None:
         """Expire overdue requests, and propose the next delete once the previous one is applied."""
-        for delete, _ in self._waiting.late(now):
-            self._refuse(
+        for delete, _ in self._waiting.pop_overdue(now):
+            self._fail(
                 delete,
                 "the deadline passed",
                 Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
             )
-        self._pace.update(now)
-        while self._queue and now >= self._pace.free_at:
+        self._pacer.update(now)
+        while self._queue and now >= self._pacer.ready_at:
             delete = self._queue.popleft()
-            if delete.is_over:
+            if delete.is_finished:
                 continue
-            if delete.pieces is None:
-                self._propose_whole(delete, now)
+            if delete.chunks is None:
+                self._propose_unchunked(delete, now)
             else:
-                self._go_on(delete, delete.pieces, now)
+                self._advance_chunked(delete, delete.chunks, now)
         self.wake(self._waiting.deadline)
         if self._queue:
-            self.wake(self._pace.free_at)
+            self.wake(self._pacer.ready_at)
 
-    def _propose_whole(self, delete: LargeDelete, now: int) -> None:
+    def _propose_unchunked(self, delete: LargeDelete, now: int) -> None:
         """Propose a request together with the following requests that fit into the same entry."""
-        together, size = [delete], delete.size
-        while self._queue and self._queue[0].pieces is None and size + self._queue[0].size <= self._piece_keys:
-            together.append(self._queue.popleft())
-            size += together[-1].size
-        for each in together:
-            if not each.is_over:
-                self._end(each)
+        group, key_count = [delete], delete.key_count
+        while (
+            self._queue and self._queue[0].chunks is None and key_count + self._queue[0].key_count <= self._chunk_keys
+        ):
+            group.append(self._queue.popleft())
+            key_count += group[-1].key_count
+        for queued in group:
+            if not queued.is_finished:
+                self._remove_pending(queued)
                 try:
-                    self._pass_on[each.request.fields[OP]](each.request, now)
+                    self._write_handlers[queued.request.fields[OP]](queued.request, now)
                 except DanubeRaftError as error:
-                    self._replica.refuse(each.request, error)
+                    self._replica.reject(queued.request, error)
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose((EXPIRE, NO_SESSION, 0, 0, ()), now)
 
-    def _go_on(self, delete: LargeDelete, pieces: Pieces, now: int) -> None:
+    def _advance_chunked(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
         machine, prefix = self._replica.machine, delete.request.fields[ARGS]
-        sender, serial = pieces.command[SESSION], pieces.command[SERIAL]
-        pieces.update(machine)
+        sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
+        chunks.update(machine)
         result = machine.sessions.cached_result(sender, serial) if serial else None
-        is_seen = bool(serial) and machine.sessions.has_seen(sender, serial)
-        left = 0 if is_seen else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
-        if result is not None or (not serial and not left):
-            self._answer(delete, pieces, result or (STATUS_OK, machine.revision, (0,)))
-        elif delete.is_closing or 1 < pieces.next <= pieces.proposed:
+        is_applied = bool(serial) and machine.sessions.has_seen(sender, serial)
+        remaining_keys = 0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
+        if result is not None or (not serial and not remaining_keys):
+            self._respond(delete, chunks, result or (STATUS_OK, machine.revision, (0,)))
+        elif delete.is_final_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
             # A snapshot replaced the state, or the client's session has discarded the result.
-            self._end(delete)
-            self._refuse(delete, "this node lost track of its progress")
-        elif pieces.next <= pieces.proposed:
+            self._remove_pending(delete)
+            self._fail(delete, "this node lost track of its progress")
+        elif chunks.next_serial <= chunks.proposed_serial:
             # The chunks' session could not be created because the session limit is reached.
-            delete.pieces = None
+            delete.chunks = None
             self._queue.appendleft(delete)
-        elif left > (self._piece_keys if serial else 0) and not pieces.refused and pieces.next < SESSION_SERIALS:
-            self._propose_piece(delete, pieces, now)
+        elif (
+            remaining_keys > (self._chunk_keys if serial else 0)
+            and not chunks.is_rejected
+            and chunks.next_serial < SESSION_SERIALS
+        ):
+            self._propose_chunk(delete, chunks, now)
         else:
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
-            delete.is_closing = True
+            delete.is_final_proposed = True
             self._queue.appendleft(delete)
-            self._propose(pieces.command, now)
+            self._propose(chunks.command, now)
 
-    def _propose_piece(self, delete: LargeDelete, pieces: Pieces, now: int) -> None:
+    def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
         limits = config.history_max_events, config.history_max_bytes
-        if len(history.events) > HISTORY_FULL * limits[0] and history.next_compaction(*limits) is not None:
+        if len(history.events) > HISTORY_OVERFLOW_FACTOR * limits[0] and history.next_compaction(*limits) is not None:
             self._queue.appendleft(delete)
-            self._pace.free_at = now + LOOK_MS
+            self._pacer.ready_at = now + COMPACTION_CHECK_MS
             return
         self._queue.append(delete)
         condition, steps = next_delete_chunk(
-            history, self._replica.machine.reserved, delete.request.fields[ARGS], self._piece_keys
+            history, self._replica.machine.reserved, delete.request.fields[ARGS], self._chunk_keys
         )
-        pieces.proposed = pieces.next
-        self._propose(("txn", pieces.owner, pieces.next, 1, (condition,), steps, ()), now)
+        chunks.proposed_serial = chunks.next_serial
+        self._propose(("txn", chunks.owner, chunks.next_serial, 1, (condition,), steps, ()), now)
 
     def _propose(self, command: Command, now: int) -> None:
-        self._writes.propose_command(command, self._applied)
-        self._pace.begin(now)
+        self._writes.propose_command(command, self._on_applied)
+        self._pacer.record_proposal(now)
 
-    def _applied(self) -> None:
-        self._pace.applied()
+    def _on_applied(self) -> None:
+        self._pacer.record_applied()
         self.wake()
 
     # ---------------------------------------------------------------- responses
 
-    def _answer_whole(self, pieces: Pieces, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
+    def _respond_unchunked(
+        self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: tuple[Any, ...]
+    ) -> None:
         """Respond to a request that was proposed as a single command."""
-        pieces.update(self._replica.machine)
-        fields = pieces.total(result)
+        chunks.update(self._replica.machine)
+        fields = chunks.add_to_result(result)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
-    def _answer(self, delete: LargeDelete, pieces: Pieces, result: Result) -> None:
+    def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
         """Respond with the total count. `result` is the result of the request's own command."""
-        self._end(delete)
+        self._remove_pending(delete)
         status, revision, fields = result
         if status == STATUS_OK:
-            fields = pieces.total(fields)
-        elif pieces.removed:
-            self._refuse(delete, "the user's permissions changed")
+            fields = chunks.add_to_result(fields)
+        elif chunks.deleted_keys:
+            self._fail(delete, "the user's permissions changed")
             return
         else:
             fields = error_message(status, *fields), *fields
         request = delete.request
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
 
-    def _refuse(self, delete: LargeDelete, why: str, error: DanubeRaftError | None = None) -> None:
+    def _fail(self, delete: LargeDelete, reason: str, error: DanubeRaftError | None = None) -> None:
         """Fail the request with `error` if it is given and no chunk was proposed, and with Uncertain otherwise."""
-        delete.is_over = True
-        pieces = delete.pieces
-        if error is None or (pieces is not None and pieces.proposed):
-            removed = 0 if pieces is None else pieces.removed
-            text = f"the delete was interrupted after at least {removed} keys because {why}: retry it to delete the remaining keys"
-            error = Uncertain(text, removed)
-        self._replica.refuse(delete.request, error)
+        delete.is_finished = True
+        chunks = delete.chunks
+        if error is None or (chunks is not None and chunks.proposed_serial):
+            deleted_keys = 0 if chunks is None else chunks.deleted_keys
+            message = (
+                f"the delete was interrupted after at least {deleted_keys} keys because {reason}: "
+                "retry it to delete the remaining keys"
+            )
+            error = Uncertain(message, deleted_keys)
+        self._replica.reject(delete.request, error)
 
-    def _end(self, delete: LargeDelete) -> None:
+    def _remove_pending(self, delete: LargeDelete) -> None:
         """Remove the request from the pending set."""
-        delete.is_over = True
-        self._waiting.take(lambda each: each is delete)
+        delete.is_finished = True
+        self._waiting.pop_matching(lambda pending: pending is delete)

@@ -51,7 +51,7 @@ from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
-from danube_raft.node.kv_server.requests import Bodies, ClientRequest
+from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
@@ -71,20 +71,20 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 
 CREDIT_MS = 200
-CREDIT_SHARE = 16
-"""Applied entries are reported after `CREDIT_MS`, or when they reach `unapplied_max_bytes / CREDIT_SHARE` bytes."""
+CREDIT_DIVISOR = 16
+"""Applied entries are reported after `CREDIT_MS`, or when they reach `unapplied_max_bytes / CREDIT_DIVISOR` bytes."""
 
 PROGRESS_NS = 1_000_000_000
 """Interval between progress reports while many entries are applied. After a restart, a single message can contain
 64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
 
 
-def _size_of(message: FromClient) -> int:
+def _message_bytes(message: FromClient) -> int:
     return len(message.body) + sum(map(len, message.envelope))
 
 
 class KvServer(Handler):
-    """Handler of the kv-server process. `begin` starts background jobs, and `stopwatch` measures apply time.
+    """Handler of the kv-server process. `start_job` starts background jobs, and `stopwatch` measures apply time.
 
     `marker` is None if the node has no data directory.
     """
@@ -96,7 +96,7 @@ class KvServer(Handler):
         boot: Boot,
         counters: Counter[str],
         files: SnapshotFiles,
-        begin: StartJob = SlicedJob,
+        start_job: StartJob = SlicedJob,
         stopwatch: Stopwatch = null_stopwatch,
         host: Host = NO_HOST,
         marker: AuthMarker | None = None,
@@ -104,39 +104,39 @@ class KvServer(Handler):
         config = boot.config
         replica = self.replica = Replica(config, boot.identity, counters)
         self.outbox = replica.outbox
-        self._bodies = Bodies(config)
+        self._splitter = BodySplitter(config)
         self._timeout_ms = config.request_timeout_ms
         self._stopwatch = stopwatch
-        self._applying = Histogram()
-        self._took_ns: list[int] = []
+        self._apply_durations = Histogram()
+        self._apply_times_ns: list[int] = []
         """Apply duration of each message since the last report."""
-        self._reported_at = 0
+        self._progress_reported_at = 0
         """Stopwatch time of the last progress report during apply."""
         self._postponed: list[FromClient] = []
         """Client messages that were received during a long-running operation."""
         self._applied_entries = 0
-        self._begun_index = 0
+        self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
-        self._credit = Credit(config)
+        self._credit = CreditReporter(config)
 
         queue = self._queue = ReadQueue(replica)
         self.snapshots = SnapshotService(
-            replica, queue, files, begin, self._replace_state, lambda: self.admission.caught_up
+            replica, queue, files, start_job, self._replace_state, lambda: self.admission.caught_up
         )
         self.watches = WatchService(replica, queue)
         self.admission = Admission(replica)
-        self._guard = None if marker is None else AuthGuard(replica, self.admission, marker)
+        self._auth_guard = None if marker is None else AuthGuard(replica, self.admission, marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, queue)
         self.deletes = DeleteService(replica, self.writes)
-        self.reads = ReadService(replica, queue, UserQueries(replica, self.access).answers)
+        self.reads = ReadService(replica, queue, UserQueries(replica, self.access).handlers)
         self._status = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage = UsageService(replica, queue, self.access, self.watches, host)
         self._raiser = LevelRaiser(replica, self.writes)
         confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
-            DigestService(replica, self.admission, self.writes, files.store, begin, self._raiser, confirmation),
+            DigestService(replica, self.admission, self.writes, files.store, start_job, self._raiser, confirmation),
             self._raiser,
             confirmation,
             Housekeeping(replica, self.writes),
@@ -161,16 +161,16 @@ class KvServer(Handler):
 
     def _connect_services(self) -> None:
         """Build the tables that route operations, messages and timers to the services."""
-        self._operations = {op: self.writes.write for op, each in OPERATIONS.items() if each.kind == WRITE}
+        self._operations = {op: self.writes.write for op, operation in OPERATIONS.items() if operation.kind == WRITE}
         """Writes go to `WriteService` by default. Another service can intercept a write and forward it."""
         self._messages: dict[type, list[Callable[[Any, int], None]]] = {}
         for service in self._services:
             self._operations.update(service.operations)
-            for kind, take in service.messages.items():
-                self._messages.setdefault(kind, []).append(take)
+            for kind, handle in service.messages.items():
+                self._messages.setdefault(kind, []).append(handle)
         self.replica.timers.update(dict.fromkeys(self._services, NEVER))
-        self._messages[local.Committed] = [self._committed]
-        self._messages[local.Role] = [self._new_role]
+        self._messages[local.Committed] = [self._apply_committed]
+        self._messages[local.Role] = [self._on_role_changed]
 
     @property
     def ready(self) -> bool:
@@ -191,50 +191,52 @@ class KvServer(Handler):
                     # Preserve the order of each client's requests.
                     self._postponed.append(message)
                 else:
-                    self._from_client(message, now)
+                    self._on_client_message(message, now)
             elif isinstance(message, ClientDisconnected):
                 self.watches.connection_closed(message.identity)
                 self._queue.connection_closed(message.identity)
             elif isinstance(message, ClientQueueFull):
                 self.watches.connection_full(message.identity, now)
         elif edge == CONSENSUS:
-            for take in self._messages[type(message)]:
-                take(message, now)
+            for handle in self._messages[type(message)]:
+                handle(message, now)
         elif isinstance(message, local.SupervisorReport):
-            self._status.of_supervisor = message.status
+            self._status.supervisor_diagnostics = message.status
 
     def tick(self, now: int) -> None:
         """Run each service that is due, then send the responses."""
         if self._postponed:
             postponed, self._postponed = self._postponed, []
             for message in postponed:
-                self._from_client(message, now)
+                self._on_client_message(message, now)
         replica = self.replica
         timers = replica.timers
         for service, wake_at in timers.items():
             if wake_at <= now:
                 timers[service] = NEVER
                 service.tick(now)
-        if self._credit.due(len(self.outbox) > 0, now):
+        if self._credit.should_report(len(self.outbox) > 0, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
-        if replica.slow.lines.due_at <= now:
-            replica.slow.lines.tick(now)
+        if replica.slow_log.log_limit.due_at <= now:
+            replica.slow_log.log_limit.tick(now)
         if replica.replies.usage is not None:
-            self._usage.count_turn(now)
-        may_respond = self._guard is None or self._guard.may_respond()
-        replica.replies.take(self.outbox if may_respond else [])
-        replica.turns += 1
+            self._usage.finish_iteration(now)
+        can_respond = self._auth_guard is None or self._auth_guard.can_respond()
+        replica.replies.flush(self.outbox if can_respond else [])
+        replica.iterations += 1
 
     def next_timer(self) -> int:
         """The earliest timer of all services."""
         if self._postponed:
             return 0
-        return min(self._credit.until, self.replica.slow.lines.due_at, *self.replica.timers.values())
+        return min(self._credit.deadline, self.replica.slow_log.log_limit.due_at, *self.replica.timers.values())
 
     def can_exit(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
-        self.deletes.leave()
-        return not self.admission.caught_up or self.admission.leave(self.writes.batches.waiting_commands, now)
+        self.deletes.fail_queued()
+        return not self.admission.caught_up or self.admission.advance_shutdown(
+            self.writes.batches.waiting_commands, now
+        )
 
     def close(self) -> None:
         """Stop all background jobs."""
@@ -249,49 +251,49 @@ class KvServer(Handler):
         The port queues only a few unread messages, and then stops processing heartbeats too. If a client disconnects
         as a result, libzmq aborts this process on the next read (`Assertion failed: !_io_error`).
         """
-        size = sum(map(_size_of, self._postponed))
+        size = sum(map(_message_bytes, self._postponed))
         while size <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
             self._postponed += messages
-            size += sum(map(_size_of, messages))
+            size += sum(map(_message_bytes, messages))
 
-    def knows(self, key: str) -> bool:
+    def should_accept_key(self, key: str) -> bool:
         """Whether a client with this public key may connect. Without a cluster key, any client may."""
-        return self.access.knows(key)
+        return self.access.should_accept_key(key)
 
-    def trusts(self, key: str) -> bool:
+    def is_trusted_key(self, key: str) -> bool:
         """Whether this public key belongs to an admin or a member. Both may always connect."""
-        return self.access.trusts(key)
+        return self.access.is_trusted_key(key)
 
-    def _from_client(self, message: FromClient, now: int) -> None:
+    def _on_client_message(self, message: FromClient, now: int) -> None:
         envelope, body, key, descriptor = message
         if len(envelope) > 2:
-            key = self.access.sender(envelope, key)
+            key = self.access.resolve_sender(envelope, key)
         is_checked = self.access.has_keys or key != ""
-        requests, trouble = self._bodies.split(body)
+        requests, framing_error = self._splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
         usage = replica.replies.usage
-        for raw, size in requests:
+        for raw_request, size in requests:
             try:
                 if is_checked:
-                    self.access.holder(key)
-                fields = check(raw)
+                    self.access.authenticate(key)
+                fields = check(raw_request)
                 if fields[OP] not in self._operations:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
             except DanubeRaftError as error:
-                self._refuse(envelope, raw[REQUEST_ID], error)
+                self._reject(envelope, raw_request[REQUEST_ID], error)
             else:
                 if usage is not None and ((weight := next(usage.request_weights)) or size >= LARGE_BYTES):
                     usage.count_request((envelope, key, descriptor, fields), size, weight)
                 timeout_ms = fields[TIMEOUT_MS]
                 allowed_ms = self._timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
                 self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now)
-        if trouble:
+        if framing_error:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
-            malformed = InvalidArgument(f"the request is {trouble}; see docs/protocol.md")
-            replica.replies.error(envelope, 0, replica.machine.revision, malformed)
+            malformed = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
+            replica.replies.add_error(envelope, 0, replica.machine.revision, malformed)
 
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve, queue or reject a request."""
@@ -302,9 +304,9 @@ class KvServer(Handler):
             self.admission.check_space(request)
             self._operations[request.fields[OP]](request, now)
         except DanubeRaftError as error:
-            self._refuse(request.envelope, request.fields[REQUEST_ID], error, request)
+            self._reject(request.envelope, request.fields[REQUEST_ID], error, request)
 
-    def _refuse(
+    def _reject(
         self,
         envelope: Envelope,
         request_id: int,
@@ -312,23 +314,23 @@ class KvServer(Handler):
         request: ClientRequest | None = None,
     ) -> None:
         self.replica.counters["client_requests_refused"] += 1
-        self.replica.replies.error(envelope, request_id, self.replica.machine.revision, error, request)
+        self.replica.replies.add_error(envelope, request_id, self.replica.machine.revision, error, request)
 
     # ---------------------------------------------------------------- consensus
 
-    def _committed(self, message: local.Committed, now: int) -> None:
-        began = self._reported_at = self._stopwatch()
+    def _apply_committed(self, message: local.Committed, now: int) -> None:
+        started_ns = self._progress_reported_at = self._stopwatch()
         replica, size = self.replica, 0
         # A garbage collection in the middle of a large delete would be slow.
         with gc_paused():
             for entry in message.entries:
-                if entry.index <= self._begun_index:
+                if entry.index <= self._snapshot_index:
                     continue
                 before_bytes = replica.machine.history.state_bytes
                 try:
                     self.writes.apply(entry, now)
                     for service in tuple(replica.listeners):
-                        service.applied(entry, now)
+                        service.entry_applied(entry, now)
                     if replica.machine.history.state_bytes < before_bytes:
                         for service in self._services:
                             service.state_shrunk(before_bytes, now)
@@ -338,30 +340,30 @@ class KvServer(Handler):
                 size += entry_bytes(entry)
                 self._report_progress()
         replica.applied_bytes += size
-        self._credit.owe(size, now)
+        self._credit.record_applied(size, now)
         if replica.applied_bytes >= self.snapshots.wake_at_bytes:
             self.snapshots.wake()
-        took_ns = self._stopwatch() - began
-        self._took_ns.append(took_ns)
+        duration_ns = self._stopwatch() - started_ns
+        self._apply_times_ns.append(duration_ns)
         self._applied_entries += len(message.entries)
-        self.writes.all_applied(message.at_ms or now, now + took_ns // 1_000_000)
+        self.writes.record_latencies(message.at_ms or now, now + duration_ns // 1_000_000)
 
     def _report_progress(self) -> None:
         """Report progress if due. Called after each entry, and periodically while a large entry is applied."""
-        if self._stopwatch() - self._reported_at >= PROGRESS_NS:
-            self.snapshots.files.report()
-            self._reported_at = self._stopwatch()
+        if self._stopwatch() - self._progress_reported_at >= PROGRESS_NS:
+            self.snapshots.files.report_progress()
+            self._progress_reported_at = self._stopwatch()
 
     def _replace_state(self, machine: Machine, now: int) -> None:
         """Replace the state machine with one that was loaded from a snapshot."""
         self.replica.machine = machine
         machine.history.report_progress = self._report_progress
-        self._begun_index = machine.applied_index
+        self._snapshot_index = machine.applied_index
         for service in self._services:
             service.state_replaced(now)
-        self.snapshots.files.settle()
+        self.snapshots.files.on_state_loaded()
 
-    def _new_role(self, role: local.Role, now: int) -> None:
+    def _on_role_changed(self, role: local.Role, now: int) -> None:
         self.replica.role = role
         self.replica.replies.term = role.term
         for service in self._services:
@@ -369,11 +371,11 @@ class KvServer(Handler):
 
     def report(self, now: int) -> KvStatus:
         replica, machine = self.replica, self.replica.machine
-        self._status.sample(self.writes.batches.durations, now)
-        for took_ns in self._took_ns:
-            self._applying.observe(took_ns)
-        self._took_ns.clear()
-        found: KvStatus = {
+        self._status.record_sample(self.writes.batches.durations, now)
+        for duration_ns in self._apply_times_ns:
+            self._apply_durations.observe(duration_ns)
+        self._apply_times_ns.clear()
+        status: KvStatus = {
             "applied_index": machine.applied_index,
             "revision": machine.revision,
             "keys": len(machine.history.records),
@@ -390,8 +392,8 @@ class KvServer(Handler):
             "leases": len(machine.leases),
             "sessions": len(machine.sessions),
             "proposals_applied": self._applied_entries,
-            "apply_seconds": self._applying.report(),
-            "slow_requests": replica.slow.total,
+            "apply_seconds": self._apply_durations.report(),
+            "slow_requests": replica.slow_log.total,
             "serves": self.admission.caught_up,
             "requests": replica.requests,
             "answers": max(0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()),
@@ -401,11 +403,11 @@ class KvServer(Handler):
             "counters": dict(replica.counters),
         }
         for service in self._services:
-            found.update(service.report())
-        return found
+            status.update(service.report())
+        return status
 
 
-class Credit:
+class CreditReporter:
     """Decides when to report applied entries to consensus, which returns their credit.
 
     The report is piggybacked on another message to consensus, or sent when enough bytes are applied or a timer expires.
@@ -413,20 +415,23 @@ class Credit:
     """
 
     def __init__(self, config: Config) -> None:
-        self._max_bytes = config.unapplied_max_bytes // CREDIT_SHARE
+        self._max_bytes = config.unapplied_max_bytes // CREDIT_DIVISOR
         self._bytes = 0
-        self.until = NEVER
+        self.deadline = NEVER
         """Deadline for the next report."""
 
-    def owe(self, size: int, now: int) -> None:
+    def record_applied(self, size: int, now: int) -> None:
         """Record that `size` bytes of entries were applied."""
         self._bytes += size
-        if self.until == NEVER:
-            self.until = now + CREDIT_MS
+        if self.deadline == NEVER:
+            self.deadline = now + CREDIT_MS
 
-    def due(self, sends: bool, now: int) -> bool:
-        """Whether to report now. `sends` is true if another message is being sent anyway, usually to consensus."""
-        if self.until == NEVER or not (sends or self._bytes >= self._max_bytes or now >= self.until):
+    def should_report(self, can_piggyback: bool, now: int) -> bool:
+        """Whether to report now.
+
+        `can_piggyback` is true if another message is being sent anyway, usually to consensus.
+        """
+        if self.deadline == NEVER or not (can_piggyback or self._bytes >= self._max_bytes or now >= self.deadline):
             return False
-        self._bytes, self.until = 0, NEVER
+        self._bytes, self.deadline = 0, NEVER
         return True

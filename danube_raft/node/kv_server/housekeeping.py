@@ -3,7 +3,7 @@
 Both are ordinary log commands, so every replica applies them identically. When an expiry is applied, each lease's
 deadline and generation are checked again, against the cluster time of the entry. At most one command of each kind is in
 flight. It is considered lost on a role change, or after `REQUEST_MS`, when its batch is no longer proposed. Compactions
-are rate-limited (`Pace`).
+are rate-limited (`Pacer`).
 
 After a restart, cluster time resumes from the timestamp of the last entry. While leases exist, an idle leader therefore
 proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
@@ -18,14 +18,14 @@ from __future__ import annotations
 
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
-from danube_raft.node.kv_server.service import Pace, Replica, Service
+from danube_raft.node.kv_server.service import Pacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
 
 EXPIRE = "expire"
 COMPACT = "compact"
-DUE_MS = 100
+CHECK_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
 
 
@@ -40,12 +40,12 @@ class Housekeeping(Service):
         self._check_at = 0
         self._expiry_lost_at = 0
         """Time at which the in-flight expiry is considered lost, or 0 if none is in flight."""
-        self._compactions = Pace()
+        self._compaction_pacer = Pacer()
         self._memory = MemoryRelease()
         self._is_release_due = False
 
     @property
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self._replica.role.role == "leader"
 
     def state_replaced(self, now: int) -> None:
@@ -54,69 +54,69 @@ class Housekeeping(Service):
     def state_shrunk(self, before_bytes: int, now: int) -> None:
         self._is_release_due = self._memory.is_due(self._replica.machine, before_bytes)
         if self._is_release_due:
-            self.wake(now + DUE_MS)
+            self.wake(now + CHECK_DELAY_MS)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
         self._time_base_ms, self._time_at_ms = role.time_base_ms, role.time_at_ms
         self._expiry_lost_at = self._check_at = 0
-        self._compactions = Pace()
-        self.listen(self._leads)
+        self._compaction_pacer = Pacer()
+        self.listen(self._is_leader)
         self.wake()
 
-    def applied(self, entry: Entry, now: int) -> None:
+    def entry_applied(self, entry: Entry, now: int) -> None:
         """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
         self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
-        self.wake(now + DUE_MS)
+        self.wake(now + CHECK_DELAY_MS)
 
     def tick(self, now: int) -> None:
         if self._is_release_due:
             self._is_release_due = False
             self._memory.release(self._replica.machine)
-        if not self._leads:
+        if not self._is_leader:
             return
-        self._compact(now)
+        self._maybe_compact(now)
         if now >= self._expiry_lost_at:
             self._expiry_lost_at = 0
             if now >= self._check_at:
-                self._expire(now)
-        self.wake(self._next_expiry())
+                self._maybe_expire_leases(now)
+        self.wake(self._next_expiry_at())
 
-    def _compact(self, now: int) -> None:
-        pace, config = self._compactions, self._replica.config
-        pace.update(now)
-        if now >= pace.free_at:
+    def _maybe_compact(self, now: int) -> None:
+        pacer, config = self._compaction_pacer, self._replica.config
+        pacer.update(now)
+        if now >= pacer.ready_at:
             history = self._replica.machine.history
             revision = history.next_compaction(config.history_max_events, config.history_max_bytes)
             if revision is None:
                 return
-            pace.begin(now)
-            self._writes.propose(COMPACT, revision, done=self._compacted)
-        self.wake(pace.free_at)
+            pacer.record_proposal(now)
+            self._writes.propose(COMPACT, revision, on_applied=self._on_compaction_applied)
+        self.wake(pacer.ready_at)
 
-    def _compacted(self) -> None:
+    def _on_compaction_applied(self) -> None:
         """Check again, because a single command may not have compacted everything that is due."""
-        self._compactions.applied()
+        self._compaction_pacer.record_applied()
         self.wake()
 
-    def _expire(self, now: int) -> None:
+    def _maybe_expire_leases(self, now: int) -> None:
         config, leases = self._replica.config, self._replica.machine.leases
         time_ms = self._time_base_ms + now - self._time_at_ms
-        due = leases.find_expired(time_ms, config.expire_max_leases, config.delete_max_keys)
-        idle = now - self._time_at_ms >= config.lease_checkpoint_ms and len(leases) > 0
-        if due or idle:
+        expired_leases = leases.find_expired(time_ms, config.expire_max_leases, config.delete_max_keys)
+        needs_checkpoint = now - self._time_at_ms >= config.lease_checkpoint_ms and len(leases) > 0
+        if expired_leases or needs_checkpoint:
             self._check_at = now + config.expiry_check_ms
             self._expiry_lost_at = now + REQUEST_MS
-            self._writes.propose(EXPIRE, tuple(due), done=self._expired)
+            self._writes.propose(EXPIRE, tuple(expired_leases), on_applied=self._on_expiry_applied)
 
-    def _expired(self) -> None:
+    def _on_expiry_applied(self) -> None:
         self._expiry_lost_at = 0
 
-    def _next_expiry(self) -> int:
+    def _next_expiry_at(self) -> int:
         if self._expiry_lost_at:
             return self._expiry_lost_at
         deadline = self._replica.machine.leases.next_deadline()
         if deadline is None:
             return NEVER
-        due = min(deadline - self._time_base_ms, self._replica.config.lease_checkpoint_ms)
-        return max(self._check_at, self._time_at_ms + due)
+        delay_ms = min(deadline - self._time_base_ms, self._replica.config.lease_checkpoint_ms)
+        return max(self._check_at, self._time_at_ms + delay_ms)

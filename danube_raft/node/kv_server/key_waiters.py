@@ -2,7 +2,8 @@
 
 Each new event is looked up once in a prefix table, so the cost of a write does not depend on unrelated waiters.
 
-Invariant: no event between a waiter's arrival and revision `seen` has a key that matches one of its prefixes.
+Invariant: no event between a waiter's arrival and revision `scanned_revision` has a key that matches one of its
+prefixes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import PrefixTable
 from danube_raft.kv.record import KEY
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Waiting
+from danube_raft.node.kv_server.service import PendingRequests, Quota
 from danube_raft.wire.byte_key import AnyKey
 
 K = TypeVar("K")
@@ -23,12 +24,12 @@ MAX_EVENTS = 10_000
 """With more new events than this, all waiters are returned without lookups, to avoid delaying other clients."""
 
 
-class KeyWaiters(Waiting[K]):
+class KeyWaiters(PendingRequests[K]):
     """Pending requests, each with the key prefixes that it waits on. Add requests with `wait`."""
 
     def __init__(self, quota: Quota) -> None:
         super().__init__(quota)
-        self.seen = 0
+        self.scanned_revision = 0
         """The revision up to which events have been looked up."""
         self._table: PrefixTable[int] = PrefixTable()
         self._prefixes: dict[int, Prefixes] = {}
@@ -37,27 +38,27 @@ class KeyWaiters(Waiting[K]):
     def wait(self, key: K, request: ClientRequest, prefixes: Prefixes, revision: int) -> None:
         """Add a request that has seen the current `revision`. The prefixes must be distinct. Raises Overloaded."""
         if not self:
-            self.seen = revision
+            self.scanned_revision = revision
         self.add(key, request)
-        self._prefixes[self._last] = prefixes
-        self._table.add(self._last, prefixes)
+        self._prefixes[self._last_ticket] = prefixes
+        self._table.add(self._last_ticket, prefixes)
 
-    def changed(self, history: History) -> list[tuple[K, ClientRequest]]:
-        """Remove and return the requests whose keys may have changed after `seen`, in the order of their arrival.
+    def pop_changed(self, history: History) -> list[tuple[K, ClientRequest]]:
+        """Remove and return the requests whose keys may have changed after `scanned_revision`, in arrival order.
 
-        Advances `seen`.
+        Advances `scanned_revision`.
         """
-        seen, self.seen = self.seen, history.revision
-        if seen == history.revision or not self:
+        scanned_revision, self.scanned_revision = self.scanned_revision, history.revision
+        if scanned_revision == history.revision or not self:
             return []
-        first = history.event_position(seen + 1)
-        if seen < history.compaction_revision or len(history.events) - first > MAX_EVENTS:
-            return self.take(lambda _: True)
-        found: list[tuple[int, tuple[K, ClientRequest]]] = []
-        for event in history.events[first:]:
-            found += [(number, self._pop(number)) for number in set(self._table.find(event[KEY]))]
-        return [waiter for _, waiter in sorted(found)]
+        first_position = history.event_position(scanned_revision + 1)
+        if scanned_revision < history.compaction_revision or len(history.events) - first_position > MAX_EVENTS:
+            return self.pop_matching(lambda _: True)
+        matches: list[tuple[int, tuple[K, ClientRequest]]] = []
+        for event in history.events[first_position:]:
+            matches += [(ticket, self._pop(ticket)) for ticket in set(self._table.find(event[KEY]))]
+        return [waiter for _, waiter in sorted(matches)]
 
-    def _pop(self, number: int) -> tuple[K, ClientRequest]:
-        self._table.remove(number, self._prefixes.pop(number))
-        return super()._pop(number)
+    def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
+        self._table.remove(ticket, self._prefixes.pop(ticket))
+        return super()._pop(ticket)

@@ -54,7 +54,7 @@ class LevelConfirmation(Service):
     def start(self, now: int) -> None:  # noqa: ARG002
         self.listen()
 
-    def applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
+    def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
         self._check_level()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
@@ -98,15 +98,16 @@ class LevelConfirmation(Service):
     def _enable_auth(self, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
         needs_digest = machine.feature_level == AUTH_LEVEL
-        awaited = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed_members
-        if not awaited or machine.users.accounts.is_enabled:
+        unconfirmed_ids = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed_members
+        if not unconfirmed_ids or machine.users.accounts.is_enabled:
             self._writes.write(request, now)
             return
         if needs_digest and now >= self._digest_at:
             self._digest_at = now + DIGEST_MS
             self._writes.propose("digest")
+        members = describe_members(machine, unconfirmed_ids)
         raise Timeout(
-            f"authentication was not enabled: still waiting for {describe_members(machine, awaited)} to confirm "
+            f"authentication was not enabled: still waiting for {members} to confirm "
             f"feature level {machine.feature_level}, because a member below level {AUTH_LEVEL} would keep serving "
             "anonymous clients. Start or reconnect each such member, or remove it, and try again",
             UNCONFIRMED_LEVEL,

@@ -25,7 +25,7 @@ from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.status import KvStatus
 
-NEW_MS = 60_000
+NEW_CLUSTER_MS = 60_000
 """A cluster younger than this requests a digest every `RAISE_MS` until it reaches this release's feature level."""
 RAISE_MS = 200
 FOLLOWER_RAISE_MS = 1_000
@@ -65,7 +65,7 @@ class LevelRaiser(Service):
     def _is_bootstrapping(self) -> bool:
         """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""
         machine = self._replica.machine
-        if machine.feature_level > 1 or machine.cluster_ms >= NEW_MS or not machine.configuration:
+        if machine.feature_level > 1 or machine.cluster_ms >= NEW_CLUSTER_MS or not machine.configuration:
             return False
         has_oldest_release = 1 in map(self._supported_levels.get, machine.member_ids)
         return not has_oldest_release and not is_level_held(machine.history, 1)
@@ -78,14 +78,14 @@ class LevelRaiser(Service):
 
     def tick(self, now: int) -> None:  # noqa: ARG002
         """End the wait."""
-        if awaited := self._describe_awaited():
+        if unreported := self._describe_unreported():
             log.warning(
                 "the feature level stays at 1 until every member reports its version: no report from %s",
-                awaited,
+                unreported,
             )
         self._has_stopped_waiting = True
 
-    def _describe_awaited(self) -> str:
+    def _describe_unreported(self) -> str:
         machine = self._replica.machine
         if self._has_stopped_waiting or not self._is_bootstrapping():
             return ""
@@ -96,7 +96,7 @@ class LevelRaiser(Service):
         machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
         if role.role != "leader":
             return FOLLOWER_RAISE_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
-        is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_MS
+        is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_CLUSTER_MS
         if is_new and (interval_ms or self._is_bootstrapping()):
             return 0 if is_first else min(interval_ms or RAISE_MS, RAISE_MS)
         return interval_ms or None
@@ -133,4 +133,4 @@ class LevelRaiser(Service):
         return not blocking_keys
 
     def report(self) -> KvStatus:
-        return {"level_awaits": self._describe_awaited()}
+        return {"level_awaits": self._describe_unreported()}

@@ -32,7 +32,7 @@ class LockService(Service):
     def __init__(self, replica: Replica, writes: WriteService, reads: ReadQueue) -> None:
         self.operations = {
             "lock": self._lock,
-            "lock_list": lambda request, now: reads.serve(request, self._list, now),
+            "lock_list": lambda request, now: reads.serve(request, self._list_locks, now),
         }
         self._reads = reads
         self._replica = replica
@@ -42,53 +42,56 @@ class LockService(Service):
         )
         """Waiting requests, each with its fencing token."""
         self._queues: dict[str, Sequence[Record]] = {}
-        """Cache of the queues at revision `_read_at`, by lock name."""
-        self._read_at = 0
+        """Cache of the queues at revision `_cached_revision`, by lock name."""
+        self._cached_revision = 0
 
-    def _list(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
-        found, work = list_held_locks(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
+        held_locks, work = list_held_locks(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
         size = count = 0
-        while count < len(found) and size < self._replica.config.page_max_bytes:
-            size += len(found[count].name) + wire_bytes(found[count].holder)
+        while count < len(held_locks) and size < self._replica.config.page_max_bytes:
+            size += len(held_locks[count].name) + wire_bytes(held_locks[count].holder)
             count += 1
         self._reads.spend(work, size)
-        self._replica.answer(request, (found[:count], count == len(found) and work <= MAX_LIST_WORK))
+        self._replica.respond(request, (held_locks[:count], count == len(held_locks) and work <= MAX_LIST_WORK))
 
     def _lock(self, request: ClientRequest, now: int) -> None:
         fields = request.fields
         wait_until = now + min(fields[ARGS + 2], REQUEST_MS)
         if fields[MIN_REVISION] is not None:
             fields = (*fields[:-1], fields[MIN_REVISION][1])
-        self._writes.write(request._replace(fields=fields, then=partial(self._placed, wait_until)), now)
+        self._writes.write(request._replace(fields=fields, on_success=partial(self._on_enqueued, wait_until)), now)
 
-    def _placed(self, wait_until: int, request: ClientRequest, _: int, result: tuple[Any, ...]) -> None:
-        self._look(result[0], request._replace(deadline=wait_until))
+    def _on_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: tuple[Any, ...]) -> None:
+        self._respond_or_wait(result[0], request._replace(deadline=wait_until))
 
-    def _look(self, token: int, request: ClientRequest, may_wait: bool = True) -> None:
+    def _respond_or_wait(self, token: int, request: ClientRequest, can_wait: bool = True) -> None:
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         name, lease = request.fields[ARGS : ARGS + 2]
         try:
-            places, key = self._queue(name), waiter_key(name, lease)
-            ahead = bisect_left(places, (token, key), key=queue_order)
-            if places[ahead : ahead + 1] == [] or queue_order(places[ahead]) != (token, key):
+            waiters, key = self._lock_queue(name), waiter_key(name, lease)
+            queue_position = bisect_left(waiters, (token, key), key=queue_order)
+            if waiters[queue_position : queue_position + 1] == [] or queue_order(waiters[queue_position]) != (
+                token,
+                key,
+            ):
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
-            if ahead and may_wait:
-                self._wait(token, request, (key, places[ahead - 1][KEY]))
+            if queue_position and can_wait:
+                self._wait(token, request, (key, waiters[queue_position - 1][KEY]))
             else:
-                self._replica.answer(request, (token, ahead))
+                self._replica.respond(request, (token, queue_position))
         except Overloaded as error:
             # The key is already in the queue, so the error must not imply that the request had no effect.
-            self._replica.refuse(request, Uncertain(error.message))
+            self._replica.reject(request, Uncertain(error.message))
         except Rejected as error:
-            self._replica.refuse(request, error)
+            self._replica.reject(request, error)
 
-    def _queue(self, name: str) -> Sequence[Record]:
+    def _lock_queue(self, name: str) -> Sequence[Record]:
         history = self._replica.machine.history
-        if self._read_at != history.revision:
+        if self._cached_revision != history.revision:
             self._queues.clear()
-            self._read_at = history.revision
+            self._cached_revision = history.revision
         if name not in self._queues:
             self._queues[name] = read_queue(history, name)
         return self._queues[name]
@@ -104,8 +107,8 @@ class LockService(Service):
         This node may be partitioned, and the cluster could grant the lock to a client that is never notified.
         """
         if not self._replica.role.leader_id:
-            for _, request in self._waiting.take(lambda _: True):
-                self._replica.refuse(
+            for _, request in self._waiting.pop_matching(lambda _: True):
+                self._replica.reject(
                     request,
                     Uncertain("this node lost contact with the leader: request the lock from another node"),
                 )
@@ -116,9 +119,9 @@ class LockService(Service):
 
     def tick(self, now: int) -> None:
         """Re-evaluate the waiters whose queue has changed, and respond to those whose wait time has expired."""
-        for token, request in self._waiting.changed(self._replica.machine.history):
-            self._look(token, request)
-        for token, request in self._waiting.late(now):
-            self._look(token, request, may_wait=False)
+        for token, request in self._waiting.pop_changed(self._replica.machine.history):
+            self._respond_or_wait(token, request)
+        for token, request in self._waiting.pop_overdue(now):
+            self._respond_or_wait(token, request, can_wait=False)
         self.listen(len(self._waiting) > 0)
         self.wake(self._waiting.deadline)

@@ -18,17 +18,17 @@ import ctypes
 from danube_raft.config import MIB
 from danube_raft.kv.machine import Machine
 
-FACTOR = 4
+SHRINK_FACTOR = 4
 """The state has shrunk when it is this many times smaller than its peak."""
-MIN_BYTES = 8 * MIB
+RELEASE_MIN_BYTES = 8 * MIB
 """Memory is released only after the state has shrunk by at least this much."""
-MAX_BYTES = 128 * MIB
-"""Memory is released only from a state up to this size, because the node serves no requests while it copies its hash tables."""
+RELEASE_MAX_STATE_BYTES = 128 * MIB
+"""A larger state releases no memory, because the node serves no requests while it copies its hash tables."""
 
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
-class Shrinkage:
+class ShrinkDetector:
     """Tracks the peak size of a state. A decrease of less than `min_bytes` is ignored."""
 
     def __init__(self, min_bytes: int) -> None:
@@ -44,7 +44,7 @@ class Shrinkage:
     def observe(self, before_bytes: int, after_bytes: int) -> None:
         """Record a decrease of the size. Every peak precedes a decrease."""
         self._peak_bytes = max(self._peak_bytes, before_bytes)
-        if after_bytes * FACTOR <= self._peak_bytes and self._peak_bytes - after_bytes >= self._min_bytes:
+        if after_bytes * SHRINK_FACTOR <= self._peak_bytes and self._peak_bytes - after_bytes >= self._min_bytes:
             self.has_shrunk = True
 
 
@@ -52,16 +52,16 @@ class MemoryRelease:
     """Decides when to release memory, and releases it."""
 
     def __init__(self) -> None:
-        self._shrinkage = Shrinkage(MIN_BYTES)
+        self._shrink_detector = ShrinkDetector(RELEASE_MIN_BYTES)
 
     def is_due(self, machine: Machine, before_bytes: int) -> bool:
         """Whether to call `release`. Call this after each compaction, with the previous size of the history."""
-        self._shrinkage.observe(before_bytes, machine.history.state_bytes)
-        return self._shrinkage.has_shrunk and machine.state_bytes <= MAX_BYTES
+        self._shrink_detector.observe(before_bytes, machine.history.state_bytes)
+        return self._shrink_detector.has_shrunk and machine.state_bytes <= RELEASE_MAX_STATE_BYTES
 
     def release(self, machine: Machine) -> None:
         """Release the memory that `machine` no longer uses."""
-        self._shrinkage.reset()
+        self._shrink_detector.reset()
         machine.history.shrink_tables()
         machine.sessions.reallocate()
         if _malloc_trim is not None:

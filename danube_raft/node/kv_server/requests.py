@@ -1,6 +1,6 @@
 """Request and response framing: splits client message bodies into requests, and batches responses into bodies.
 
-`SlowRequests` logs slow requests. The message layouts and the validation of requests belong in `wire/client.py`.
+`SlowRequestLog` logs slow requests. The message layouts and the validation of requests belong in `wire/client.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS
 
-REQUEST_ITEMS = 1_024
+MAX_ARRAY_ITEMS = 1_024
 """Maximum length of an array in a request. The longest valid array is the 1,000 leases of `lease_keep_alive`."""
 
 
@@ -40,7 +40,7 @@ class ClientRequest(NamedTuple):
     """File descriptor of the connection."""
     arrived_at: int = 0
     """In monotonic ms."""
-    then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
+    on_success: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
     """Callback that receives the revision and result of a successful write. If None, they are sent to the client."""
 
     @property
@@ -54,7 +54,7 @@ class ClientRequest(NamedTuple):
         return self.envelope, self.key, self.descriptor, self.fields
 
 
-class Bodies:
+class BodySplitter:
     """Splits client message bodies into requests.
 
     All bodies share one decoder, because creating a decoder costs more than decoding a request. This class only
@@ -71,7 +71,7 @@ class Bodies:
         return msgpack.Unpacker(
             use_list=False,
             max_ext_len=0,
-            max_array_len=REQUEST_ITEMS,
+            max_array_len=MAX_ARRAY_ITEMS,
             max_buffer_size=self._max_bytes,
             **codec.NO_MAPS,
         )
@@ -79,17 +79,17 @@ class Bodies:
     def split(self, body: bytes) -> tuple[list[tuple[Any, int]], str]:
         """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
         requests: list[tuple[Any, int]] = []
-        trouble = self._split(body, requests)
-        if trouble:
+        framing_error = self._split(body, requests)
+        if framing_error:
             # The decoder stopped somewhere inside the invalid part.
             self._unpacker = self._new_unpacker()
-        return requests, trouble
+        return requests, framing_error
 
     def _split(self, body: bytes, requests: list[tuple[Any, int]]) -> str:
         if not body:
             return "empty"
         unpacker = self._unpacker
-        first = unpacker.tell()
+        body_offset = unpacker.tell()
         end = 0
         try:
             unpacker.feed(body)
@@ -97,10 +97,10 @@ class Bodies:
                 if len(requests) == self._max_requests:
                     return f"over the limit of {self._max_requests} requests per body"
                 request = unpacker.unpack()
-                begin, end = end, unpacker.tell() - first
+                start, end = end, unpacker.tell() - body_offset
                 if not is_request(request):
                     return "not an array that starts with version, op and request ID"
-                requests.append((request, end - begin))
+                requests.append((request, end - start))
         except (ValueError, msgpack.UnpackException, msgpack.BufferFull) as error:
             return f"not valid MessagePack ({type(error).__name__})"
         return ""
@@ -109,11 +109,11 @@ class Bodies:
 BODY_BYTES = 1 << 20
 """A body is closed when it reaches this size, so it exceeds the size by at most its last response."""
 
-_FRAME_REPLY = bytes([0x90 | (R_RESULT + 4)])
+_FRAME_REPLY_HEADER = bytes([0x90 | (R_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""
 
 
-def _is_lost_race(envelope: Envelope, status: int) -> bool:
+def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
     """Whether a response means that another node holds the backup lease, which is routine and not counted as an error.
 
     The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own
@@ -140,7 +140,7 @@ class Replies:
         """Error responses by error name."""
         self.usage: Usage | None = None
         """Set while usage statistics are being collected."""
-        self._waiting: dict[Envelope, list[bytes]] = {}
+        self._unsent: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
     def add(
@@ -156,35 +156,33 @@ class Replies:
 
         `request` attributes it to a client and a prefix in `usage`; a watch is found by its ID instead.
         """
-        answer = self._pack(
-            (VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result)
-        )
-        is_error = status != STATUS_OK and not _is_lost_race(envelope, status)
+        reply = self._pack((VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result))
+        is_error = status != STATUS_OK and not _is_backup_lease_conflict(envelope, status)
         if is_error:
             self.errors[BY_CODE.get(status, DanubeRaftError).__name__] += 1
         usage = self.usage
-        if usage is not None and ((weight := next(usage.response_weights)) or is_error or len(answer) >= LARGE_BYTES):
+        if usage is not None and ((weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_BYTES):
             if request is None:
-                usage.count_frame(envelope, request_id, len(answer), weight, is_error)
+                usage.count_frame(envelope, request_id, len(reply), weight, is_error)
             else:
-                usage.count_response(request.origin, request.arrived_at, len(answer), weight, is_error)
-        waiting = self._waiting.get(envelope)
-        if waiting is None:
-            self._waiting[envelope] = [answer]
+                usage.count_response(request.origin, request.arrived_at, len(reply), weight, is_error)
+        unsent = self._unsent.get(envelope)
+        if unsent is None:
+            self._unsent[envelope] = [reply]
         else:
-            waiting.append(answer)
+            unsent.append(reply)
 
     def add_frame(self, envelope: Envelope, request_id: int, revision: int, frame: bytes) -> None:
         """Add a watch frame. `frame` is the concatenation of its four encoded result fields."""
         head = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
         self.frames += 1
-        reply = _FRAME_REPLY + self._pack(head)[1:] + frame
+        reply = _FRAME_REPLY_HEADER + self._pack(head)[1:] + frame
         usage = self.usage
         if usage is not None and ((weight := next(usage.response_weights)) or len(reply) >= LARGE_BYTES):
             usage.count_frame(envelope, request_id, len(reply), weight, False)
-        self._waiting.setdefault(envelope, []).append(reply)
+        self._unsent.setdefault(envelope, []).append(reply)
 
-    def error(
+    def add_error(
         self,
         envelope: Envelope,
         request_id: int,
@@ -194,15 +192,15 @@ class Replies:
     ) -> None:
         self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
-    def take(self, outbox: list[tuple[str, Any]]) -> None:
+    def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
-        for envelope, answers in self._waiting.items():
-            self.count += len(answers)
+        for envelope, replies in self._unsent.items():
+            self.count += len(replies)
             parts: list[bytes] = []
             size = 0
-            for answer in answers:
-                parts.append(answer)
-                size += len(answer)
+            for reply in replies:
+                parts.append(reply)
+                size += len(reply)
                 if size >= BODY_BYTES:
                     outbox.append((CLIENTS, (envelope, b"".join(parts))))
                     self.sent_bytes += size
@@ -210,19 +208,19 @@ class Replies:
             if parts:
                 self.sent_bytes += size
                 outbox.append((CLIENTS, (envelope, b"".join(parts))))
-        self._waiting.clear()
+        self._unsent.clear()
 
 
-LEADER = "waiting for a leader that takes it"
-COMMIT = "proposed, not committed"
-APPLY = "committed, not applied"
-READ_INDEX = "waiting for ReadIndex"
-REVISION = "waiting for the revision that its client has seen"
+STAGE_LEADER = "waiting for a leader to accept the proposal"
+STAGE_COMMIT = "proposed, not committed"
+STAGE_APPLY = "committed, not applied"
+STAGE_READ_INDEX = "waiting for ReadIndex"
+STAGE_REVISION = "waiting for the last revision seen by the client"
 
 log = logging.getLogger("danube_raft.slow_requests")
 
 
-class SlowRequests:
+class SlowRequestLog:
     """Logs slow requests with the stage that took longest, at a few lines per second at most.
 
     A request is examined only when it completes, so it costs nothing while in flight. Its arrival time can be derived
@@ -231,36 +229,36 @@ class SlowRequests:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self.limit_ms = config.slow_request_ms or NEVER
-        self.lines = LogRateLimiter(log, "slow request: %d more were not logged")
+        self.threshold_ms = config.slow_request_ms or NEVER
+        self.log_limit = LogRateLimiter(log, "slow request: %d more were not logged")
         self.total = 0
 
-    def is_slow(self, took_ms: int) -> bool:
-        return took_ms >= self.limit_ms
+    def is_slow(self, duration_ms: int) -> bool:
+        return duration_ms >= self.threshold_ms
 
-    def waited(self, request: Request, deadline: int, now: int, stage: str) -> None:
+    def observe_single_stage(self, request: Request, deadline: int, now: int, stage: str) -> None:
         """Record the completion of a request that waited in a single stage."""
-        self.passed(request, deadline, now, ((stage, now),))
+        self.observe(request, deadline, now, ((stage, now),))
 
-    def passed(self, request: Request, deadline: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
+    def observe(self, request: Request, deadline: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
         """Record the completion of a request. `stages` lists its (stage, end time) pairs in order."""
         config = self._config
-        timeout = request[TIMEOUT_MS]
-        allowed = config.request_timeout_ms if timeout is None else min(timeout, REQUEST_MS)
-        since = deadline - allowed
-        if self.is_slow(now - since):
-            self.completed(str(request[OP]), since, now, stages)
+        timeout_ms = request[TIMEOUT_MS]
+        allowed_ms = config.request_timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
+        arrived_at = deadline - allowed_ms
+        if self.is_slow(now - arrived_at):
+            self.record(str(request[OP]), arrived_at, now, stages)
 
-    def completed(self, op: str, since: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
-        """Count and log a slow request that arrived at `since`."""
+    def record(self, op: str, arrived_at: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
+        """Count and log a slow request that arrived at `arrived_at`."""
         self.total += 1
-        if not self.lines.should_log(now):
+        if not self.log_limit.should_log(now):
             return
-        parts: dict[str, int] = {}
-        begun = since
-        for stage, ended in stages:
-            parts[stage] = max(ended - begun, 0)
-            begun = max(ended, begun)
-        longest = max(parts, key=lambda stage: parts[stage])
-        fields = {"op": op, "took_ms": now - since, "stage_ms": parts[longest], "stage": longest}
+        stage_ms: dict[str, int] = {}
+        stage_start = arrived_at
+        for stage, stage_end in stages:
+            stage_ms[stage] = max(stage_end - stage_start, 0)
+            stage_start = max(stage_end, stage_start)
+        longest_stage = max(stage_ms, key=lambda stage: stage_ms[stage])
+        fields = {"op": op, "took_ms": now - arrived_at, "stage_ms": stage_ms[longest_stage], "stage": longest_stage}
         log.warning("slow request: %s took %d ms, %d ms of it %s", *fields.values(), extra={"fields": fields})

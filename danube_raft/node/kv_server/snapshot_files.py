@@ -38,8 +38,8 @@ log = logging.getLogger("danube_raft.kv_server")
 class SnapshotFiles:
     """The snapshots of one node.
 
-    `progress` is called repeatedly with a human-readable status while a snapshot is loaded. `settled` is called once a
-    loaded state is in use. `read_only` means that the disk is full, so no snapshots are written.
+    `progress` is called repeatedly with a human-readable status while a snapshot is loaded. `on_state_loaded` is called
+    once a loaded state is in use. `read_only` means that the disk is full, so no snapshots are written.
     """
 
     def __init__(
@@ -47,34 +47,34 @@ class SnapshotFiles:
         store: SnapshotDir,
         counters: Counter[str],
         progress: Callable[[str], None] = lambda _: None,
-        settled: Callable[[], None] = lambda: None,
+        on_state_loaded: Callable[[], None] = lambda: None,
         read_only: bool = False,
     ) -> None:
         self.store = store
         self.read_only = read_only
         self._counters = counters
         self._progress = progress
-        self.report = partial(progress, "")
+        self.report_progress = partial(progress, "")
         """Called repeatedly while many entries are being applied."""
-        self.settle = settled
+        self.on_state_loaded = on_state_loaded
         self._candidates: list[SnapshotMeta] = []
-        self._kept: tuple[SnapshotMeta, ...] = ()
+        self._retained: tuple[SnapshotMeta, ...] = ()
         """The retained snapshots, newest first."""
-        self._newer = ""
+        self._newer_format_name = ""
         """Name of the newest snapshot that only a later release can read."""
-        self._unreadable = ""
+        self._unreadable_name = ""
         """Name of the newest snapshot that could not be read because of an I/O error."""
         self._diverged_index = 0
 
     @property
     def newest(self) -> SnapshotMeta | None:
         """The snapshot that a restart would load."""
-        return self._kept[0] if self._kept else None
+        return self._retained[0] if self._retained else None
 
     @property
     def next_index(self) -> int:
         """The first index at which another snapshot is useful."""
-        return self._kept[0].index + 1 if self._kept else 1
+        return self._retained[0].index + 1 if self._retained else 1
 
     def open(self) -> None:
         """Find the snapshots in the directory. Raises DiskFailed."""
@@ -83,15 +83,15 @@ class SnapshotFiles:
         self._diverged_index = self.store.diverged_index()
         if self._diverged_index:
             return
-        found = self.store.newest()
-        for name, error in found.skipped:
-            self._passed_over(name, error)
-        self._candidates = list(found.candidates)
+        listing = self.store.newest()
+        for name, error in listing.skipped:
+            self._record_skipped(name, error)
+        self._candidates = list(listing.candidates)
 
-    def found(self) -> SnapshotsFound:
+    def describe_candidates(self) -> SnapshotsFound:
         """The snapshots from which consensus may choose."""
         points = tuple((meta.index, meta.term) for meta in self._candidates)
-        return SnapshotsFound(points, self._newer, self._unreadable, self._diverged_index)
+        return SnapshotsFound(points, self._newer_format_name, self._unreadable_name, self._diverged_index)
 
     def load(self, index: int, term: int) -> Machine | None:
         """Load the snapshot that consensus has chosen. Index 0 returns an empty state.
@@ -99,18 +99,18 @@ class SnapshotFiles:
         Returns None if the snapshot is unusable, in which case consensus must choose again.
         """
         if index == 0:
-            self._refused(self._candidates)
+            self._log_rejected(self._candidates)
             return Machine()
-        place = self.found().points.index((index, term))
-        meta = self._candidates[place]
+        position = self.describe_candidates().points.index((index, term))
+        meta = self._candidates[position]
         try:
             machine = self._read(meta)
         except (Corrupt, NewerFormat, DiskFailed) as error:
-            del self._candidates[place]
-            self._passed_over(meta.name, error)
+            del self._candidates[position]
+            self._record_skipped(meta.name, error)
             return None
-        self._refused(self._candidates[:place])
-        self._kept = (meta,)
+        self._log_rejected(self._candidates[:position])
+        self._retained = (meta,)
         return machine
 
     def install(self, index: int, term: int) -> Machine:
@@ -120,7 +120,7 @@ class SnapshotFiles:
         DiskFailed.
         """
         try:
-            meta = self._installed(index, term)
+            meta = self._find_installed(index, term)
             machine = self._read(meta)
         except Corrupt as error:
             raise StateLost(
@@ -129,56 +129,56 @@ class SnapshotFiles:
         if self._diverged_index:
             self.store.replace_diverged(meta)
             self._diverged_index = 0
-        self._keep((meta,))
+        self._retain_only((meta,))
         return machine
 
-    def _installed(self, index: int, term: int) -> SnapshotMeta:
+    def _find_installed(self, index: int, term: int) -> SnapshotMeta:
         # A disk failure here restarts the node, so an I/O error must not be treated as a missing snapshot.
         meta = self.store.find(index, term)
         if meta is None:
             raise Corrupt(f"the snapshot at index {index}, term {term} is missing")
         return meta
 
-    def kept(self, index: int, term: int) -> SnapshotMeta | None:
+    def find_retained(self, index: int, term: int) -> SnapshotMeta | None:
         """Return the snapshot at (index, term) if it is one of the retained snapshots."""
-        return next((meta for meta in self._kept if (meta.index, meta.term) == (index, term)), None)
+        return next((meta for meta in self._retained if (meta.index, meta.term) == (index, term)), None)
 
-    def unusable(self, meta: SnapshotMeta) -> None:
+    def mark_unusable(self, meta: SnapshotMeta) -> None:
         """Stop retaining a snapshot that was deleted as corrupt or cannot be read."""
-        self._kept = tuple(each for each in self._kept if each != meta)
+        self._retained = tuple(retained for retained in self._retained if retained != meta)
 
-    def made(self, meta: SnapshotMeta) -> None:
+    def add(self, meta: SnapshotMeta) -> None:
         """Retain a new snapshot and its predecessor."""
-        if self._kept:
-            self._keep((meta, self._kept[0]))
+        if self._retained:
+            self._retain_only((meta, self._retained[0]))
         else:
             # An older file may be the last intact snapshot, so nothing is deleted until there are two new snapshots.
-            self._kept = (meta,)
+            self._retained = (meta,)
 
-    def _keep(self, kept: tuple[SnapshotMeta, ...]) -> None:
-        self._kept = kept
+    def _retain_only(self, snapshots: tuple[SnapshotMeta, ...]) -> None:
+        self._retained = snapshots
         try:
-            self.store.delete_before(kept[-1])
+            self.store.delete_before(snapshots[-1])
         except DiskFailed as error:
             # Old snapshots only waste disk space. The deletion is retried after the next snapshot.
             log.warning("failed to delete old snapshots: %s", error.message)
 
-    def tidy(self) -> None:
+    def delete_old(self) -> None:
         """Delete old snapshots from the child process that has just written one. Logs nothing. Raises DiskFailed."""
-        if self._kept:
-            self.store.delete_before(self._kept[0])
+        if self._retained:
+            self.store.delete_before(self._retained[0])
 
     def _read(self, meta: SnapshotMeta) -> Machine:
-        machine = restore(self._reported(meta), self._built)
-        self._built(100)
+        machine = restore(self._read_with_progress(meta), self._report_build_progress)
+        self._report_build_progress(100)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(f"the index or term of the state in snapshot {meta.name} does not match its file name")
         return machine
 
-    def _built(self, percent: int) -> None:
+    def _report_build_progress(self, percent: int) -> None:
         self._progress(f"building the state from the snapshot: {percent} %")
 
-    def _reported(self, meta: SnapshotMeta) -> Iterator[bytes]:
+    def _read_with_progress(self, meta: SnapshotMeta) -> Iterator[bytes]:
         size = 0
         for frame in self.store.read(meta):
             self._progress(f"reading the snapshot: {size // MIB} of {meta.size // MIB} MiB")
@@ -186,15 +186,15 @@ class SnapshotFiles:
             yield frame
 
     @staticmethod
-    def _refused(refused: list[SnapshotMeta]) -> None:
-        for meta in refused:
+    def _log_rejected(snapshots: list[SnapshotMeta]) -> None:
+        for meta in snapshots:
             log.warning("ignoring snapshot %s because it does not match the log", meta.name)
 
-    def _passed_over(self, name: str, error: Fatal) -> None:
+    def _record_skipped(self, name: str, error: Fatal) -> None:
         if isinstance(error, NewerFormat):
-            self._newer = max(self._newer, name)
+            self._newer_format_name = max(self._newer_format_name, name)
         elif isinstance(error, DiskFailed):
-            self._unreadable = max(self._unreadable, name)
+            self._unreadable_name = max(self._unreadable_name, name)
         else:
             self._counters["snapshots_damaged"] += 1
         log.warning("snapshot %s cannot be used: %s", name, error.message)

@@ -36,7 +36,7 @@ from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader, NoSpa
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.histogram import Histogram
-from danube_raft.node.kv_server.memory import Shrinkage
+from danube_raft.node.kv_server.memory import ShrinkDetector
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -52,30 +52,30 @@ from danube_raft.wire.status import KvStatus
 SNAPSHOT_CHILD = b"dr-snapshot"
 CHECK_CHILD = b"dr-check"
 
-SHARE = 2
+BACKOFF_FACTOR = 2
 BACKOFF_MIN_MS = 2_000
-GUESS_MIN_MS = 500
-GUESS_BYTES_PER_MS = 32 << 10
+ESTIMATE_MIN_MS = 500
+ESTIMATE_BYTES_PER_MS = 32 << 10
 
 log = logging.getLogger("danube_raft.kv_server")
 
 
-def backoff_ms(took_ms: int, max_ms: int) -> int:
-    """Return the minimum interval between snapshots: `SHARE` times the duration of the last one, within limits.
+def backoff_ms(duration_ms: int, max_ms: int) -> int:
+    """Return the minimum interval between snapshots: `BACKOFF_FACTOR` times the last duration, within limits.
 
     The log is retained back to the older of two snapshots, so a long interval costs disk space: at 10 MB/s of log, 30
     seconds cost 2 x 300 MB. A short interval costs CPU time, although at a low priority.
     """
-    return min(max(SHARE * took_ms, BACKOFF_MIN_MS), max_ms)
+    return min(max(BACKOFF_FACTOR * duration_ms, BACKOFF_MIN_MS), max_ms)
 
 
-def guessed_ms(state_bytes: int) -> int:
+def estimate_duration_ms(state_bytes: int) -> int:
     """Estimate the duration of a snapshot before one has been measured. All members compute the same estimate."""
-    return GUESS_MIN_MS + state_bytes // GUESS_BYTES_PER_MS
+    return ESTIMATE_MIN_MS + state_bytes // ESTIMATE_BYTES_PER_MS
 
 
 def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> Work:
-    """Write a snapshot of the current state. Decode the result with `made_of`.
+    """Write a snapshot of the current state. Decode the result with `decode_snapshot_meta`.
 
     The job first waits for the chain hash of the log up to and including the last applied entry.
     """
@@ -90,14 +90,14 @@ def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> Wo
     except GeneratorExit:
         writer.abort()
         raise
-    made = writer.commit()
+    meta = writer.commit()
     # Deleting a large file takes on the order of 0.1 s, so the child does it. The kv-server deletes whatever remains.
     with suppress(DiskFailed):
-        files.tidy()
-    return codec.pack(tuple(made))
+        files.delete_old()
+    return codec.pack(tuple(meta))
 
 
-def made_of(result: bytes) -> SnapshotMeta:
+def decode_snapshot_meta(result: bytes) -> SnapshotMeta:
     """Decode the result of `write_snapshot`."""
     return SnapshotMeta(*codec.unpack(result))
 
@@ -117,7 +117,7 @@ def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: Encode) -> Work:
 class SnapshotService(Service):
     """Takes, verifies and loads the snapshots of one node.
 
-    `replace_state` replaces the state of the whole kv-server. `caught_up` returns whether the node serves clients.
+    `replace_state` replaces the state of the whole kv-server. `is_caught_up` returns whether the node serves clients.
     """
 
     def __init__(
@@ -125,126 +125,126 @@ class SnapshotService(Service):
         replica: Replica,
         queue: ReadQueue,
         files: SnapshotFiles,
-        begin: StartJob,
+        start_job: StartJob,
         replace_state: Callable[[Machine, int], None],
-        caught_up: Callable[[], bool],
+        is_caught_up: Callable[[], bool],
     ) -> None:
         self.operations = {
-            "snapshot_take": self._take,
-            "snapshot_chunk": lambda request, now: queue.serve(request, self._chunk, now),
+            "snapshot_take": self._serve_snapshot_take,
+            "snapshot_chunk": lambda request, now: queue.serve(request, self._serve_snapshot_chunk, now),
         }
         self.messages = {
             local.LoadSnapshot: self._load,
             local.SnapshotInstalled: self._install,
-            local.RequestSnapshot: self._wanted,
-            local.CheckSnapshot: self._check,
-            Chain: self._chain_read,
+            local.RequestSnapshot: self._on_snapshot_request,
+            local.CheckSnapshot: self._start_check,
+            Chain: self._on_chain_hash,
         }
         self.files = files
         self._replica = replica
         self._queue = queue
         self._replace_state = replace_state
-        self._caught_up = caught_up
-        self._worker = JobRunner(begin, replica.config.snapshot_max_ms)
-        self._making = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
+        self._is_caught_up = is_caught_up
+        self._worker = JobRunner(start_job, replica.config.snapshot_max_ms)
+        self._in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
         self.wake_at_bytes = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
-        self._since_bytes = 0
+        self._baseline_bytes = 0
         """Value of `Replica.applied_bytes` from which log growth counts towards the next snapshot."""
-        self._shrinkage = Shrinkage(replica.config.snapshot_log_bytes)
+        self._shrink_detector = ShrinkDetector(replica.config.snapshot_log_bytes)
         self._last_due_at = 0
         self._backoff_ms = replica.config.snapshot_backoff_max_ms
         self._paused_until = 0
         """End of the backoff after a failure."""
         self._due_at = NEVER
         self._durations = Histogram()
-        self._taken = self._failed = 0
+        self._taken_count = self._failed_count = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
         """Send consensus the snapshots from which it may choose."""
-        self._replica.send(self.files.found())
+        self._replica.send(self.files.describe_candidates())
 
     # ---------------------------------------------------------------- the state
 
     @gc_paused()
-    def _load(self, chosen: local.LoadSnapshot, now: int) -> None:
+    def _load(self, message: local.LoadSnapshot, now: int) -> None:
         """Load the chosen snapshot or an empty state. If the snapshot is unusable, report the remaining candidates."""
-        machine = self.files.load(chosen.index, chosen.term)
+        machine = self.files.load(message.index, message.term)
         if machine is None:
-            self._replica.send(self.files.found())
+            self._replica.send(self.files.describe_candidates())
             return
         self._replace_state(machine, now)
-        self._loaded(machine, now)
+        self._finish_load(machine, now)
 
     @gc_paused()
-    def _install(self, point: local.SnapshotInstalled, now: int) -> None:
+    def _install(self, message: local.SnapshotInstalled, now: int) -> None:
         """Switch to the leader's snapshot, unless this node has already applied its index."""
-        machine = self.files.install(point.index, point.term)
+        machine = self.files.install(message.index, message.term)
         if machine.applied_index > self._replica.machine.applied_index:
             self._replace_state(machine, now)
-        self._loaded(machine, now)
+        self._finish_load(machine, now)
 
-    def _loaded(self, machine: Machine, now: int) -> None:
+    def _finish_load(self, machine: Machine, now: int) -> None:
         """Reset the schedule after loading `machine`, and report the snapshot and the applied index to consensus."""
         self._worker.abandon(now)
-        self._since_bytes, self._due_at = self._replica.applied_bytes, NEVER
+        self._baseline_bytes, self._due_at = self._replica.applied_bytes, NEVER
         self._last_due_at = now
-        self._set_backoff(guessed_ms(machine.state_bytes))
+        self._set_backoff(estimate_duration_ms(machine.state_bytes))
         meta = self.files.newest
         if meta is not None:
-            self._replica.send(_done(meta, machine.cluster_ms, machine.configuration))
+            self._replica.send(_build_snapshot_done(meta, machine.cluster_ms, machine.configuration))
         machine = self._replica.machine
         self._replica.send(Applied(machine.applied_index, machine.feature_level))
-        self._shrinkage.reset()
+        self._shrink_detector.reset()
         self.wake()
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:  # noqa: ARG002
         """Schedule a snapshot if the state has shrunk enough."""
-        self._shrinkage.observe(before_bytes, self._replica.machine.history.state_bytes)
-        if self._shrinkage.has_shrunk:
-            self.wake(self._backoff_ends)
+        self._shrink_detector.observe(before_bytes, self._replica.machine.history.state_bytes)
+        if self._shrink_detector.has_shrunk:
+            self.wake(self._backoff_ends_at)
 
     # ---------------------------------------------------------------- requests
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a snapshot is being written or verified."""
         return self._worker.is_busy
 
-    def request(self, now: int) -> None:
+    def request_snapshot(self, now: int) -> None:
         """Take a snapshot as soon as no job is running and the failure backoff has elapsed."""
         self._due_at = max(now, self._paused_until)
         self.wake(self._due_at)
 
-    def _wanted(self, want: local.RequestSnapshot, now: int) -> None:
-        """Take a snapshot that covers `want.index` for a follower without a state, unless one exists.
+    def _on_snapshot_request(self, message: local.RequestSnapshot, now: int) -> None:
+        """Take a snapshot that covers `message.index` for a follower without a state, unless one exists.
 
         If the snapshot in progress turns out to be too old, the next request triggers another.
         """
-        if self.busy:
+        if self.is_busy:
             return
         newest = self.files.newest
-        exists = newest is not None and newest.index >= want.index
-        if not exists and self._replica.machine.applied_index >= want.index:
-            self.request(now)
+        exists = newest is not None and newest.index >= message.index
+        if not exists and self._replica.machine.applied_index >= message.index:
+            self.request_snapshot(now)
 
-    def _check(self, check: local.CheckSnapshot, now: int) -> None:
+    def _start_check(self, check: local.CheckSnapshot, now: int) -> None:
         """Verify a snapshot. This is skipped while a new snapshot is written, because consensus sends that one next."""
-        meta = self.files.kept(check.index, check.term)
+        meta = self.files.find_retained(check.index, check.term)
         if meta is None:
             self._replica.send(SnapshotUnusable(check.index, check.term))
-        elif not self.busy:
+        elif not self.is_busy:
             work = partial(check_snapshot, self.files, meta)
-            self._worker.start(CHECK_CHILD, work, partial(self._checked, meta), now)
+            self._worker.start(CHECK_CHILD, work, partial(self._on_check_done, meta), now)
             self._worker.send_input(b"begin")
             self.wake()
 
-    def _chain_read(self, point: Chain, now: int) -> None:  # noqa: ARG002
+    def _on_chain_hash(self, message: Chain, now: int) -> None:  # noqa: ARG002
         """Pass the chain hash to the snapshot job that is waiting for it."""
-        if point.index == self._making.index:
-            assert point.term == self._making.term, "an applied entry is committed, so its term cannot change"
-            self._worker.send_input(point.chain)
+        if message.index == self._in_progress.index:
+            assert message.term == self._in_progress.term, "an applied entry is committed, so its term cannot change"
+            self._worker.send_input(message.chain)
 
     # ---------------------------------------------------------------- scheduling
 
@@ -252,85 +252,87 @@ class SnapshotService(Service):
         """Poll the background job, or start a snapshot if one is due."""
         self.wake_at_bytes = NEVER
         self._worker.tick(now)
-        if not self.busy:
-            self._begin_if_due(now)
-        if self.busy:
+        if not self.is_busy:
+            self._start_if_due(now)
+        if self.is_busy:
             self.wake(self._worker.poll_at)
         else:
             self.wake(self._due_at)
-            if self._full:
-                self.wake(self._backoff_ends)
+            if self._is_snapshot_needed:
+                self.wake(self._backoff_ends_at)
             else:
-                self.wake_at_bytes = self._full_at
+                self.wake_at_bytes = self._threshold_bytes
 
-    def _begin_if_due(self, now: int) -> None:
+    def _start_if_due(self, now: int) -> None:
         machine = self._replica.machine
-        if self._full and now >= self._backoff_ends:
-            self._since_bytes = self._replica.applied_bytes
-            self._shrinkage.reset()
+        if self._is_snapshot_needed and now >= self._backoff_ends_at:
+            self._baseline_bytes = self._replica.applied_bytes
+            self._shrink_detector.reset()
             self._last_due_at = now
-            self._due_at = min(self._due_at, now + self._wait_ms(machine))
+            self._due_at = min(self._due_at, now + self._stagger_delay_ms(machine))
         if now < self._due_at:
             return
         self._due_at = NEVER
         index, term = machine.applied_index, machine.applied_term
         if self.files.read_only or index < self.files.next_index:
             return
-        self._making = _done(SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration)
-        self._worker.start(SNAPSHOT_CHILD, partial(write_snapshot, self.files, machine), self._made, now)
+        self._in_progress = _build_snapshot_done(
+            SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
+        )
+        self._worker.start(SNAPSHOT_CHILD, partial(write_snapshot, self.files, machine), self._on_write_done, now)
         self._replica.send(GetChain(index))
 
-    def _set_backoff(self, took_ms: int) -> None:
-        self._backoff_ms = backoff_ms(took_ms, self._replica.config.snapshot_backoff_max_ms)
+    def _set_backoff(self, duration_ms: int) -> None:
+        self._backoff_ms = backoff_ms(duration_ms, self._replica.config.snapshot_backoff_max_ms)
 
     @property
-    def _backoff_ends(self) -> int:
+    def _backoff_ends_at(self) -> int:
         return max(self._last_due_at + self._backoff_ms, self._paused_until)
 
     @property
-    def _full_at(self) -> int:
+    def _threshold_bytes(self) -> int:
         newest = self.files.newest
         size = 0 if newest is None else newest.size
-        return self._since_bytes + max(self._replica.config.snapshot_log_bytes, size)
+        return self._baseline_bytes + max(self._replica.config.snapshot_log_bytes, size)
 
     @property
-    def _full(self) -> bool:
-        return self._replica.applied_bytes >= self._full_at or self._shrinkage.has_shrunk
+    def _is_snapshot_needed(self) -> bool:
+        return self._replica.applied_bytes >= self._threshold_bytes or self._shrink_detector.has_shrunk
 
-    def _wait_ms(self, machine: Machine) -> int:
+    def _stagger_delay_ms(self, machine: Machine) -> int:
         """Return this node's stagger delay: the time that the preceding members need for their snapshots."""
         if not machine.configuration:
             return 0
         members = sorted(member.node_id for member in unpack_configuration(machine.configuration).members)
         if self._replica.identity.node_id not in members:
             return 0
-        turn_ms = min(guessed_ms(machine.state_bytes), self._backoff_ms // len(members))
-        return members.index(self._replica.identity.node_id) * turn_ms
+        slot_ms = min(estimate_duration_ms(machine.state_bytes), self._backoff_ms // len(members))
+        return members.index(self._replica.identity.node_id) * slot_ms
 
     # ---------------------------------------------------------------- results
 
-    def _made(self, outcome: Outcome, now: int) -> None:
-        making = self._making
+    def _on_write_done(self, outcome: Outcome, now: int) -> None:
+        snapshot = self._in_progress
         if isinstance(outcome, JobFailure):
             try:
-                self.files.store.discard(making.index, making.term)
+                self.files.store.discard(snapshot.index, snapshot.term)
             except DiskFailed as error:
                 # The next start removes it.
                 log.warning("failed to delete an incomplete snapshot: %s", error.message)
             if outcome is not ABANDONED:
-                self._failed += 1
+                self._failed_count += 1
                 self._due_at = self._paused_until = now + self._replica.config.snapshot_backoff_max_ms
-                log.warning("failed to take a snapshot at index %d: %s", making.index, outcome.reason)
+                log.warning("failed to take a snapshot at index %d: %s", snapshot.index, outcome.reason)
         else:
-            took_ms = now - self._worker.started_at
-            self._taken += 1
-            self._durations.observe(took_ms * 1_000_000)
-            self._set_backoff(took_ms)
-            meta = made_of(outcome)
-            self.files.made(meta)
-            self._replica.send(_done(meta, making.stamp_ms, making.configuration))
+            duration_ms = now - self._worker.started_at
+            self._taken_count += 1
+            self._durations.observe(duration_ms * 1_000_000)
+            self._set_backoff(duration_ms)
+            meta = decode_snapshot_meta(outcome)
+            self.files.add(meta)
+            self._replica.send(_build_snapshot_done(meta, snapshot.stamp_ms, snapshot.configuration))
 
-    def _checked(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
+    def _on_check_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
         if outcome == b"":
             log.warning(
                 "the snapshot at index %d is intact, although it could not be sent or was rejected: check the disks of "
@@ -341,10 +343,10 @@ class SnapshotService(Service):
             if isinstance(outcome, JobFailure):
                 log.warning("failed to verify the snapshot at index %d: %s", meta.index, outcome.reason)
             else:
-                damage = outcome.decode(errors="replace")
-                log.warning("%s; deleted the corrupt snapshot, taking a new one; check the disk", damage)
+                corruption = outcome.decode(errors="replace")
+                log.warning("%s; deleted the corrupt snapshot, taking a new one; check the disk", corruption)
                 self._replica.counters["snapshots_damaged"] += 1
-            self.files.unusable(meta)
+            self.files.mark_unusable(meta)
             self._replica.send(SnapshotUnusable(meta.index, meta.term))
             self._due_at = max(now, self._paused_until)
 
@@ -357,14 +359,14 @@ class SnapshotService(Service):
             "snapshot_index": 0 if newest is None else newest.index,
             "snapshot_bytes": 0 if newest is None else newest.size,
             "snapshot_pid": self._worker.pid,
-            "snapshots_taken": self._taken,
-            "snapshots_failed": self._failed,
+            "snapshots_taken": self._taken_count,
+            "snapshots_failed": self._failed_count,
             "snapshot_seconds": self._durations.report(),
         }
 
     # ---------------------------------------------------------------- operators
 
-    def _take(self, request: ClientRequest, now: int) -> None:
+    def _serve_snapshot_take(self, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
         The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
@@ -373,23 +375,23 @@ class SnapshotService(Service):
         The applied index is at least the index of any linearizable read that this node has served. A client that first
         performs such a read therefore gets a snapshot with every write that was acknowledged before the read.
         """
-        if not self._caught_up():
+        if not self._is_caught_up():
             raise NoLeader("this node has just started and has not caught up yet; retry shortly")
         applied_index = self._replica.machine.applied_index
         index = request.fields[ARGS] or applied_index
         newest = self.files.newest
         if newest is not None and newest.index >= index:
-            found = (newest.index, newest.term, newest.size, newest.sha256)
-            self._replica.answer(request, (index, found))
+            snapshot_info = (newest.index, newest.term, newest.size, newest.sha256)
+            self._replica.respond(request, (index, snapshot_info))
             return
         if self.files.read_only:
             raise NoSpace("this node cannot take a snapshot because its disk is full; try another node")
         # If the snapshot in progress turns out to be too old, the client's next poll triggers another.
-        if applied_index >= index and not self.busy:
-            self.request(now)
-        self._replica.answer(request, (index, None))
+        if applied_index >= index and not self.is_busy:
+            self.request_snapshot(now)
+        self._replica.respond(request, (index, None))
 
-    def _chunk(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _serve_snapshot_chunk(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Serve `snapshot_chunk`, which returns raw bytes of a snapshot file. The file contains its own checksum.
 
         The chunk is None if the snapshot has been replaced or never existed.
@@ -404,8 +406,8 @@ class SnapshotService(Service):
             if newest is not None and (newest.index, newest.term) == (index, term):
                 raise
         self._queue.spend(0, len(chunk or b""))
-        self._replica.answer(request, (chunk,))
+        self._replica.respond(request, (chunk,))
 
 
-def _done(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:
+def _build_snapshot_done(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:
     return SnapshotDone(meta.index, meta.term, meta.chain, meta.size, meta.sha256, stamp_ms, configuration)

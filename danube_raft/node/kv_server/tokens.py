@@ -20,8 +20,8 @@ from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import LOGIN_KEY_PREFIX, Users, login_key
 from danube_raft.wire.credentials import NodeKeys, derive_secret
 
-LABEL = "danube-raft tokens"
-VERIFIED_MAX = 10_000
+SIGNING_KEY_LABEL = "danube-raft tokens"
+MAX_CACHED_TOKENS = 10_000
 """Size of the cache of verified tokens, which saves a hash on most requests."""
 
 
@@ -30,32 +30,36 @@ class Tokens:
 
     def __init__(self, cluster_id: int, keys: NodeKeys | None) -> None:
         self._cluster_id = cluster_id
-        self._signing = [b""] if keys is None else [derive_secret(key.secret, LABEL) for key in keys.cluster]
+        self._signing_keys = (
+            [b""] if keys is None else [derive_secret(key.secret, SIGNING_KEY_LABEL) for key in keys.cluster]
+        )
         """The first key signs. During a rotation of the cluster key, both keys are accepted."""
-        self._verified: dict[bytes, str] = {}
+        self._login_by_token: dict[bytes, str] = {}
 
     def issue(self, name: str, account: Account) -> bytes:
         """Return the token of a user who has a password."""
-        return self._token(name, account, self._signing[0])
+        return self._sign_token(name, account, self._signing_keys[0])
 
-    def _token(self, name: str, account: Account, signing: bytes) -> bytes:
+    def _sign_token(self, name: str, account: Account, signing_key: bytes) -> bytes:
         login = login_key(name, account).removeprefix(LOGIN_KEY_PREFIX)
-        signed = b"%d %b" % (self._cluster_id, account.secret)
-        return f"{login}.{hashlib.blake2b(signed, key=signing, digest_size=16).hexdigest()}".encode()
+        payload = b"%d %b" % (self._cluster_id, account.secret)
+        return f"{login}.{hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()}".encode()
 
-    def login_of(self, token: bytes, users: Users) -> str:
+    def verify(self, token: bytes, users: Users) -> str:
         """Return the login key that a token authenticates. For an invalid token, the result belongs to no user."""
-        login = self._verified.get(token)
+        login = self._login_by_token.get(token)
         if login is not None:
             return login
         login = LOGIN_KEY_PREFIX + token.partition(b".")[0].decode(errors="replace")
-        holder = users.by_key.get(login)
-        if holder is None:
+        key_owner = users.by_key.get(login)
+        if key_owner is None:
             return LOGIN_KEY_PREFIX
-        account = users.accounts.by_name[holder.user]
-        if not any(hmac.compare_digest(token, self._token(holder.user, account, key)) for key in self._signing):
+        account = users.accounts.by_name[key_owner.user]
+        if not any(
+            hmac.compare_digest(token, self._sign_token(key_owner.user, account, key)) for key in self._signing_keys
+        ):
             return LOGIN_KEY_PREFIX
-        if len(self._verified) >= VERIFIED_MAX:
-            self._verified.clear()
-        self._verified[token] = login
+        if len(self._login_by_token) >= MAX_CACHED_TOKENS:
+            self._login_by_token.clear()
+        self._login_by_token[token] = login
         return login

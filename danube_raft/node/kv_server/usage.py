@@ -28,7 +28,7 @@ from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
 WINDOW_MS = 5_000
 ROWS_MAX = 500
 """Row limit of each table. The same number of extra rows is available for hosts and for top-level prefixes."""
-ROWS_TOLD = 100
+REPORTED_ROWS = 100
 """A report contains this many top rows by each of requests, bytes and watches."""
 CONNECTIONS_MAX = 20_000
 PERIOD_MS = 1_000
@@ -39,27 +39,27 @@ WEIGHT_MAX = 64
 """At high rates, one in this many messages is sampled."""
 LARGE_BYTES = 16 << 10
 """A request or response of at least this size is always counted."""
-SLOWEST = 10
+SLOWEST_COUNT = 10
 KEY_CHARS = 200
 """Keys and prefixes are truncated to this length."""
 OTHERS: Final = "(others)"
 NO_KEY: Final = "(no key)"
 ALL_KEYS: Final = "(all keys)"
 
-FIGURES: Final = 6
-REQUESTS, WRITES, ERRORS, RECEIVED, SENT, WATCHES = range(FIGURES)
+COLUMN_COUNT: Final = 6
+REQUESTS, WRITES, ERRORS, RECEIVED_BYTES, SENT_BYTES, WATCHES = range(COLUMN_COUNT)
 
-_WRITES: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
-_KEYED: Final = frozenset(
+_WRITE_OPERATIONS: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
+_KEYED_OPERATIONS: Final = frozenset(
     op for op, each in OPERATIONS.items() if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
-_WAITING: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
+_BLOCKING_OPERATIONS: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
 """Operations that block by design, and are not ranked among the slowest requests."""
-_LOOKING: Final = frozenset(("usage", "diagnostics"))
+_MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))
 
 Row = list[int]
 Origin = tuple[Envelope, str, int, Request]
-"""A request with its source: the envelope, the public key whose permissions apply, the file descriptor, and the request's fields."""
+"""A request with its source: the envelope, the sender's public key, the file descriptor, and the request's fields."""
 
 
 class Sender(NamedTuple):
@@ -73,7 +73,7 @@ class Sender(NamedTuple):
 
 
 def sample_weights(random: Random) -> Iterator[int]:
-    """Yield a weight for each message of a period: the number of messages that it represents, or 0 if it is not sampled.
+    """Yield a weight for each message of a period: how many messages it represents, or 0 if it is not sampled.
 
     The messages are split into consecutive blocks, which grow from 1 to `WEIGHT_MAX` messages. One message of each
     block is chosen at random and gets the block's size as its weight (stratified sampling). Every message therefore has
@@ -82,23 +82,23 @@ def sample_weights(random: Random) -> Iterator[int]:
     """
 
     def blocks() -> Iterator[list[int]]:
-        seen = 0
+        message_count = 0
         while True:
-            size = min(1 + seen // EXACT_PER_PERIOD, WEIGHT_MAX)
+            size = min(1 + message_count // EXACT_PER_PERIOD, WEIGHT_MAX)
             block = [0] * size
             block[int(random.random() * size)] = size
-            seen += size
+            message_count += size
             yield block
 
     # With `chain`, skipping a message runs no Python code.
     return itertools.chain.from_iterable(blocks())
 
 
-def key_of(request: Request) -> str:
+def request_key(request: Request) -> str:
     """Return a request's key or prefix as text (the first key of a transaction), or "" if it has none."""
     op = request[OP]
     key: str | bytes = ""
-    if op in _KEYED:
+    if op in _KEYED_OPERATIONS:
         key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ALL_KEYS
     elif op in ("watch", "watch_poll"):
         key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
@@ -108,13 +108,13 @@ def key_of(request: Request) -> str:
     elif op == "allocate_id":
         key = COUNTERS_PREFIX + request[ARGS]
     elif op in ("txn", "read_txn"):
-        firsts = (first for step in (*request[ARGS + 1], *request[ARGS + 2]) for first in step[1:2])
-        keys = (first for first in firsts if isinstance(first, str | bytes))
+        first_arguments = (argument for step in (*request[ARGS + 1], *request[ARGS + 2]) for argument in step[1:2])
+        keys = (argument for argument in first_arguments if isinstance(argument, str | bytes))
         key = next(keys, "")
     return key[:KEY_CHARS] if isinstance(key, str) else bytes(key)[:KEY_CHARS].decode(errors="backslashreplace")
 
 
-def _folder(key: str, *, is_nested: bool) -> str:
+def _key_prefix(key: str, *, is_nested: bool) -> str:
     """Return the first path segment of a key, or the first two if `is_nested`, including the trailing slash.
 
     A key without such a slash is returned whole.
@@ -126,42 +126,42 @@ def _folder(key: str, *, is_nested: bool) -> str:
 
 
 class _Window:
-    """The counts since `began_at`."""
+    """The counts since `started_at`."""
 
-    def __init__(self, began_at: int) -> None:
-        self.began_at = began_at
+    def __init__(self, started_at: int) -> None:
+        self.started_at = started_at
         self.clients: dict[Sender, Row] = {}
         self.prefixes: dict[str, Row] = {}
         self.slowest: list[tuple[int, str, str, Sender]] = []
         """A heap of (duration in ms, operation, key, sender)."""
 
-    def of_client(self, sender: Sender) -> Row:
+    def client_row(self, sender: Sender) -> Row:
         row = self.clients.get(sender)
         if row is None:
             if len(self.clients) >= ROWS_MAX:
                 sender = sender._replace(port=0)
                 if len(self.clients) >= 2 * ROWS_MAX and sender not in self.clients:
                     sender = Sender(OTHERS, 0, "", False)
-            row = self.clients.setdefault(sender, [0] * FIGURES)
+            row = self.clients.setdefault(sender, [0] * COLUMN_COUNT)
         return row
 
-    def of_key(self, key: str) -> Row:
-        prefix = _folder(key, is_nested=True) or NO_KEY
+    def prefix_row(self, key: str) -> Row:
+        prefix = _key_prefix(key, is_nested=True) or NO_KEY
         row = self.prefixes.get(prefix)
         if row is None:
             if len(self.prefixes) >= ROWS_MAX:
-                prefix = _folder(key, is_nested=False) or NO_KEY
+                prefix = _key_prefix(key, is_nested=False) or NO_KEY
                 if len(self.prefixes) >= 2 * ROWS_MAX and prefix not in self.prefixes:
                     prefix = OTHERS
-            row = self.prefixes.setdefault(prefix, [0] * FIGURES)
+            row = self.prefixes.setdefault(prefix, [0] * COLUMN_COUNT)
         return row
 
 
 class Usage:
     """Collects load statistics, starting at `now`.
 
-    `address_of` returns the remote host and port of a file descriptor, and `user_of` the user of a public key.
-    `is_trusted` returns whether a key's owner may send requests on behalf of another host. `watch_of` returns the
+    `peer_address` returns the remote host and port of a file descriptor, and `user_name` the user of a public key.
+    `is_trusted` returns whether a key's owner may send requests on behalf of another host. `find_watch` returns the
     request that opened a watch.
 
     The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the
@@ -172,19 +172,19 @@ class Usage:
 
     def __init__(
         self,
-        address_of: Callable[[int], tuple[str, int]],
-        user_of: Callable[[str], str],
+        peer_address: Callable[[int], tuple[str, int]],
+        user_name: Callable[[str], str],
         is_trusted: Callable[[str], bool],
-        watch_of: Callable[[Envelope, int], Origin | None],
+        find_watch: Callable[[Envelope, int], Origin | None],
         now: int,
     ) -> None:
-        self._address_of = address_of
-        self._user_of = user_of
+        self._peer_address = peer_address
+        self._user_name = user_name
         self._is_trusted = is_trusted
-        self._watch_of = watch_of
-        self._window, self._before = _Window(now), _Window(now)
+        self._find_watch = find_watch
+        self._window, self._previous_window = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
-        self._answered: list[tuple[int, str, str, Sender]] = []
+        self._unranked: list[tuple[int, str, str, Sender]] = []
         """The arrival time, operation, key and sender of each request whose response was counted in this iteration."""
         self._random = Random(now)  # noqa: S311 -- sampling needs no secrecy
         """Seeded from the handler's clock, so that simulated runs are reproducible."""
@@ -199,95 +199,96 @@ class Usage:
         """Count a request of `size` bytes that is sampled with this weight, or is large."""
         envelope, key, descriptor, request = origin
         op = request[OP]
-        if op in _LOOKING:
+        if op in _MONITORING_OPERATIONS:
             return
         if size >= LARGE_BYTES:
             weight = 1
-        sender = self._sender(envelope, key, descriptor)
-        for row in (self._window.of_client(sender), self._window.of_key(key_of(request))):
+        sender = self._identify_sender(envelope, key, descriptor)
+        for row in (self._window.client_row(sender), self._window.prefix_row(request_key(request))):
             row[REQUESTS] += weight
-            row[WRITES] += weight * (op in _WRITES)
-            row[RECEIVED] += weight * size
+            row[WRITES] += weight * (op in _WRITE_OPERATIONS)
+            row[RECEIVED_BYTES] += weight * size
 
-    def _sender(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
-        known = self._senders.get(hash(envelope))
-        if known is not None:
-            return known
+    def _identify_sender(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
+        cached = self._senders.get(hash(envelope))
+        if cached is not None:
+            return cached
         if len(self._senders) >= CONNECTIONS_MAX:
             self._senders.clear()
-        host, port = self._address_of(descriptor)
-        named = unpack_caller(envelope)[1]
-        if named and not self._is_trusted(key):
-            named = b""
-        if named:
-            host, port = named[:KEY_CHARS].decode(errors="replace"), 0
-        sender = self._senders[hash(envelope)] = Sender(host, port, self._user_of(key), bool(named))
+        host, port = self._peer_address(descriptor)
+        forwarded_host = unpack_caller(envelope)[1]
+        if forwarded_host and not self._is_trusted(key):
+            forwarded_host = b""
+        if forwarded_host:
+            host, port = forwarded_host[:KEY_CHARS].decode(errors="replace"), 0
+        sender = self._senders[hash(envelope)] = Sender(host, port, self._user_name(key), bool(forwarded_host))
         return sender
 
     def count_response(self, origin: Origin, arrived_at: int, size: int, weight: int, is_error: bool) -> None:
         """Count a response of `size` bytes that is sampled with this weight, is large, or is an error."""
         envelope, key, descriptor, request = origin
         op = request[OP]
-        if op in _LOOKING:
+        if op in _MONITORING_OPERATIONS:
             return
         if is_error or size >= LARGE_BYTES:
             weight = 1
-        sender, about = self._sender(envelope, key, descriptor), key_of(request)
-        for row in (self._window.of_client(sender), self._window.of_key(about)):
-            row[SENT] += weight * size
+        sender, target_key = self._identify_sender(envelope, key, descriptor), request_key(request)
+        for row in (self._window.client_row(sender), self._window.prefix_row(target_key)):
+            row[SENT_BYTES] += weight * size
             row[ERRORS] += is_error
-        if op not in _WAITING:
-            self._answered.append((arrived_at, op, about, sender))
+        if op not in _BLOCKING_OPERATIONS:
+            self._unranked.append((arrived_at, op, target_key, sender))
 
     def count_frame(self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool) -> None:
         """Like `count_response`, for a watch frame or another response that is sent without its request at hand."""
-        watch = self._watch_of(envelope, request_id)
+        watch = self._find_watch(envelope, request_id)
         if watch is not None:
             self.count_response(watch, 0, size, weight, is_error)
         elif is_error and (sender := self._senders.get(hash(envelope))) is not None:
-            row = self._window.of_client(sender)
-            row[SENT] += size
+            row = self._window.client_row(sender)
+            row[SENT_BYTES] += size
             row[ERRORS] += 1
 
     def tick(self, now: int) -> None:
         """Rotate periods and windows, and rank the responses that are sent in this event-loop iteration."""
         if now >= self._period_ends_at:
             self._start_period(now)
-        if now - self._window.began_at >= WINDOW_MS:
-            self._before, self._window = self._window, _Window(now)
-        if self._answered:
+        if now - self._window.started_at >= WINDOW_MS:
+            self._previous_window, self._window = self._window, _Window(now)
+        if self._unranked:
             self._rank_slowest(now)
 
     def _rank_slowest(self, now: int) -> None:
         slowest = self._window.slowest
-        for since, op, key, sender in self._answered:
-            if len(slowest) < SLOWEST:
-                heapq.heappush(slowest, (now - since, op, key, sender))
-            elif now - since > slowest[0][0]:
-                heapq.heapreplace(slowest, (now - since, op, key, sender))
-        self._answered.clear()
+        for arrived_at, op, key, sender in self._unranked:
+            if len(slowest) < SLOWEST_COUNT:
+                heapq.heappush(slowest, (now - arrived_at, op, key, sender))
+            elif now - arrived_at > slowest[0][0]:
+                heapq.heapreplace(slowest, (now - arrived_at, op, key, sender))
+        self._unranked.clear()
 
     def report(self, watches: Iterable[Origin], now: int) -> NodeUsage:
         """Return the result of `usage`. `watches` contains the request of each open watch."""
-        total = _Window(self._before.began_at)
-        for window in (self._before, self._window):
+        total = _Window(self._previous_window.started_at)
+        for window in (self._previous_window, self._window):
             for sender, row in window.clients.items():
-                _add(total.of_client(sender), row)
+                _add_row(total.client_row(sender), row)
             for prefix, row in window.prefixes.items():
-                _add(total.prefixes.setdefault(prefix, [0] * FIGURES), row)
+                _add_row(total.prefixes.setdefault(prefix, [0] * COLUMN_COUNT), row)
         for envelope, key, descriptor, request in watches:
-            total.of_client(self._sender(envelope, key, descriptor))[WATCHES] += 1
-            total.of_key(key_of(request))[WATCHES] += 1
-        slowest = heapq.nlargest(SLOWEST, self._before.slowest + self._window.slowest)
-        clients = _largest(total.clients, Sender(OTHERS, 0, "", False))
+            total.client_row(self._identify_sender(envelope, key, descriptor))[WATCHES] += 1
+            total.prefix_row(request_key(request))[WATCHES] += 1
+        slowest = heapq.nlargest(SLOWEST_COUNT, self._previous_window.slowest + self._window.slowest)
+        clients = _top_rows(total.clients, Sender(OTHERS, 0, "", False))
         return {
-            "window_ms": now - total.began_at,
+            "window_ms": now - total.started_at,
             "clients": [{**_identity(sender), **_counts(row)} for sender, row in clients.items()],
             "prefixes": [
-                {"prefix": prefix, **_counts(row)} for prefix, row in _largest(total.prefixes, OTHERS).items()
+                {"prefix": prefix, **_counts(row)} for prefix, row in _top_rows(total.prefixes, OTHERS).items()
             ],
             "slowest": [
-                {"took_ms": took_ms, "op": op, "key": key, **_identity(sender)} for took_ms, op, key, sender in slowest
+                {"took_ms": duration_ms, "op": op, "key": key, **_identity(sender)}
+                for duration_ms, op, key, sender in slowest
             ],
         }
 
@@ -301,24 +302,24 @@ def _counts(row: Row) -> UsageCounts:
         "requests": row[REQUESTS],
         "writes": row[WRITES],
         "errors": row[ERRORS],
-        "received_bytes": row[RECEIVED],
-        "sent_bytes": row[SENT],
+        "received_bytes": row[RECEIVED_BYTES],
+        "sent_bytes": row[SENT_BYTES],
         "watches": row[WATCHES],
     }
 
 
-def _add(row: Row, more: Row) -> None:
-    for place, figure in enumerate(more):
-        row[place] += figure
+def _add_row(row: Row, addend: Row) -> None:
+    for column, count in enumerate(addend):
+        row[column] += count
 
 
-def _largest(rows: dict[Any, Row], others: Any) -> dict[Any, Row]:
-    """Return the top rows, and the sum of the remaining rows under the name `others`."""
-    kept = set()
-    for places in ((REQUESTS,), (RECEIVED, SENT), (WATCHES,)):
-        weights = {name: sum([row[place] for place in places]) for name, row in rows.items()}
-        kept.update(heapq.nlargest(ROWS_TOLD, weights, key=weights.__getitem__))
-    found: dict[Any, Row] = {}
+def _top_rows(rows: dict[Any, Row], overflow_name: Any) -> dict[Any, Row]:
+    """Return the top rows, and the sum of the remaining rows under the name `overflow_name`."""
+    top_names = set()
+    for columns in ((REQUESTS,), (RECEIVED_BYTES, SENT_BYTES), (WATCHES,)):
+        weights = {name: sum([row[column] for column in columns]) for name, row in rows.items()}
+        top_names.update(heapq.nlargest(REPORTED_ROWS, weights, key=weights.__getitem__))
+    top_rows: dict[Any, Row] = {}
     for name, row in rows.items():
-        _add(found.setdefault(name if name in kept else others, [0] * FIGURES), row)
-    return found
+        _add_row(top_rows.setdefault(name if name in top_names else overflow_name, [0] * COLUMN_COUNT), row)
+    return top_rows

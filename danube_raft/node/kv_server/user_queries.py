@@ -19,7 +19,7 @@ from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.client import ARGS
 
-Answer = tuple[tuple[Any, ...], int]
+QueryResult = tuple[tuple[Any, ...], int]
 USER_WORK = 10
 """The cost of listing one user, in keys that a read visits."""
 
@@ -28,39 +28,41 @@ class UserQueries:
     """Serves `user_list`, `role_list` and `user_login`."""
 
     def __init__(self, replica: Replica, access: Access) -> None:
-        self.answers: Mapping[str, Query] = {
-            "user_list": self._users,
-            "role_list": self._roles,
+        self.handlers: Mapping[str, Query] = {
+            "user_list": self._list_users,
+            "role_list": self._list_roles,
             "user_login": self._login,
         }
         self._replica = replica
         self._access = access
 
-    def _users(self, request: ClientRequest) -> Answer:
-        users, wanted = self._replica.machine.users, request.fields[ARGS]
-        holder = self._access.holder(request.key)
-        if not holder.permissions.admin and wanted != holder.user:
+    def _list_users(self, request: ClientRequest) -> QueryResult:
+        users, requested_name = self._replica.machine.users, request.fields[ARGS]
+        key_owner = self._access.authenticate(request.key)
+        if not key_owner.permissions.admin and requested_name != key_owner.user:
             raise PermissionDenied("reading other users requires admin permission")
-        found = {}
-        for name in (wanted,) if wanted else users.names():
+        listing = {}
+        for name in (requested_name,) if requested_name else users.names():
             if name in users.by_name or name in users.accounts.by_name:
                 account = users.accounts.by_name.get(name, Account())
-                found[name] = {
+                listing[name] = {
                     **users.by_name.get(name, User())._asdict(),
                     "roles": account.roles,
                     "has_password": bool(account.password_hash),
                 }
-        return (found,), USER_WORK * len(found)
+        return (listing,), USER_WORK * len(listing)
 
-    def _roles(self, request: ClientRequest) -> Answer:
-        roles, wanted = self._replica.machine.users.accounts.roles, request.fields[ARGS]
-        rights = self._access.holder(request.key).permissions
-        if not rights.admin and wanted not in (rights.roles or ()):
+    def _list_roles(self, request: ClientRequest) -> QueryResult:
+        roles, requested_name = self._replica.machine.users.accounts.roles, request.fields[ARGS]
+        permissions = self._access.authenticate(request.key).permissions
+        if not permissions.admin and requested_name not in (permissions.roles or ()):
             raise PermissionDenied("reading the roles of other users requires admin permission")
-        found = {name: roles[name] for name in ((wanted,) if wanted else sorted(roles)) if name in roles}
-        return (found,), len(found) + sum(map(len, found.values()))
+        listing = {
+            name: roles[name] for name in ((requested_name,) if requested_name else sorted(roles)) if name in roles
+        }
+        return (listing,), len(listing) + sum(map(len, listing.values()))
 
-    def _login(self, request: ClientRequest) -> Answer:
+    def _login(self, request: ClientRequest) -> QueryResult:
         if unpack_caller(request.envelope)[0] != SUPERUSER:
             raise PermissionDenied("user_login is only for the node's etcd port")
         accounts, name = self._replica.machine.users.accounts, request.fields[ARGS]

@@ -42,14 +42,14 @@ from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
 
-REPORT_EVERY_MS = 100
-NOWHERE = -1
+NOTIFY_RETRY_MS = 100
+NO_REVISION = -1
 """A sentinel that is never a valid revision."""
 
 WatchKey = tuple[Envelope, int]
 
 
-def _own(key: Hashable) -> WatchKey:
+def _as_watch_key(key: Hashable) -> WatchKey:
     """Restore the type of a watch key, which `Watches` treats as opaque."""
     return cast("WatchKey", key)
 
@@ -58,10 +58,10 @@ def _own(key: Hashable) -> WatchKey:
 class _OpenWatch:
     request: ClientRequest
     active_at: int
-    marked: int
+    marked_revision: int
     is_relayed: bool
     """Whether the etcd port opened the watch on behalf of one of its clients."""
-    owed: bool = False
+    is_mark_withheld: bool = False
     """Whether a progress mark is being withheld until there is a leader."""
 
 
@@ -70,54 +70,54 @@ class WatchService(Service):
 
     def __init__(self, replica: Replica, queue: ReadQueue) -> None:
         self.operations = {
-            "watch": self._watch,
-            "watch_key": self._watch,
-            "watch_range": self._watch,
+            "watch": self._open_watch,
+            "watch_key": self._open_watch,
+            "watch_range": self._open_watch,
             "watch_poll": self._watch_poll,
-            "watch_credit": self._credit,
+            "watch_credit": self._add_credit,
             "watch_cancel": self._cancel,
-            "watch_progress": self._ask_progress,
-            "watch_positions": self._ask_positions,
+            "watch_progress": self._request_progress,
+            "watch_positions": self._request_positions,
         }
         self._replica = replica
         self._queue = queue
         self._config = replica.config
         self._replies = replica.replies
         self._watches = Watches(replica.machine.history)
-        self._open: dict[WatchKey, _OpenWatch] = {}
+        self._open_watches: dict[WatchKey, _OpenWatch] = {}
         self._by_connection: dict[bytes, set[WatchKey]] = {}
-        self._ended: dict[WatchKey, None] = {}
+        self._overflowed: dict[WatchKey, None] = {}
         """Watches that were closed because their send queue was full, and whose clients may not be notified yet."""
         self._replaying: dict[WatchKey, int] = {}
         """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
         self._position_requests: list[ClientRequest] = []
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
-        self._reporting: list[WatchKey] = []
-        self._report_at = NEVER
+        self._notifying: list[WatchKey] = []
+        self._notify_at = NEVER
         self._polls: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} watch polls are already pending; retry shortly")
         )
         """Pending polls, each with the revision after which it waits for an event."""
-        self._opened = 0
-        self._fed_revision = 0
+        self._opened_count = 0
+        self._delivered_revision = 0
         self._users_changes = 0
         """Value of `Users.change_count` when the permissions of all watches were last checked."""
-        self._unsent = False
+        self._has_unsent_events = False
         """Whether a watch may have events to send even though the revision has not changed."""
         self._check_at = NEVER
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)
-        self._fed_revision = self._users_changes = NOWHERE
-        self._unsent = bool(self._open)
+        self._delivered_revision = self._users_changes = NO_REVISION
+        self._has_unsent_events = bool(self._open_watches)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Send the withheld progress marks if there is a leader."""
-        for key, watch in self._open.items():
-            if watch.owed:
-                self._mark(key, watch)
+        for key, watch in self._open_watches.items():
+            if watch.is_mark_withheld:
+                self._send_progress_mark(key, watch)
 
     @property
     def _revision(self) -> int:
@@ -126,20 +126,20 @@ class WatchService(Service):
     @property
     def count(self) -> int:
         """Number of open watches and pending polls."""
-        return len(self._open) + len(self._polls)
+        return len(self._open_watches) + len(self._polls)
 
-    def request_of(self, envelope: Envelope, request_id: int) -> Origin | None:
+    def find_origin(self, envelope: Envelope, request_id: int) -> Origin | None:
         """Return the request that opened a watch, or None if there is no such watch."""
-        watch = self._open.get((envelope, request_id))
+        watch = self._open_watches.get((envelope, request_id))
         return None if watch is None else watch.request.origin
 
     def requests(self) -> list[ClientRequest]:
         """Return the requests of all open watches and pending polls."""
-        return [watch.request for watch in self._open.values()] + self._polls.waiters()
+        return [watch.request for watch in self._open_watches.values()] + self._polls.waiters()
 
     # ---------------------------------------------------------------- requests
 
-    def _watch(self, request: ClientRequest, now: int) -> None:
+    def _open_watch(self, request: ClientRequest, now: int) -> None:
         arguments, span = request.fields[ARGS:], None
         if request.fields[OP] == "watch_range":
             start, end = span = arguments[:2]
@@ -147,101 +147,103 @@ class WatchService(Service):
         prefixes, from_revision, credit, *options = arguments
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
-        mine = self._by_connection.get(connection, set())
-        if len(mine) >= self._config.watches_per_connection_max:
-            raise Overloaded(f"this connection has reached the limit of {len(mine)} watches")
+        connection_watches = self._by_connection.get(connection, set())
+        if len(connection_watches) >= self._config.watches_per_connection_max:
+            raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
         credit = min(credit, self._config.watch_credit_max_bytes)
-        chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
+        event_options = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
         is_relayed = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_relayed:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
-            check_events_retained(self._replica.machine.history, chosen, from_revision - 1)
-        first = self._watches.add(key, prefixes, from_revision, credit, chosen)
-        watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision), is_relayed)
-        if is_relayed and first <= self._revision:
+            check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
+        first_revision = self._watches.add(key, prefixes, from_revision, credit, event_options)
+        watch = self._open_watches[key] = _OpenWatch(request, now, min(first_revision - 1, self._revision), is_relayed)
+        if is_relayed and first_revision <= self._revision:
             self._replaying[key] = self._revision
-        self._by_connection.setdefault(connection, mine).add(key)
-        self._opened += 1
-        self._unsent = True
+        self._by_connection.setdefault(connection, connection_watches).add(key)
+        self._opened_count += 1
+        self._has_unsent_events = True
         self.listen()
         self._check_at = min(self._check_at, now + self._config.watch_progress_ms)
         self.wake()
-        self._mark(key, watch)
+        self._send_progress_mark(key, watch)
 
-    def _credit(self, request: ClientRequest, now: int) -> None:
-        number, credit = request.fields[ARGS:]
-        key = (request.envelope, number)
-        watch = self._open.get(key)
+    def _add_credit(self, request: ClientRequest, now: int) -> None:
+        watch_id, credit = request.fields[ARGS:]
+        key = (request.envelope, watch_id)
+        watch = self._open_watches.get(key)
         if watch is not None:
             watch.active_at = now
             self._watches.add_credit(key, credit, self._config.watch_credit_max_bytes)
-            self._unsent = True
+            self._has_unsent_events = True
             self.wake()
 
     def _cancel(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._drop((request.envelope, request.fields[ARGS]))
-        self._replica.answer(request, ())
+        self._replica.respond(request, ())
 
-    def _ask_progress(self, request: ClientRequest, now: int) -> None:
-        number = request.fields[ARGS]
-        key = (request.envelope, number)
-        watch = self._open.get(key)
+    def _request_progress(self, request: ClientRequest, now: int) -> None:
+        watch_id = request.fields[ARGS]
+        key = (request.envelope, watch_id)
+        watch = self._open_watches.get(key)
         if watch is None:
-            raise InvalidArgument(f"there is no watch {number} on this connection")
+            raise InvalidArgument(f"there is no watch {watch_id} on this connection")
         watch.active_at = now
-        self._mark(key, watch)
+        self._send_progress_mark(key, watch)
 
-    def _ask_positions(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _request_positions(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._position_requests.append(request)
         self.wake()
 
-    def _answer_positions(self) -> None:
+    def _respond_with_positions(self) -> None:
         requests, self._position_requests = self._position_requests, []
         for request in requests:
-            positions = [self._watches.progress_revision((request.envelope, each)) for each in request.fields[ARGS]]
-            self._replica.answer(request, (positions,))
+            positions = [
+                self._watches.progress_revision((request.envelope, watch_id)) for watch_id in request.fields[ARGS]
+            ]
+            self._replica.respond(request, (positions,))
 
     def _drop(self, key: WatchKey) -> None:
-        if self._open.pop(key, None) is not None:
+        if self._open_watches.pop(key, None) is not None:
             self._watches.remove(key)
             self._replaying.pop(key, None)
-            mine = self._by_connection[key[0][0]]
-            mine.discard(key)
-            if not mine:
+            connection_watches = self._by_connection[key[0][0]]
+            connection_watches.discard(key)
+            if not connection_watches:
                 del self._by_connection[key[0][0]]
-            if not self._open:
+            if not self._open_watches:
                 self.wake()
 
     def connection_closed(self, identity: bytes) -> None:
         """Close the watches of a closed connection."""
         for key in list(self._by_connection.get(identity, ())):
             self._drop(key)
-        for key in [key for key in self._ended if key[0][0] == identity]:
-            del self._ended[key]
-        if not self._ended:
-            self._report_at = NEVER
+        for key in [key for key in self._overflowed if key[0][0] == identity]:
+            del self._overflowed[key]
+        if not self._overflowed:
+            self._notify_at = NEVER
 
     def connection_full(self, identity: bytes, now: int) -> None:
         """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
-        lost = list(self._by_connection.get(identity, ()))
-        lost += [key for key in self._reporting if key[0][0] == identity]
-        for key in lost:
+        overflowed = list(self._by_connection.get(identity, ()))
+        overflowed += [key for key in self._notifying if key[0][0] == identity]
+        for key in overflowed:
             self._drop(key)
-            self._ended[key] = None
-        if self._ended:
-            self._report_at = min(self._report_at, now + REPORT_EVERY_MS)
-            self.wake(self._report_at)
+            self._overflowed[key] = None
+        if self._overflowed:
+            self._notify_at = min(self._notify_at, now + NOTIFY_RETRY_MS)
+            self.wake(self._notify_at)
 
-    def _report_ended(self, now: int) -> None:
+    def _notify_overflowed(self, now: int) -> None:
         """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
-        self._reporting = []
-        if now >= self._report_at:
+        self._notifying = []
+        if now >= self._notify_at:
             error = Overloaded(
                 "the watch was closed because the connection's send queue is full; resume it from its cursor"
             )
-            for key in self._ended:
-                self._replies.error(*key, self._revision, error)
-            self._reporting, self._ended, self._report_at = list(self._ended), {}, NEVER
+            for key in self._overflowed:
+                self._replies.add_error(*key, self._revision, error)
+            self._notifying, self._overflowed, self._notify_at = list(self._overflowed), {}, NEVER
 
     # ---------------------------------------------------------------- long polls
 
@@ -254,72 +256,72 @@ class WatchService(Service):
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         prefixes, _, _, *options = request.fields[ARGS:]
         selection = Selection(prefixes, EventOptions(*options))
-        events, after_revision, more, work = poll(
+        events, after_revision, has_more, work = poll(
             self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
         )
         self._queue.spend(work, sum(map(event_bytes, events)))
-        if events or more or now >= request.deadline:
-            self._replica.answer(request, (events, after_revision, more))
+        if events or has_more or now >= request.deadline:
+            self._replica.respond(request, (events, after_revision, has_more))
             return
-        self._replica.check(request)
+        self._replica.authorize(request)
         self._polls.wait(after_revision, request, selection.prefixes, self._revision)
         self.listen()
         self.wake(request.deadline)
 
-    def _feed_polls(self, now: int) -> None:
+    def _update_polls(self, now: int) -> None:
         """Retry the polls whose keys have changed, and complete those that have reached their deadline."""
-        seen = self._polls.seen
-        self._retry_polls(self._polls.changed(self._replica.machine.history), seen)
-        self._retry_polls(self._polls.late(now), self._polls.seen)
+        scanned_revision = self._polls.scanned_revision
+        self._retry_polls(self._polls.pop_changed(self._replica.machine.history), scanned_revision)
+        self._retry_polls(self._polls.pop_overdue(now), self._polls.scanned_revision)
 
-    def _retry_polls(self, polls: list[tuple[int, ClientRequest]], seen: int) -> None:
-        """Queue polls that have no events up to the revision `seen`."""
+    def _retry_polls(self, polls: list[tuple[int, ClientRequest]], scanned_revision: int) -> None:
+        """Queue polls that have no events up to the revision `scanned_revision`."""
         for after_revision, request in polls:
-            self._queue.add(request, partial(self._try_poll, max(after_revision, seen)))
+            self._queue.add(request, partial(self._try_poll, max(after_revision, scanned_revision)))
 
     # ---------------------------------------------------------------- sending
 
     def tick(self, now: int) -> None:
         """Send new events as credit allows, complete polls, and send progress marks."""
-        self._feed(now)
-        self._answer_positions()
-        if not self._open:
+        self._deliver_events(now)
+        self._respond_with_positions()
+        if not self._open_watches:
             # Timers of closed watches must not wake the process.
-            self._check_at, self._unsent = NEVER, False
+            self._check_at, self._has_unsent_events = NEVER, False
         self.listen(self.count > 0)
         self._replica.timers[self] = NEVER
-        self.wake(0 if self._unsent else min(self._check_at, self._polls.deadline, self._report_at))
-        if self._reporting:
+        self.wake(0 if self._has_unsent_events else min(self._check_at, self._polls.deadline, self._notify_at))
+        if self._notifying:
             # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
 
-    def _feed(self, now: int) -> None:
+    def _deliver_events(self, now: int) -> None:
         if self._replica.machine.users.change_count != self._users_changes:
-            self._check_rights()
-        moved = self._revision != self._fed_revision
-        self._fed_revision = self._revision
-        if len(self._polls) and (moved or now >= self._polls.deadline):
-            self._feed_polls(now)
-        if self._ended or self._reporting:
-            self._report_ended(now)
-        if not self._open:
+            self._check_permissions()
+        has_new_revision = self._revision != self._delivered_revision
+        self._delivered_revision = self._revision
+        if len(self._polls) and (has_new_revision or now >= self._polls.deadline):
+            self._update_polls(now)
+        if self._overflowed or self._notifying:
+            self._notify_overflowed(now)
+        if not self._open_watches:
             return
-        if moved or self._unsent:
+        if has_new_revision or self._has_unsent_events:
             self._send_frames()
         if now >= self._check_at:
             self._check_watches(now)
 
-    def _check_rights(self) -> None:
+    def _check_permissions(self) -> None:
         """After a change to users, close the watches and polls that are no longer permitted."""
         self._users_changes = self._replica.machine.users.change_count
-        for key, watch in list(self._open.items()):
+        for key, watch in list(self._open_watches.items()):
             try:
-                self._replica.check(watch.request)
+                self._replica.authorize(watch.request)
             except DanubeRaftError as error:
-                self._replica.refuse(watch.request, error)
+                self._replica.reject(watch.request, error)
                 self._drop(key)
         # This checks the permissions before a poll waits again.
-        self._retry_polls(self._polls.take(lambda _: True), self._polls.seen)
+        self._retry_polls(self._polls.pop_matching(lambda _: True), self._polls.scanned_revision)
 
     def _send_frames(self) -> None:
         config = self._config
@@ -330,41 +332,42 @@ class WatchService(Service):
         revision = self._revision
         for keys, frame in collected.frames:
             for key in keys:
-                self._replies.add_frame(*_own(key), revision, frame)
+                self._replies.add_frame(*_as_watch_key(key), revision, frame)
         for key in collected.compacted:
-            self._replies.error(*_own(key), revision, compacted_error(self._replica.machine.history))
-            self._drop(_own(key))
-        for advanced in map(_own, self._watches.advanced_keys):
-            opened_at = self._replaying.get(advanced)
-            if opened_at is not None and (self._watches.progress_revision(advanced) or 0) >= opened_at:
-                del self._replaying[advanced]
-                self._mark(advanced, self._open[advanced])
-        self._unsent = collected.more
+            self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
+            self._drop(_as_watch_key(key))
+        for watch_key in map(_as_watch_key, self._watches.advanced_keys):
+            opened_revision = self._replaying.get(watch_key)
+            if opened_revision is not None and (self._watches.progress_revision(watch_key) or 0) >= opened_revision:
+                del self._replaying[watch_key]
+                self._send_progress_mark(watch_key, self._open_watches[watch_key])
+        self._has_unsent_events = collected.more
 
     def _check_watches(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
-        silent = now - self._config.watch_keep_alive_ms
-        for key, watch in list(self._open.items()):
-            if watch.active_at < silent:
+        idle_cutoff = now - self._config.watch_keep_alive_ms
+        for key, watch in list(self._open_watches.items()):
+            if watch.active_at < idle_cutoff:
                 error = Timeout(
-                    f"the watch was closed because no credit or keep-alive arrived for {self._config.watch_keep_alive_ms} ms"
+                    f"the watch was closed because no credit or keep-alive arrived for "
+                    f"{self._config.watch_keep_alive_ms} ms"
                 )
-                self._replies.error(*key, self._revision, error)
+                self._replies.add_error(*key, self._revision, error)
                 self._drop(key)
-            elif (self._watches.progress_revision(key) or 0) > watch.marked:
-                self._mark(key, watch)
-        self._check_at = now + self._config.watch_progress_ms if self._open else NEVER
+            elif (self._watches.progress_revision(key) or 0) > watch.marked_revision:
+                self._send_progress_mark(key, watch)
+        self._check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
-    def _mark(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.owed = not (self._replica.role.leader_id or watch.is_relayed)
-        if not watch.owed:
-            watch.marked = max(self._watches.progress_revision(key) or 0, watch.marked)
-            extra = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
-            self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked, *extra))
+    def _send_progress_mark(self, key: WatchKey, watch: _OpenWatch) -> None:
+        watch.is_mark_withheld = not (self._replica.role.leader_id or watch.is_relayed)
+        if not watch.is_mark_withheld:
+            watch.marked_revision = max(self._watches.progress_revision(key) or 0, watch.marked_revision)
+            extra_fields = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
+            self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked_revision, *extra_fields))
 
     def report(self) -> KvStatus:
         return {
             "watchers": self.count,
-            "watches_opened": self._opened,
-            "watches_ended": self._opened - len(self._open),
+            "watches_opened": self._opened_count,
+            "watches_ended": self._opened_count - len(self._open_watches),
         }

@@ -9,8 +9,8 @@ Invariants:
   seq. This is done only for entries that were applied locally, because an installed snapshot does not record which
   batches were skipped.
 - A request gets exactly one response, when it is applied or at its deadline. If its batch may be in any node's log
-  (`in_doubt`), the response at the deadline is `Uncertain`. Otherwise it is `NoLeader` or `Timeout`, and the request is
-  removed from the batch, so that it is never applied.
+  (`proposals_in_doubt`), the response at the deadline is `Uncertain`. Otherwise it is `NoLeader` or `Timeout`, and the
+  request is removed from the batch, so that it is never applied.
 - A batch is not proposed once its requests are older than `REQUEST_MS`. Otherwise a node that was partitioned for a
   long time could propose writes that its clients have retried elsewhere, after the sessions that would detect the
   duplicates have expired. `housekeeping.py` retries its own commands from such a batch.
@@ -37,7 +37,7 @@ from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.requests import APPLY, COMMIT, LEADER, ClientRequest, SlowRequests
+from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_COMMIT, STAGE_LEADER, ClientRequest, SlowRequestLog
 from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
@@ -47,10 +47,10 @@ from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, REQUEST_M
 from danube_raft.wire.local import Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
 
-Done = Callable[[], None]
+OnApplied = Callable[[], None]
 """Callback for a command that this node proposed on its own behalf, called when the command is applied."""
 
-Expired = tuple[ClientRequest, DanubeRaftError]
+ExpiredRequest = tuple[ClientRequest, DanubeRaftError]
 
 RECORD_BYTES = 16
 """Added to a write's size for each record that it is expected to visit on every replica. As a result, fewer expensive
@@ -66,47 +66,56 @@ class Batch:
     """Commands that share a log entry, with their request sizes and waiters. A waiter is None after its response."""
 
     __slots__ = (
-        "commands", "deadline", "first_proposed_at", "in_doubt", "proposed_at", "seq", "since", "size", "sizes", "waiters",
+        "arrived_at",
+        "commands",
+        "deadline",
+        "first_proposed_at",
+        "proposals_in_doubt",
+        "proposed_at",
+        "seq",
+        "size",
+        "sizes",
+        "waiters",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.seq = 0
         self.commands: list[Command] = []
         self.sizes: list[int] = []
-        self.waiters: list[ClientRequest | Done | None] = []
+        self.waiters: list[ClientRequest | OnApplied | None] = []
         self.size = 0
         self.deadline = NEVER
-        self.since = 0
+        self.arrived_at = 0
         """Arrival time of the requests, taken at the end of their event-loop iteration."""
         self.first_proposed_at = NEVER
         """Time of the first proposal that was not rejected."""
         self.proposed_at = -1
-        self.in_doubt = 0
+        self.proposals_in_doubt = 0
         """Number of proposals that this node has not rejected. If positive, the batch may be in some node's log."""
 
 
-def found_in(machine: Machine, command: Command) -> Result:
+def cached_result(machine: Machine, command: Command) -> Result:
     """Return the cached session result of a write that an installed snapshot may contain, or Uncertain."""
     return machine.cached_result(command) or (Uncertain.code, machine.revision, (None,))
 
 
-def _is_over(batch: Batch, now: int) -> bool:
+def _is_too_old_to_propose(batch: Batch, now: int) -> bool:
     """Whether all requests of a batch are older than the longest possible timeout."""
-    return now - batch.since >= REQUEST_MS
+    return now - batch.arrived_at >= REQUEST_MS
 
 
 class BatchQueue:
     """The batches of this node, from the first request to the applied entry."""
 
-    def __init__(self, config: Config, slow: SlowRequests | None = None) -> None:
+    def __init__(self, config: Config, slow_log: SlowRequestLog | None = None) -> None:
         self._config = config
-        self._slow = SlowRequests(config) if slow is None else slow
-        self._open = Batch()
-        self._closed: list[Batch] = []
+        self._slow_log = SlowRequestLog(config) if slow_log is None else slow_log
+        self._open_batch = Batch()
+        self._closed_batches: list[Batch] = []
         self.pending: dict[int, Batch] = {}
         """Closed batches that are not applied yet, by seq."""
         self._next_seq = 1
-        self._leader_known = False
+        self._has_leader = False
         self._overloaded_until = 0
         self.check_at = NEVER
         """When to call `tick` next."""
@@ -114,7 +123,7 @@ class BatchQueue:
         self.waiting_bytes = 0
         self._quota = Quota(config, "{} commands are already pending; retry shortly", self)
         self._durations = Histogram()
-        self._took_ms: dict[int, int] = {}
+        self._latency_counts: dict[int, int] = {}
         """Command counts by latency in ms, not yet added to `_durations`."""
         self.failed_commands = 0
         """Number of client commands whose deadline passed before they were applied."""
@@ -127,33 +136,33 @@ class BatchQueue:
     @property
     def durations(self) -> Histogram:
         """Latency of commands, from arrival to response."""
-        while self._took_ms:
-            took_ms, count = self._took_ms.popitem()
-            self._durations.observe(took_ms * 1_000_000, count)
+        while self._latency_counts:
+            duration_ms, count = self._latency_counts.popitem()
+            self._durations.observe(duration_ms * 1_000_000, count)
         return self._durations
 
     def unapplied(self) -> list[Batch]:
         """Return all batches with pending commands, including the open batch."""
-        return [batch for batch in (*self.pending.values(), *self._closed, self._open) if batch.commands]
+        return [batch for batch in (*self.pending.values(), *self._closed_batches, self._open_batch) if batch.commands]
 
     def waiters(self) -> Iterator[ClientRequest]:
         """Yield the client requests of all pending commands."""
         for batch in self.unapplied():
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
-    def add(self, command: Command, size: int, waiter: ClientRequest | Done) -> None:
+    def add(self, command: Command, size: int, waiter: ClientRequest | OnApplied) -> None:
         """Add a command to the open batch. `size` is the size of its request in bytes. Raises Overloaded."""
-        config, batch = self._config, self._open
+        config, batch = self._config, self._open_batch
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
             deadline = waiter.deadline
             # Fast path: most puts need only these two comparisons.
             quota = self._quota
-            if self.waiting_commands >= quota.commands or self.waiting_bytes + size > quota.bytes:
+            if self.waiting_commands >= quota.share_commands or self.waiting_bytes + size > quota.share_bytes:
                 quota.check(waiter)
         if batch.size and batch.size + size > config.batch_max_bytes:
-            self._close()
-            batch = self._open
+            self._close_batch()
+            batch = self._open_batch
         batch.commands.append(command)
         batch.sizes.append(size)
         batch.waiters.append(waiter)
@@ -162,50 +171,50 @@ class BatchQueue:
         self.waiting_commands += 1
         self.waiting_bytes += size
 
-    def _close(self) -> None:
-        self._closed.append(self._open)
-        self._open = Batch()
+    def _close_batch(self) -> None:
+        self._closed_batches.append(self._open_batch)
+        self._open_batch = Batch()
 
     def flush(self, now: int) -> list[Propose]:
         """Close the open batch and return the new proposals in seq order."""
-        if self._open.commands:
-            self._close()
+        if self._open_batch.commands:
+            self._close_batch()
         proposals: list[Propose] = []
-        for batch in self._closed:
+        for batch in self._closed_batches:
             batch.seq = self._next_seq
-            batch.since = now
+            batch.arrived_at = now
             self._next_seq += 1
             self.pending[batch.seq] = batch
             self.check_at = min(self.check_at, batch.deadline)
-            if self._may_propose(now):
+            if self._can_propose(now):
                 proposals.append(self._propose(batch, now))
             else:
                 self.check_at = min(self.check_at, self._overloaded_until or NEVER)
-        self._closed.clear()
+        self._closed_batches.clear()
         return proposals
 
-    def _may_propose(self, now: int) -> bool:
-        return self._leader_known and now >= self._overloaded_until
+    def _can_propose(self, now: int) -> bool:
+        return self._has_leader and now >= self._overloaded_until
 
     def _propose(self, batch: Batch, now: int) -> Propose:
         batch.proposed_at = now
         batch.first_proposed_at = min(batch.first_proposed_at, now)
-        batch.in_doubt += 1
+        batch.proposals_in_doubt += 1
         self.check_at = min(self.check_at, now + self._config.propose_retry_ms)
         return Propose(batch.seq, pack_batch(batch.commands))
 
-    def leader_changed(self, known: bool, now: int) -> Iterator[Propose]:
+    def leader_changed(self, has_leader: bool, now: int) -> Iterator[Propose]:
         """Propose all pending batches again, because a new leader may lack the proposals sent to its predecessor."""
-        self._leader_known = known
-        yield from self._again(now)
+        self._has_leader = has_leader
+        yield from self._repropose_pending(now)
 
-    def _again(self, now: int) -> Iterator[Propose]:
-        if self._leader_known:
+    def _repropose_pending(self, now: int) -> Iterator[Propose]:
+        if self._has_leader:
             for batch in self.pending.values():
-                if not _is_over(batch, now):
+                if not _is_too_old_to_propose(batch, now):
                     yield self._propose(batch, now)
 
-    def rejected(self, seq: int, reason: str, by_other_node: bool, now: int) -> None:
+    def schedule_retry(self, seq: int, reason: str, by_other_node: bool, now: int) -> None:
         """Schedule the retry of a rejected proposal.
 
         If this node rejected it, the proposal is in no log. If another node did, a duplicate may still be in flight.
@@ -214,125 +223,127 @@ class BatchQueue:
         if batch is None:
             return
         if not by_other_node:
-            batch.in_doubt -= 1
-            assert batch.in_doubt >= 0, "a proposal is rejected at most once"
-        if not batch.in_doubt:
+            batch.proposals_in_doubt -= 1
+            assert batch.proposals_in_doubt >= 0, "a proposal is rejected at most once"
+        if not batch.proposals_in_doubt:
             batch.first_proposed_at = NEVER
         if reason == "overloaded":
             self._overloaded_until = now + self._config.retry_min_ms
         batch.proposed_at = now - self._config.propose_retry_ms + self._config.retry_min_ms
         self.check_at = min(self.check_at, now + self._config.retry_min_ms)
 
-    def applied(self, seq: int) -> Batch | None:
+    def pop_applied(self, seq: int) -> Batch | None:
         """Remove and return batch `seq`, whose entry is being applied. Returns None if it is no longer pending."""
         batch = self.pending.pop(seq, None)
         if batch is not None:
-            self._forget(len(batch.commands), batch.size)
+            self._release_quota(len(batch.commands), batch.size)
         return batch
 
-    def installed(self, seq: int, now: int) -> tuple[list[Batch], list[Propose]]:
+    def snapshot_installed(self, seq: int, now: int) -> tuple[list[Batch], list[Propose]]:
         """Handle an installed snapshot in which `seq` is the last batch of this boot epoch.
 
         Returns the batches up to `seq`, whose results this node did not see, and new proposals for the later batches,
         which may have been lost.
         """
-        over = [self.pending.pop(each) for each in sorted(self.pending) if each <= seq]
-        for batch in over:
-            self._forget(len(batch.commands), batch.size)
-        return over, list(self._again(now))
+        covered = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
+        for batch in covered:
+            self._release_quota(len(batch.commands), batch.size)
+        return covered, list(self._repropose_pending(now))
 
-    def answered(self, batches: list[Batch], committed_at: int, now: int) -> None:
+    def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
         """Record the latency of completed batches, and log their slow requests."""
         for batch in batches:
-            took_ms = now - batch.since
-            self._took_ms[took_ms] = self._took_ms.get(took_ms, 0) + len(batch.commands)
-            if took_ms < self._slow.limit_ms:
+            duration_ms = now - batch.arrived_at
+            self._latency_counts[duration_ms] = self._latency_counts.get(duration_ms, 0) + len(batch.commands)
+            if duration_ms < self._slow_log.threshold_ms:
                 continue
-            stages = ((LEADER, batch.first_proposed_at), (COMMIT, committed_at), (APPLY, now))
+            stages = ((STAGE_LEADER, batch.first_proposed_at), (STAGE_COMMIT, committed_at), (STAGE_APPLY, now))
             for command, waiter in zip(batch.commands, batch.waiters, strict=True):
                 if isinstance(waiter, ClientRequest):
-                    self._slow.completed(str(command[NAME]), batch.since, now, stages)
+                    self._slow_log.record(str(command[NAME]), batch.arrived_at, now, stages)
 
     def fence(self, seq: int, now: int) -> Iterator[Propose]:
         """Renumber and propose again the pending batches below `seq`, which can never be applied now that `seq` is."""
-        lower = [s for s in self.pending if s < seq]
-        for old in lower:
-            batch = self.pending.pop(old)
+        fenced_seqs = [batch_seq for batch_seq in self.pending if batch_seq < seq]
+        for old_seq in fenced_seqs:
+            batch = self.pending.pop(old_seq)
             batch.seq = self._next_seq
-            batch.in_doubt = 0
+            batch.proposals_in_doubt = 0
             self._next_seq += 1
             self.pending[batch.seq] = batch
-            if self._may_propose(now) and not _is_over(batch, now):
+            if self._can_propose(now) and not _is_too_old_to_propose(batch, now):
                 yield self._propose(batch, now)
 
-    def _forget(self, commands: int, size: int) -> None:
+    def _release_quota(self, commands: int, size: int) -> None:
         self.waiting_commands -= commands
         self.waiting_bytes -= size
-        self._quota.changed()
+        self._quota.invalidate()
         assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
 
     # ---------------------------------------------------------------- timers
 
-    def tick(self, now: int) -> tuple[list[Propose], list[Expired]]:
+    def tick(self, now: int) -> tuple[list[Propose], list[ExpiredRequest]]:
         """Return the proposals to retry, and the requests whose deadline has passed."""
         if now < self.check_at:
             return [], []
         self.check_at = NEVER
-        again: list[Propose] = []
-        expired: list[Expired] = []
+        retries: list[Propose] = []
+        expired: list[ExpiredRequest] = []
         for seq, batch in list(self.pending.items()):
             if now >= batch.deadline:
                 expired += self._expire(batch, now)
                 if not batch.commands:
                     del self.pending[seq]
                     continue
-            if _is_over(batch, now):
+            if _is_too_old_to_propose(batch, now):
                 del self.pending[seq]
-                self._forget(len(batch.commands), batch.size)
+                self._release_quota(len(batch.commands), batch.size)
                 continue
-            due = batch.proposed_at + self._config.propose_retry_ms
-            if self._leader_known and now >= due and self._may_propose(now):
-                again.append(self._propose(batch, now))
-            elif self._leader_known:
-                self.check_at = min(self.check_at, max(due, self._overloaded_until))
-            self.check_at = min(self.check_at, batch.deadline, batch.since + REQUEST_MS)
-        return again, expired
+            retry_at = batch.proposed_at + self._config.propose_retry_ms
+            if self._has_leader and now >= retry_at and self._can_propose(now):
+                retries.append(self._propose(batch, now))
+            elif self._has_leader:
+                self.check_at = min(self.check_at, max(retry_at, self._overloaded_until))
+            self.check_at = min(self.check_at, batch.deadline, batch.arrived_at + REQUEST_MS)
+        return retries, expired
 
-    def _expire(self, batch: Batch, now: int) -> list[Expired]:
-        waiting = [(place, waiter) for place, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)]
-        late = [place for place, waiter in waiting if waiter.deadline <= now]
-        found = [(waiter, self._verdict(batch)) for _, waiter in waiting if waiter.deadline <= now]
-        self.failed_commands += len(late)
-        if self._slow.is_slow(now - batch.since):
-            stages = ((LEADER, min(batch.first_proposed_at, now)), (COMMIT, now))
-            for place in late:
-                self._slow.completed(str(batch.commands[place][NAME]), batch.since, now, stages)
-        if batch.in_doubt:
-            for place in late:
-                batch.waiters[place] = None
+    def _expire(self, batch: Batch, now: int) -> list[ExpiredRequest]:
+        waiting = [
+            (position, waiter) for position, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)
+        ]
+        overdue = [position for position, waiter in waiting if waiter.deadline <= now]
+        expired = [(waiter, self._deadline_error(batch)) for _, waiter in waiting if waiter.deadline <= now]
+        self.failed_commands += len(overdue)
+        if self._slow_log.is_slow(now - batch.arrived_at):
+            stages = ((STAGE_LEADER, min(batch.first_proposed_at, now)), (STAGE_COMMIT, now))
+            for position in overdue:
+                self._slow_log.record(str(batch.commands[position][NAME]), batch.arrived_at, now, stages)
+        if batch.proposals_in_doubt:
+            for position in overdue:
+                batch.waiters[position] = None
         else:
-            self._take_out(batch, set(late))
+            self._remove_commands(batch, set(overdue))
         batch.deadline = min([waiter.deadline for _, waiter in waiting if waiter.deadline > now], default=NEVER)
-        return found
+        return expired
 
-    def _verdict(self, batch: Batch) -> DanubeRaftError:
-        if batch.in_doubt:
+    def _deadline_error(self, batch: Batch) -> DanubeRaftError:
+        if batch.proposals_in_doubt:
             return Uncertain("the deadline passed before the write was applied; it may still be applied")
-        if not self._leader_known:
+        if not self._has_leader:
             return NoLeader("timed out waiting for a leader; the write was not applied")
         return Timeout("timed out before the write could be proposed; it was not applied")
 
-    def _take_out(self, batch: Batch, places: set[int]) -> None:
-        gone = sum(batch.sizes[place] for place in places)
-        keep = [place for place in range(len(batch.commands)) if place not in places]
-        batch.commands = [batch.commands[place] for place in keep]
-        batch.sizes = [batch.sizes[place] for place in keep]
-        batch.waiters = [batch.waiters[place] for place in keep]
-        batch.size -= gone
-        self._forget(len(places), gone)
+    def _remove_commands(self, batch: Batch, positions: set[int]) -> None:
+        removed_bytes = sum(batch.sizes[position] for position in positions)
+        remaining = [position for position in range(len(batch.commands)) if position not in positions]
+        batch.commands = [batch.commands[position] for position in remaining]
+        batch.sizes = [batch.sizes[position] for position in remaining]
+        batch.waiters = [batch.waiters[position] for position in remaining]
+        batch.size -= removed_bytes
+        self._release_quota(len(positions), removed_bytes)
 
 
-def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any, ...]:
+def _limit_lease_page(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any, ...]:
     """Limit a page of leases to the IDs below 2^53 or 2^63 if it starts there, unless it is for the etcd process.
 
     Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
@@ -347,82 +358,85 @@ class WriteService(Service):
     """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
 
     def __init__(self, replica: Replica, access: Access, queue: ReadQueue) -> None:
-        self.messages = {ProposeRejected: self._rejected}
-        self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.reading_write)
-        self.batches = BatchQueue(replica.config, replica.slow)
+        self.messages = {ProposeRejected: self._on_proposal_rejected}
+        self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.write_with_reads)
+        self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
         self._access = access
         self._queue = queue
-        self._boot = (replica.identity.node_id, replica.identity.boot_epoch)
-        self._answered: list[Batch] = []
+        self._node_and_epoch = (replica.identity.node_id, replica.identity.boot_epoch)
+        self._completed_batches: list[Batch] = []
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Propose a client's write at the end of this event-loop iteration. Raises Overloaded."""
-        self.batches.add(self.command(request), request.size, request)
+        self.batches.add(self.build_command(request), request.size, request)
         self.wake()
 
-    def command(self, request: ClientRequest) -> Command:
+    def build_command(self, request: ClientRequest) -> Command:
         """Build the log command for a request."""
-        return self._access.command(request) if request.key else command_of(request.fields)
+        return self._access.build_command(request) if request.key else command_of(request.fields)
 
-    def reading_write(self, request: ClientRequest, now: int) -> None:
+    def write_with_reads(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may read as much as a range read, and may return far more data than it sends.
 
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
-        self._queue.quota.check(request, joins=False)
+        self._queue.quota.check(request, reserve=False)
         op, fields = request.fields[OP], request.fields
         records = estimate_visited_records(self._replica.machine.history, *fields[ARGS:]) if op == "txn" else None
         if records is not None or op == "lease_list":
             request = request._replace(size=request.size + RECORD_BYTES * max(records or 0, RECORDS_MIN))
-        self.write(request._replace(then=self._answer_in_turn), now)
+        self.write(request._replace(on_success=self._respond_within_budget), now)
 
-    def _answer_in_turn(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
+    def _respond_within_budget(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
         """Respond, passing a large response through the read queue.
 
         Encoding a thousand large responses in one iteration could exhaust memory.
         """
         if request.fields[OP] == "lease_list":
-            result = (_page_of_leases(request, result[0]),)
+            result = (_limit_lease_page(request, result[0]),)
         size = nested_bytes(result)
 
-        def answer(request: ClientRequest, now: int) -> None:  # noqa: ARG001
+        def respond(request: ClientRequest, now: int) -> None:  # noqa: ARG001
             self._queue.spend(0, size)
             self._replica.replies.add(
                 request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, result, request
             )
 
         if size > LARGE_BYTES:
-            self._queue.add(request, answer)
+            self._queue.add(request, respond)
         else:
-            answer(request, 0)
+            respond(request, 0)
 
-    def propose(self, op: str, *arguments: Any, done: Done = lambda: None) -> None:
-        """Propose a command on this node's own behalf at the end of this iteration. Calls `done` once it is applied."""
-        self.propose_command((op, NO_SESSION, 0, 0, *arguments), done)
+    def propose(self, op: str, *arguments: Any, on_applied: OnApplied = lambda: None) -> None:
+        """Propose a command on this node's own behalf at the end of this iteration.
 
-    def propose_command(self, command: Command, done: Done) -> None:
+        Calls `on_applied` once it is applied.
+        """
+        self.propose_command((op, NO_SESSION, 0, 0, *arguments), on_applied)
+
+    def propose_command(self, command: Command, on_applied: OnApplied) -> None:
         """Like `propose`, for a complete command of any session."""
-        self.batches.add(command, len(codec.pack(command)), done)
+        self.batches.add(command, len(codec.pack(command)), on_applied)
         self.wake()
 
     def tick(self, now: int) -> None:
         """Propose this iteration's batch, retry lost proposals, and fail overdue requests."""
-        proposals, replica = self.batches, self._replica
-        replica.send(*proposals.flush(now))
-        if now >= proposals.check_at:
-            again, expired = proposals.tick(now)
-            replica.send(*again)
+        batches, replica = self.batches, self._replica
+        replica.send(*batches.flush(now))
+        if now >= batches.check_at:
+            retries, expired = batches.tick(now)
+            replica.send(*retries)
             for request, error in expired:
-                replica.refuse(request, error)
-        self.wake(proposals.check_at)
+                replica.reject(request, error)
+        self.wake(batches.check_at)
 
     def role_changed(self, now: int) -> None:
         self._replica.send(*self.batches.leader_changed(self._replica.role.leader_id != 0, now))
         self.wake(self.batches.check_at)
 
-    def _rejected(self, message: ProposeRejected, now: int) -> None:
-        self.batches.rejected(message.seq, message.reason, message.by_other_node, now)
+    def _on_proposal_rejected(self, message: ProposeRejected, now: int) -> None:
+        self.batches.schedule_retry(message.seq, message.reason, message.by_other_node, now)
         self.wake(self.batches.check_at)
 
     # ---------------------------------------------------------------- applying
@@ -435,36 +449,36 @@ class WriteService(Service):
         """
         machine = self._replica.machine
         node_id, boot_epoch, seq = entry.origin
-        if (node_id, boot_epoch) != self._boot:
+        if (node_id, boot_epoch) != self._node_and_epoch:
             machine.apply(entry)
-            if node_id == self._boot[0]:
-                self._check_boot()
+            if node_id == self._node_and_epoch[0]:
+                self._check_boot_epoch()
             return
-        batch = self.batches.applied(seq)
+        batch = self.batches.pop_applied(seq)
         results = machine.apply(entry, None if batch is None else batch.commands)
         if batch is None:
-            self._check_boot()
+            self._check_boot_epoch()
         else:
             assert results is not None, "a pending batch has not been applied before"
-            self._answer(batch, results)
-            self._answered.append(batch)
+            self._respond_to_batch(batch, results)
+            self._completed_batches.append(batch)
         if self.batches.pending:
             self._replica.send(*self.batches.fence(seq, now))
 
-    def all_applied(self, committed_at: int, now: int) -> None:
+    def record_latencies(self, committed_at: int, now: int) -> None:
         """Record latencies after all entries of a message have been applied."""
-        if self._answered:
-            self.batches.answered(self._answered, committed_at, now)
-            self._answered.clear()
+        if self._completed_batches:
+            self.batches.record_latencies(self._completed_batches, committed_at, now)
+            self._completed_batches.clear()
 
-    def _answer(self, batch: Batch, results: Sequence[Result]) -> None:
+    def _respond_to_batch(self, batch: Batch, results: Sequence[Result]) -> None:
         add = self._replica.replies.add
         for waiter, (status, revision, result) in zip(batch.waiters, results, strict=True):
             if isinstance(waiter, ClientRequest):
                 if status != STATUS_OK:
                     result = error_message(status, *result), *result
-                elif waiter.then is not None:
-                    waiter.then(waiter, revision, result)
+                elif waiter.on_success is not None:
+                    waiter.on_success(waiter, revision, result)
                     continue
                 add(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result, waiter)
             elif waiter is not None:
@@ -472,27 +486,27 @@ class WriteService(Service):
 
     def state_replaced(self, now: int) -> None:
         """Respond to the batches that the new state covers, using the results cached in their sessions."""
-        self._check_boot()
+        self._check_boot_epoch()
         machine = self._replica.machine
-        boot_epoch, seq = machine.origins.get(self._boot[0], (0, 0))
-        if boot_epoch == self._boot[1]:
-            over, again = self.batches.installed(seq, now)
-            for batch in over:
-                self._answer(batch, [found_in(machine, command) for command in batch.commands])
-            self._replica.send(*again)
+        boot_epoch, seq = machine.origins.get(self._node_and_epoch[0], (0, 0))
+        if boot_epoch == self._node_and_epoch[1]:
+            covered, retries = self.batches.snapshot_installed(seq, now)
+            for batch in covered:
+                self._respond_to_batch(batch, [cached_result(machine, command) for command in batch.commands])
+            self._replica.send(*retries)
 
-    def _check_boot(self) -> None:
+    def _check_boot_epoch(self) -> None:
         """Raise PromisesLost if the state has a batch from this node that is newer than any this process created.
 
         `boot_epoch.json` counts the node's starts, and replicas use that number to distinguish batches. If the file is
         a stale copy, they would discard this process's batches as duplicates. The applied batches are in the log or in
         a snapshot, so the node detects the problem before it creates its first batch.
         """
-        applied = self._replica.machine.origins.get(self._boot[0], (0, 0))
-        if applied > (self._boot[1], self.batches.last_seq):
+        last_applied = self._replica.machine.origins.get(self._node_and_epoch[0], (0, 0))
+        if last_applied > (self._node_and_epoch[1], self.batches.last_seq):
             raise PromisesLost(
-                f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._boot[1]}, but a batch from boot epoch "
-                f"{applied[0]} is already applied"
+                f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._node_and_epoch[1]}, but "
+                f"a batch from boot epoch {last_applied[0]} is already applied"
             )
 
     def report(self) -> KvStatus:

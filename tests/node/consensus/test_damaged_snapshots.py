@@ -235,7 +235,7 @@ def test_while_a_snapshot_is_being_made_none_is_checked(tmp_path):
     """The child that takes a snapshot deletes older ones based on what was known when it started."""
     node = grown(tmp_path, 10, 20)
     node.commit(*puts(21, 25))
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     spoil(next(tmp_path.glob("*-*20.snap")))
     assert check(node, 20) == []

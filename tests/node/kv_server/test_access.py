@@ -376,18 +376,18 @@ def test_without_keys_everybody_is_admin(tmp_path):
 
 def test_the_client_port_learns_which_keys_are_known(node):
     key = node.add("viewer")
-    assert node.kv.knows(key)
-    assert node.kv.knows(ADMIN)
-    assert not node.kv.knows("s" * 40)
+    assert node.kv.should_accept_key(key)
+    assert node.kv.should_accept_key(ADMIN)
+    assert not node.kv.should_accept_key("s" * 40)
     node.write("user_key_remove", "viewer", "host")
-    assert not node.kv.knows(key)
+    assert not node.kv.should_accept_key(key)
 
 
 def test_a_node_that_has_not_caught_up_refuses_nobody_for_good(tmp_path):
     """The node may not have applied the addition of the access key yet."""
     KeyedKv(tmp_path)
     behind = SteppedKv(tmp_path, keys=NODE_KEYS)
-    assert behind.kv.knows("s" * 40)
+    assert behind.kv.should_accept_key("s" * 40)
     behind.ask("get", 1, "/a", key="s" * 40)
     assert statuses(behind, 1) == [errors.NoLeader.code]
 

@@ -25,7 +25,7 @@ def put(batches, number, deadline=5_000, size=10, client=b"client"):
 
 def led(config=CONFIG):
     batches = BatchQueue(config)
-    assert list(batches.leader_changed(known=True, now=0)) == []
+    assert list(batches.leader_changed(has_leader=True, now=0)) == []
     return batches
 
 
@@ -64,8 +64,8 @@ def test_a_new_leader_gets_everything_that_waits():
     list(batches.flush(0))
     put(batches, 2)
     list(batches.flush(1))
-    assert list(batches.leader_changed(known=False, now=2)) == []
-    assert [p.seq for p in batches.leader_changed(known=True, now=3)] == [1, 2]
+    assert list(batches.leader_changed(has_leader=False, now=2)) == []
+    assert [p.seq for p in batches.leader_changed(has_leader=True, now=3)] == [1, 2]
 
 
 def test_a_batch_below_an_applied_one_gets_a_new_seq():
@@ -75,11 +75,11 @@ def test_a_batch_below_an_applied_one_gets_a_new_seq():
     (first,) = batches.flush(0)
     put(batches, 2)
     list(batches.flush(0))
-    assert batches.applied(2) is not None
+    assert batches.pop_applied(2) is not None
     (again,) = batches.fence(2, 1)
     assert (again.seq, again.payload) == (3, first.payload)
-    assert batches.applied(1) is None
-    batch = batches.applied(3)
+    assert batches.pop_applied(1) is None
+    batch = batches.pop_applied(3)
     assert batch is not None
     assert batches.waiting_commands == batches.waiting_bytes == 0
 
@@ -92,9 +92,9 @@ def test_without_a_leader_a_request_waits_and_is_then_surely_not_applied():
     again, expired = batches.tick(100)
     assert not again
     assert [(waiter, type(error)) for waiter, error in expired] == [(early, NoLeader)]
-    (propose,) = batches.leader_changed(known=True, now=200)
+    (propose,) = batches.leader_changed(has_leader=True, now=200)
     assert propose.payload == payload("put", "/k2", b"v" * 10), "the expired one is not in the batch any more"
-    batch = batches.applied(propose.seq)
+    batch = batches.pop_applied(propose.seq)
     assert batch.waiters == [late]
 
 
@@ -106,7 +106,7 @@ def test_what_may_be_in_a_log_is_uncertain_at_its_deadline_and_stays_in_its_batc
     assert [(w, type(error)) for w, error in expired] == [(waiter, Uncertain)]
     (again,) = batches.tick(600)[0]
     assert again == propose
-    batch = batches.applied(1)
+    batch = batches.pop_applied(1)
     assert batch.waiters == [None]
 
 
@@ -114,11 +114,11 @@ def test_a_refused_proposal_never_left():
     batches = led()
     waiter = put(batches, 1, deadline=100)
     (propose,) = batches.flush(0)
-    batches.rejected(propose.seq, "overloaded", False, 10)
+    batches.schedule_retry(propose.seq, "overloaded", False, 10)
     assert batches.tick(10 + CONFIG.retry_min_ms - 1) == ([], [])
     (again,) = batches.tick(10 + CONFIG.retry_min_ms)[0]
     assert again == propose
-    batches.rejected(propose.seq, "overloaded", False, 70)
+    batches.schedule_retry(propose.seq, "overloaded", False, 70)
     _, expired = batches.tick(100)
     assert [(w, type(error)) for w, error in expired] == [(waiter, Timeout)]
     assert batches.waiting_commands == 0
@@ -131,7 +131,7 @@ def test_what_another_node_refused_may_have_a_copy_that_it_did_not():
     put(batches, 1, deadline=2_000)
     list(batches.flush(0))
     for now in (10, 11):
-        batches.rejected(1, "not-leader", True, now)
+        batches.schedule_retry(1, "not-leader", True, now)
     (again,) = batches.tick(11 + CONFIG.retry_min_ms)[0]
     assert again.seq == 1
     _, expired = batches.tick(2_000)
@@ -143,7 +143,7 @@ def test_one_refusal_does_not_undo_an_earlier_proposal():
     put(batches, 1, deadline=2_000)
     list(batches.flush(0))
     batches.tick(500)
-    batches.rejected(1, "not-leader", False, 501)
+    batches.schedule_retry(1, "not-leader", False, 501)
     _, expired = batches.tick(2_000)
     assert [type(error) for _, error in expired] == [Uncertain]
 
@@ -155,7 +155,7 @@ def test_a_full_queue_refuses_and_frees_again():
     with pytest.raises(Overloaded, match="2 commands"):
         put(batches, 3, client=b"1")
     list(batches.flush(0))
-    batches.applied(1)
+    batches.pop_applied(1)
     put(batches, 3, client=b"3")
 
 
@@ -170,7 +170,7 @@ def test_one_client_gets_a_quarter_of_the_queue():
     list(batches.flush(0))
     with pytest.raises(Overloaded, match="12 commands"):
         put(batches, 9, client=b"1")
-    batches.applied(1)
+    batches.pop_applied(1)
     put(batches, 3)
 
 
@@ -200,10 +200,10 @@ def test_nothing_is_proposed_again_when_its_clients_have_long_repeated_it_elsewh
     batches = led()
     put(batches, 1)
     list(batches.flush(0))
-    list(batches.leader_changed(known=False, now=1_000))
+    list(batches.leader_changed(has_leader=False, now=1_000))
     assert len(batches.tick(5_000)[1]) == 1
-    assert [p.seq for p in batches.leader_changed(known=True, now=REQUEST_MS - 1)] == [1]
-    assert list(batches.leader_changed(known=True, now=REQUEST_MS)) == []
+    assert [p.seq for p in batches.leader_changed(has_leader=True, now=REQUEST_MS - 1)] == [1]
+    assert list(batches.leader_changed(has_leader=True, now=REQUEST_MS)) == []
     assert batches.tick(REQUEST_MS) == ([], [])
     assert (batches.waiting_commands, batches.waiting_bytes) == (0, 0)
     assert batches.check_at == NEVER
@@ -215,5 +215,5 @@ def test_an_old_batch_that_is_fenced_is_not_proposed_under_its_new_seq():
     list(batches.flush(0))
     put(batches, 2, deadline=REQUEST_MS + 5_000)
     list(batches.flush(REQUEST_MS - 1))
-    assert batches.applied(2) is not None
+    assert batches.pop_applied(2) is not None
     assert list(batches.fence(2, REQUEST_MS)) == []

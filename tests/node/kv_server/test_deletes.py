@@ -13,8 +13,8 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
-from danube_raft.node.kv_server.deletes import FEW, PIECES, Pieces
-from danube_raft.node.kv_server.service import Pace
+from danube_raft.node.kv_server.deletes import CHUNK_DIVISOR, SMALL_DELETE_KEYS, DeleteChunks
+from danube_raft.node.kv_server.service import Pacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch
@@ -98,7 +98,7 @@ def listen(node):
 
 def test_large_requests_wait_for_one_another():
     """Fifty of them in one entry would block other writes as long as a single delete of fifty times the size."""
-    node = SteppedNode(replace(Config(), delete_max_keys=40 * PIECES))
+    node = SteppedNode(replace(Config(), delete_max_keys=40 * CHUNK_DIVISOR))
     lease = node.ask("lease_grant", 60_000)[2]
     for group in range(4):
         fill(node, 20, f"/{group}/")
@@ -149,7 +149,7 @@ def test_without_room_for_a_session_a_delete_is_applied_as_a_whole(node, monkeyp
 def test_a_client_that_uses_the_session_of_the_pieces_does_no_harm(node):
     """A client could compute the ID of the chunks' session."""
     fill(node)
-    session = Pieces(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
+    session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
     node.ask("put", "/x", b"", client_id=session, serial=1)
     node.ask("txn", (), (("get", "/x"),), (), client_id=session, serial=2)
     assert node.ask("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
@@ -200,7 +200,7 @@ def test_at_its_deadline_a_request_says_how_far_it_is(node):
         f"the delete was interrupted after at least {answer[8]} keys because the deadline passed"
     )
     assert 0 < answer[8] <= MANY - left < MANY
-    node.advance(Pace.PAUSE_MAX_MS)
+    node.advance(Pacer.PAUSE_MAX_MS)
     assert node.ask("delete_prefix", "/many/")[::2] == (0, left)
 
 
@@ -296,7 +296,7 @@ def test_a_node_that_does_not_know_the_keys_yet_returns_the_total(cluster):
     for number in range(MANY):
         assert cluster.ask(leader, "put", f"/late/{number:03}", b"")[0] == 0
     first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
-    while len(leader.machine.history.records) > MANY + 2 * FEW:
+    while len(leader.machine.history.records) > MANY + 2 * SMALL_DELETE_KEYS:
         cluster.step()
     late.kv.receive(
         CLIENTS,

@@ -14,9 +14,9 @@ from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.kv_server.digests import DIGEST_CHILD, DigestService, hash_state
-from danube_raft.node.kv_server.level_raiser import NEW_MS
+from danube_raft.node.kv_server.level_raiser import NEW_CLUSTER_MS
 from danube_raft.node.system.forked_job import JobFailure, SlicedJob
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
@@ -134,11 +134,11 @@ def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
 
 def test_a_digest_runs_while_a_snapshot_is_written(tmp_path):
     node = serving(tmp_path)
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     node.commit(digest(2))
     node.advance(20)
-    assert node.kv.snapshots.busy
+    assert node.kv.snapshots.is_busy
     assert [command[:2] for command in proposed(node)] == [("digest_report", 2)]
 
 
@@ -218,7 +218,7 @@ def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
     node.advance(1_000)
     assert ("digest",) in proposed(node)
     old = serving(tmp_path / "old", replace(CONFIG, digest_ms=600_000))
-    old.commit(batch(2, b"")._replace(stamp_ms=NEW_MS))
+    old.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
     old.hear(LEADER)
     old.advance(100_000)
     assert proposed(old) == []
@@ -252,7 +252,7 @@ def test_one_that_an_operator_asked_for_counts(tmp_path):
 
 def test_never_is_a_time_too(tmp_path):
     node = serving(tmp_path)
-    node.commit(batch(2, b"")._replace(stamp_ms=NEW_MS))
+    node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
     node.hear(LEADER)
     node.advance(10_000_000)
     assert proposed(node) == []
@@ -285,7 +285,7 @@ def test_the_leader_raises_the_feature_level_once_all_members_support_it(tmp_pat
 
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 2)
     node = serving(tmp_path)
-    node.machine.cluster_ms = NEW_MS
+    node.machine.cluster_ms = NEW_CLUSTER_MS
     for index, role, level_of_node_3 in ((2, FOLLOWER, 2), (6, LEADER, 1), (10, LEADER, 2)):
         node.hear(role)
         node.commit(digest(index))
@@ -447,7 +447,7 @@ def test_a_node_without_a_state_sends_clients_elsewhere_until_it_has_loaded_one(
     node.hear(local.SnapshotInstalled(14, 1))
     assert node.take(local.Applied) == [local.Applied(14)]
     assert whole(node.machine) == whole(right)
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 14))
+    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 14))
     node.ask("get", 10, "/k2", consistency="stale")
     assert node.replies(10)[0][0] == STATUS_OK
 

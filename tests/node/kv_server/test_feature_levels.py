@@ -13,7 +13,7 @@ from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.handler import Credentials, pack_caller
-from danube_raft.node.kv_server.level_raiser import FOLLOWER_RAISE_MS, NEW_MS, READY_WAIT_MS
+from danube_raft.node.kv_server.level_raiser import FOLLOWER_RAISE_MS, NEW_CLUSTER_MS, READY_WAIT_MS
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME, unpack_batch
@@ -116,7 +116,7 @@ def test_node_is_ready_at_the_level_of_an_older_member(tmp_path):
         lambda node: node.report_digest({2: 1}),
         lambda node: node.write("put", HOLD_FEATURE_LEVEL_KEY, b"1"),
         lambda node: node.write("put", "/danube-raft/counters/wait", b"1"),
-        lambda node: node.commit(batch(2, b"")._replace(stamp_ms=NEW_MS)),
+        lambda node: node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS)),
     ],
     ids=["member of 0.1.0", "held", "keys in the way", "rolling upgrade"],
 )

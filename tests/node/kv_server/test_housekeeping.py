@@ -10,7 +10,7 @@ from stepped_kv import SteppedKv, batch
 from danube_raft.config import Config
 from danube_raft.kv import history
 from danube_raft.node.kv_server import memory
-from danube_raft.node.kv_server.housekeeping import DUE_MS
+from danube_raft.node.kv_server.housekeeping import CHECK_DELAY_MS
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import NAME
@@ -64,13 +64,13 @@ def test_compactions_follow_one_another_until_the_history_fits(monkeypatch):
     node = SteppedNode(replace(Config(), history_max_events=10))
     for number in range(40):
         node.ask("put", f"/k{number}", b"")
-    node.advance(DUE_MS)
+    node.advance(CHECK_DELAY_MS)
     assert len(node.machine.history.events) <= 12
 
 
 def test_a_follower_releases_memory_once_after_its_state_has_shrunk(tmp_path, monkeypatch):
     trims = []
-    monkeypatch.setattr(memory, "MIN_BYTES", 10_000)
+    monkeypatch.setattr(memory, "RELEASE_MIN_BYTES", 10_000)
     monkeypatch.setattr(memory, "_malloc_trim", trims.append)
     node = SteppedKv(tmp_path)
     node.hear(local.LoadSnapshot(0, 0))
@@ -78,11 +78,11 @@ def test_a_follower_releases_memory_once_after_its_state_has_shrunk(tmp_path, mo
     records = node.machine.history.records
     full_bytes = getsizeof(records)
     node.commit(batch(201, payload("delete_prefix", "/k")))
-    node.advance(DUE_MS)
+    node.advance(CHECK_DELAY_MS)
     assert not trims, "the history still holds the records"
     node.commit(batch(202, payload("compact", node.machine.revision)))
-    node.advance(DUE_MS)
+    node.advance(CHECK_DELAY_MS)
     assert getsizeof(records) < full_bytes / 10
     node.commit(batch(203, payload("put", "/k", b"")))
-    node.advance(DUE_MS)
+    node.advance(CHECK_DELAY_MS)
     assert len(trims) == 1

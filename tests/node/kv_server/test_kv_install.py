@@ -10,7 +10,7 @@ from stepped_kv import SteppedKv, batch, planted, put, puts, state
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
-from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.wire import local
@@ -213,7 +213,7 @@ def test_a_node_catches_up_by_a_snapshot(tmp_path):
     """It may cover everything that the leader had committed."""
     node = SteppedKv(tmp_path)
     node.hear(local.LoadSnapshot(0, 0), local.Role("follower", 1, 9, 0, 0, 0))
-    node.hear(local.ReadReady(FIRST_ROUND, 20))
+    node.hear(local.ReadReady(FIRST_ROUND_ID, 20))
     assert not node.kv.ready
     install(node, leader(tmp_path, *puts(1, 20)))
     assert node.kv.ready
@@ -225,7 +225,7 @@ def test_a_node_catches_up_by_a_snapshot(tmp_path):
 def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
     """The log no longer reaches back to its state."""
     node = follower(tmp_path)
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     (asked,) = node.take(local.GetChain)
     install(node, leader(tmp_path, *puts(1, 20)))
@@ -242,7 +242,7 @@ def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
 def test_a_given_up_snapshot_takes_nothing_of_the_leaders_with_it(tmp_path):
     """Both may be of the same entry, and have the same name."""
     node = follower(tmp_path)
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     install(node, leader(tmp_path, *puts(1, 5)))
     node.advance(100)

@@ -11,7 +11,7 @@ from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.kv_server.handler import PROGRESS_NS
 from danube_raft.node.kv_server.writes import RECORD_BYTES, RECORDS_MIN
 from danube_raft.wire import local
@@ -34,7 +34,7 @@ def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node,
     """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
     node.hear(FOLLOWER)
     node.ask("get", 1, "/k", consistency=level)
-    node.hear(local.ReadReady(FIRST_ROUND, 2))
+    node.hear(local.ReadReady(FIRST_ROUND_ID, 2))
     node.commit(NOOP)
     assert not node.kv.ready
     assert node.peek(OpenPort) == []
@@ -65,16 +65,16 @@ def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node)
     assert node.take(local.ReadIndex) == []
     node.hear(FOLLOWER)
     assert len(node.take(local.ReadIndex)) == 1
-    node.hear(local.ReadReady(FIRST_ROUND, -1))
+    node.hear(local.ReadReady(FIRST_ROUND_ID, -1))
     for _ in ("no leader has confirmed it", "the reply was lost"):
         node.now = node.kv.next_timer()
         node.tick()
         assert len(node.take(local.ReadIndex)) == 1
-    node.hear(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND, -1))
+    node.hear(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND_ID, -1))
     node.now += 1_000
     node.tick()
     assert node.take(local.ReadIndex) == []
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 1))
+    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 1))
     assert not node.kv.ready
     node.commit(NOOP)
     assert node.kv.ready
@@ -119,7 +119,7 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
 
     Excess messages stay with the sender.
     """
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
+    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
     arrived = [FromClient(ENVELOPE, pack_request("get", number, "/k")) for number in (1, 2)]
     node.kv.postpone(lambda: (arrived.pop(0),) if arrived else None)
     assert not arrived
@@ -136,7 +136,7 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
 
 def test_few_writes_that_read_much_share_an_entry(node):
     """An entry is applied without interruption on every replica."""
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
+    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
     room = node.kv.replica.config.batch_max_bytes
     for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
         for number in range(2 * room // (RECORD_BYTES * RECORDS_MIN)):

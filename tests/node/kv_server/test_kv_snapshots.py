@@ -22,7 +22,7 @@ from stepped_kv import (
 
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.system.forked_job import JobFailure
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.snapshot_file import MAGIC
@@ -157,7 +157,7 @@ def test_reads_are_refused_until_a_snapshot_is_loaded_and_caught_up_with(tmp_pat
     node = SteppedKv(tmp_path, boot_epoch=2)
     node.ask("get", 1, "/k0")
     node.hear(local.LoadSnapshot(10, 1), FOLLOWER)
-    node.hear(local.ReadReady(FIRST_ROUND, 11))
+    node.hear(local.ReadReady(FIRST_ROUND_ID, 11))
     node.ask("get", 2, "/k0")
     assert [node.replies(number)[0][0] for number in (1, 2)] == [NoLeader.code] * 2
     node.commit(put(11, "/k0", b"new"))
@@ -226,7 +226,7 @@ def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
 
 def test_nothing_is_made_of_a_state_that_is_in_a_snapshot(tmp_path):
     node = grown(tmp_path, 10)
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     assert node.take(local.GetChain) == []
     assert node.kv.next_timer() > node.now
@@ -345,7 +345,7 @@ def test_closing_gives_up_what_is_being_made(tmp_path):
     node = SteppedKv(tmp_path)
     node.hear(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 2))
-    node.kv.snapshots.request(node.now)
+    node.kv.snapshots.request_snapshot(node.now)
     node.tick()
     job = node.kv.snapshots._worker._job
     node.kv.close()

@@ -5,7 +5,7 @@ from payloads import payload
 from stepped_kv import FOLLOWER, SteppedKv, batch
 
 from danube_raft.errors import NoLeader
-from danube_raft.node.kv_server.admission import LEAVE_MS
+from danube_raft.node.kv_server.admission import SHUTDOWN_WAIT_MS
 from danube_raft.wire import local
 
 ME = 1
@@ -66,7 +66,7 @@ def test_it_does_not_wait_for_ever(node):
     node.hear(LEADER)
     assert not leaves(node)
     node.hear(local.TransferLeadershipReply(started=True))
-    node.advance(LEAVE_MS - 1)
+    node.advance(SHUTDOWN_WAIT_MS - 1)
     assert not leaves(node)
     assert node.kv.next_timer() == node.now + 1
     node.advance(1)

@@ -3,7 +3,7 @@
 from stepped_kv import SteppedKv
 
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.kv_server.admin import AGAIN_MS, CHANGE_MS
+from danube_raft.node.kv_server.admin import CHANGE_TIMEOUT_MS, QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
 
 
@@ -12,8 +12,8 @@ def test_query_is_resent_but_change_is_not(tmp_path):
     node.serve()
     node.ask("members", 1)
     node.ask("change_members", 2, "remove", "a:1")
-    for _ in range(1 + CHANGE_MS // AGAIN_MS):
-        node.advance(AGAIN_MS)
+    for _ in range(1 + CHANGE_TIMEOUT_MS // QUERY_RETRY_MS):
+        node.advance(QUERY_RETRY_MS)
     sent = [request.request[0] for request in node.take(LeaderRequest)]
     assert (sent.count("change_members"), sent.count("members") > 1) == (1, True)
     assert node.replies(2)[0][0] == Uncertain.code

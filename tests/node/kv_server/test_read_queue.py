@@ -26,9 +26,9 @@ def body(node, envelope, *requests):
 
 
 def turns_until_quiet(node):
-    before = node.kv.replica.turns
+    before = node.kv.replica.iterations
     node.settle()
-    return node.kv.replica.turns - before
+    return node.kv.replica.iterations - before
 
 
 def test_rejected_transactions_use_up_the_budget_of_an_iteration(tmp_path):

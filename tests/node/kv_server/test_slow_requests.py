@@ -92,7 +92,7 @@ def test_a_write_without_a_leader_says_so_at_its_deadline(lines):
     node.send("put", "/k", b"v", timeout_ms=2_000)
     node.settle()
     node.advance(2_000)
-    assert lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader that takes it"]
+    assert lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader to accept the proposal"]
 
 
 def test_an_uncertain_write_is_said_once_at_its_deadline(lines):
@@ -115,7 +115,7 @@ def test_a_session_read_waits_for_the_revision(lines):
     node.settle()
     node.advance(1_300)
     node.ask("put", "/k", b"v")
-    assert lines == ["slow request: get took 1300 ms, 1300 ms of it waiting for the revision that its client has seen"]
+    assert lines == ["slow request: get took 1300 ms, 1300 ms of it waiting for the last revision seen by the client"]
 
 
 def test_many_are_a_few_lines_and_a_number(lines):
@@ -133,12 +133,12 @@ def test_many_are_a_few_lines_and_a_number(lines):
 
 def test_a_write_that_is_refused_again_and_again_waits_for_a_leader_that_takes_it(lines):
     batches = BatchQueue(CONFIG)
-    list(batches.leader_changed(known=True, now=0))
+    list(batches.leader_changed(has_leader=True, now=0))
     batches.add(command("put", "/k", b"v"), 10, ClientRequest((1, "put", 1), (), 10, 2_000))
     list(batches.flush(0))
-    batches.rejected(1, "overloaded", False, 1)
+    batches.schedule_retry(1, "overloaded", False, 1)
     batches.tick(2_000)
-    assert lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader that takes it"]
+    assert lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader to accept the proposal"]
 
 
 def reader(directory):

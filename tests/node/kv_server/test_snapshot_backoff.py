@@ -8,17 +8,17 @@ from stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 from danube_raft.config import Config
 from danube_raft.node.kv_server.snapshot_scheduler import (
+    BACKOFF_FACTOR,
     BACKOFF_MIN_MS,
-    GUESS_MIN_MS,
-    SHARE,
+    ESTIMATE_MIN_MS,
     backoff_ms,
-    guessed_ms,
+    estimate_duration_ms,
 )
 from danube_raft.wire import local
 
 MOST_MS = 30_000
 FEW = replace(Config(), snapshot_log_bytes=1_000, snapshot_backoff_max_ms=MOST_MS, snapshot_max_ms=30_000)
-FIRST_MS = max(SHARE * GUESS_MIN_MS, BACKOFF_MIN_MS)
+FIRST_MS = max(BACKOFF_FACTOR * ESTIMATE_MIN_MS, BACKOFF_MIN_MS)
 """The backoff after the start of a node with hardly any state."""
 
 
@@ -51,7 +51,7 @@ def due_at(node):
 
 @pytest.mark.parametrize(
     ("took_ms", "rest_ms"),
-    [(20, BACKOFF_MIN_MS), (3_000, 3_000 * SHARE), (20_000, MOST_MS)],
+    [(20, BACKOFF_MIN_MS), (3_000, 3_000 * BACKOFF_FACTOR), (20_000, MOST_MS)],
     ids=["small", "middling", "large"],
 )
 def test_the_rest_is_in_proportion_to_what_the_last_one_took(node, took_ms, rest_ms):
@@ -71,7 +71,7 @@ def test_before_the_first_the_rest_goes_by_the_size_of_the_state(node):
 
 
 def test_a_node_with_much_state_rests_as_long_as_it_may_before_its_first():
-    assert backoff_ms(guessed_ms(1 << 30), MOST_MS) == MOST_MS
+    assert backoff_ms(estimate_duration_ms(1 << 30), MOST_MS) == MOST_MS
 
 
 def test_the_rest_grows_again_when_one_took_longer(node):
@@ -82,7 +82,7 @@ def test_the_rest_grows_again_when_one_took_longer(node):
     due_at(node)
     began = taken(node, 1_500)
     node.commit(*puts(61, 140))
-    assert due_at(node) == began + 1_500 * SHARE
+    assert due_at(node) == began + 1_500 * BACKOFF_FACTOR
 
 
 @pytest.mark.parametrize("goes_on", [False, True], ids=["quiet", "under load"])

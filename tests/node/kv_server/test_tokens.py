@@ -32,7 +32,7 @@ def account(node):
 
 def sender(node, credentials, key=None):
     envelope = ENVELOPE[0], pack_caller(credentials.pack()), b""
-    return node.kv.access.sender(envelope, node.kv.replica.identity.key if key is None else key)
+    return node.kv.access.resolve_sender(envelope, node.kv.replica.identity.key if key is None else key)
 
 
 def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node):
@@ -64,11 +64,11 @@ def test_only_the_node_itself_may_present_credentials_of_others(node):
 def test_a_token_is_bound_to_the_cluster_and_survives_the_rotation_of_its_key(node):
     token, users = Tokens(1, KEYS).issue("root", account(node)), node.machine.users
     rotating = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
-    assert Tokens(1, rotating).login_of(token, users) == login_key("root", account(node))
+    assert Tokens(1, rotating).verify(token, users) == login_key("root", account(node))
     for tokens in (Tokens(2, KEYS), Tokens(1, None), Tokens(1, KEYS._replace(cluster=(NEXT_KEY,)))):
-        assert tokens.login_of(token, users) == LOGIN_KEY_PREFIX
+        assert tokens.verify(token, users) == LOGIN_KEY_PREFIX
     for forged in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
-        assert Tokens(1, KEYS).login_of(forged, users) == LOGIN_KEY_PREFIX
+        assert Tokens(1, KEYS).verify(forged, users) == LOGIN_KEY_PREFIX
 
 
 def test_no_response_to_a_client_contains_a_hash(node):

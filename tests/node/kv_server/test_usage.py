@@ -11,7 +11,7 @@ from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
-from danube_raft.node.kv_server.admin import LOOKING_MS
+from danube_raft.node.kv_server.admin import USAGE_IDLE_MS
 from danube_raft.node.supervisor.backups import BACKUP_LEASE_ID
 from danube_raft.wire.client import pack_request
 
@@ -83,7 +83,7 @@ def test_a_late_answer_counts_when_it_leaves_and_waiting_is_not_slow(node):
 
 
 def test_the_tables_are_bounded_and_their_sums_are_right(node, monkeypatch):
-    for limit, value in (("ROWS_MAX", 10), ("ROWS_TOLD", 2), ("CONNECTIONS_MAX", 50), ("WEIGHT_MAX", 1)):
+    for limit, value in (("ROWS_MAX", 10), ("REPORTED_ROWS", 2), ("CONNECTIONS_MAX", 50), ("WEIGHT_MAX", 1)):
         monkeypatch.setattr(usage, limit, value)
     for number in range(200):
         node.send("get", f"/{number}/a/b", envelope=host(f"host{number}"))
@@ -95,7 +95,7 @@ def test_the_tables_are_bounded_and_their_sums_are_right(node, monkeypatch):
     for table in ("clients", "prefixes"):
         assert len(found[table]) <= 3 * 2 + 1
         assert sum(row["requests"] for row in found[table]) == 200
-    assert len(found["slowest"]) == usage.SLOWEST
+    assert len(found["slowest"]) == usage.SLOWEST_COUNT
 
 
 def test_no_envelope_is_kept(node):
@@ -109,7 +109,7 @@ def test_no_envelope_is_kept(node):
 
 
 def test_the_node_stops_counting_when_nobody_looks(node):
-    node.advance(LOOKING_MS - 1)
+    node.advance(USAGE_IDLE_MS - 1)
     assert node.kv.replica.replies.usage is not None
     node.advance(1)
     node.ask("get", "/a")

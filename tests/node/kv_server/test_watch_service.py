@@ -13,7 +13,7 @@ from danube_raft.node.handler import (
     FromClient,
     pack_caller,
 )
-from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
+from danube_raft.node.kv_server.watches import NOTIFY_RETRY_MS
 from danube_raft.wire.client import pack_request
 
 
@@ -28,16 +28,16 @@ def node(tmp_path):
 
 def test_a_slow_connection_that_is_gone_leaves_nothing_to_do(node):
     """A timer that stayed in the past would keep the process busy permanently."""
-    node.advance(REPORT_EVERY_MS // 2)
+    node.advance(NOTIFY_RETRY_MS // 2)
     node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
-    node.advance(10 * REPORT_EVERY_MS)
+    node.advance(10 * NOTIFY_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0]
 
 
 def test_a_slow_connection_is_told_once_that_its_watch_has_ended(node):
-    node.advance(2 * REPORT_EVERY_MS)
+    node.advance(2 * NOTIFY_RETRY_MS)
     node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]), node.now)
-    node.advance(10 * REPORT_EVERY_MS)
+    node.advance(10 * NOTIFY_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0, errors.Overloaded.code]
 
 

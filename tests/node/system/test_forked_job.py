@@ -21,7 +21,7 @@ from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
 from danube_raft.node.kv_server.digests import DIGEST_CHILD, hash_state
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system import forked_job
 from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.snapshot_store import SnapshotDir
@@ -45,7 +45,7 @@ def forked(saved, machine):
 def outcome(job):
     """Wait for the outcome of a snapshot job."""
     found = result(job)
-    return found if isinstance(found, JobFailure) else made_of(found)
+    return found if isinstance(found, JobFailure) else decode_snapshot_meta(found)
 
 
 def result(job):
@@ -118,7 +118,7 @@ def test_it_deletes_the_old_ones_itself(saved, tmp_path):
         job = forked(saved, machine)
         job.send_input(chain(machine.applied_index))
         meta = outcome(job)
-        saved._kept = (meta, *saved._kept[:1])
+        saved._retained = (meta, *saved._retained[:1])
     assert sorted(path.name[-6:] for path in tmp_path.iterdir()) == ["3.snap", "4.snap"]
 
 
@@ -292,7 +292,7 @@ def test_the_kv_server_hears_of_it_and_removes_what_a_killed_one_leaves(tmp_path
     def done():
         def over():
             node.advance(1)
-            return not node.kv.snapshots.busy
+            return not node.kv.snapshots.is_busy
 
         until(over)
         return node.take(local.SnapshotDone)
