@@ -37,8 +37,7 @@ from real_cluster import ClusterNode, Guard
 from danube_raft import errors
 from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_MS
 from danube_raft.wire import limits
-from danube_raft.wire.declarations import INTERNAL
-from danube_raft.wire.operations import OPERATIONS
+from scripts.reference.protocol import operations_table
 
 ROOT = Path(__file__).parent.parent
 README = ROOT / "README.md"
@@ -288,26 +287,6 @@ def rows(page, header):
     tables = re.findall(rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE)
     assert tables, f"{page} has no table {header!r}"
     return [[cell.strip() for cell in row.strip("|").split("|")] for table in tables for row in table.splitlines()]
-
-
-def operations_table():
-    """As it has to be in docs/protocol.md."""
-    lines = ["| Operation | Arguments | Result |", "|---|---|---|"]
-    for name, operation in OPERATIONS.items():
-        if operation.kind == INTERNAL:
-            continue
-        required = operation.required
-        arguments = [
-            argument.name if place < required else f"{argument.name}={_plain(argument.default)}"
-            for place, argument in enumerate(operation.arguments)
-        ]
-        lines.append(f"| {name} | {', '.join(arguments)} | {operation.result} |")
-    return "\n".join(lines)
-
-
-def _plain(default):
-    names = {None: "nil", True: "true", False: "false", "": '""', b"": '""', (): "[]"}
-    return str(default) if type(default) is int else names[default]
 
 
 def test_the_table_of_operations_is_that_of_the_code():

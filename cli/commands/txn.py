@@ -173,7 +173,7 @@ def _parse_conditions(item: Item) -> list[Condition]:
         elif isinstance(value, dict) and len(value) == 1:
             ((relation, value),) = value.items()
         conditions.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
-    transactions.conditions("this condition", tuple([condition.encoded(RAW) for condition in conditions]))
+    transactions.check_conditions("this condition", tuple([condition.encoded(RAW) for condition in conditions]))
     return conditions
 
 
@@ -203,7 +203,7 @@ def _parse_step(item: Item) -> Step[Any]:
         (item[name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
         _returned,
     )
-    transactions.steps("this step", (step.encoded(RAW),))
+    transactions.check_branch("this step", (step.encoded(RAW),))
     return step
 
 

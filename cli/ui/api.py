@@ -126,7 +126,7 @@ class UiApi:
     def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
         identity, user_permissions = self._load_permissions()
-        if user_permissions.find_missing(permissions.read_prefix((to_key(prefix),))) is None:
+        if user_permissions.find_missing(permissions.read_prefix(to_key(prefix))) is None:
             return None
         paths = {path.removesuffix("*").encode() for path in (*identity["read"], *identity["write"])}
         paths |= {
@@ -142,7 +142,7 @@ class UiApi:
             return [to_key(prefix)]
         user_permissions = self._load_permissions()[1]
         readable_prefixes = [
-            path for path in paths if user_permissions.find_missing(permissions.read_prefix((to_key(path),))) is None
+            path for path in paths if user_permissions.find_missing(permissions.read_prefix(to_key(path))) is None
         ]
         return [
             to_key(path)

@@ -103,7 +103,9 @@ class UserCredential(NamedTuple):
         operation = OPERATIONS[op]
         if self.permissions.admin and operation.kind != INTERNAL:
             return None
-        return self.permissions.find_missing(operation.needs(arguments), self.has_etcd_lease_rules)
+        return self.permissions.find_missing(
+            operation.parse(arguments).required_permissions(), self.has_etcd_lease_rules
+        )
 
 
 class Users:

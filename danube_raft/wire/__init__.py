@@ -3,7 +3,9 @@
 Where to start:
 
     client.py       requests and responses between a client and a node
-    operations.py   every client operation, with its arguments, result and required permissions
+    declarations.py how an operation is declared: its arguments, result and required permissions
+    operations.py   the table of all operations; `*_operations.py` and `transactions.py` declare them
+    records.py      the fields of records and events
     peer.py         messages between nodes, including Raft's
     local.py        messages between the processes of one node
     status.py       the status reports of processes and nodes

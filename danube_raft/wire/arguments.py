@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 
 from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.limits import (
     MAX_BOUND_BYTES,
     MAX_EXPIRED_LEASES,
@@ -133,7 +134,7 @@ def check_prefixes(name: str, value: Any) -> Any:
     return apply_replacements(value, [check_prefix(name, item) for item in value])
 
 
-def apply_replacements(items: tuple[Any, ...], replacements: list[Any]) -> tuple[Any, ...] | None:
+def apply_replacements(items: WireArray, replacements: list[Any]) -> WireArray | None:
     """Return `items` with each replacement in `replacements` that is not None applied, or None if there are none."""
     if replacements.count(None) == len(replacements):
         return None

@@ -14,31 +14,53 @@ status is an error code (see `danube_raft.errors`), in which case the result is 
     consistency    nil or "session" | "linearizable" | "stale"
     min_revision   nil | [cluster id, revision]: the latest that the client has seen; other clusters reject the request
     key            a string, or bytes if it is not valid UTF-8
-    record         [key, value, create_revision, mod_revision, version, lease, created_at_ms]
-    event          [kind, record, previous record or nil]; kind 0 put, 1 delete; a deleted record has the value nil
-                   and the delete's revision as mod_revision
 
-`operations.py` declares every operation: its kind, its arguments with their validators, and its result. The node that
-receives a request and the replicas that apply it validate its arguments identically.
+`operations.py` lists the operations, and `records.py` defines records and events. The node that receives a request and
+the replicas that apply it validate its arguments identically.
+
+Requests and replies are plain tuples. Index their headers with the constants of this module, as in `reply[R_REVISION]`.
+`parse_operation` names the arguments of a request, and `Operation.read_result` the result of a reply.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument, ProtocolVersion
 from danube_raft.wire import arguments, codec
-from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.declarations import WRITE, Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.records import WireEvent
 
 VERSION = 1
 
-# Field positions in a request.
-OP, REQUEST_ID, TIMEOUT_MS, CONSISTENCY, MIN_REVISION, CLIENT_ID, SERIAL, LOW_WATER, ARGS = range(1, 10)
-# Field positions in a reply.
-R_REQUEST_ID, R_STATUS, R_CLUSTER_ID, R_NODE_ID, R_TERM, R_REVISION, R_RESULT = range(1, 8)
+Request: TypeAlias = tuple[Any, ...]
+"""A validated request. It has all fields and arguments, with defaults for those that the sender left out."""
+
+OP: Final = 1
+REQUEST_ID: Final = 2
+TIMEOUT_MS: Final = 3
+CONSISTENCY: Final = 4
+MIN_REVISION: Final = 5
+CLIENT_ID: Final = 6
+SERIAL: Final = 7
+LOW_WATER: Final = 8
+ARGS: Final = 9
+
+WireReply: TypeAlias = tuple[int, int, int, int, int, int, int, *tuple[object, ...]]
+"""A reply. `reply[R_RESULT:]` is its result, which is an `ErrorResult` unless the status is STATUS_OK."""
+
+R_REQUEST_ID: Final = 1
+R_STATUS: Final = 2
+R_CLUSTER_ID: Final = 3
+R_NODE_ID: Final = 4
+R_TERM: Final = 5
+R_REVISION: Final = 6
+R_RESULT: Final = 7
 
 _REPLY_TYPES = (int,) * R_RESULT
 
@@ -50,18 +72,49 @@ SESSION = "session"
 LINEARIZABLE = "linearizable"
 STALE = "stale"
 
-PUT_EVENT = 0
-DELETE_EVENT = 1
+PUT_EVENT: Final = 0
+DELETE_EVENT: Final = 1
 
-EMPTY_READ = ("range", ("", None, None, None, False, False, False, "", ""))
-"""A read of an empty range, which every user may send. The response has the revision and shows that reads work."""
+FRAME_EVENTS: Final = 0
+FRAME_PROGRESS: Final = 1
+"""The kinds of frames on a watch's stream."""
 
-# Watch frames: the first item of a stream reply's result.
-FRAME_EVENTS = 0
-FRAME_PROGRESS = 1
+EMPTY_READ = (EMPTY_RANGE_READ.declaration.name, EMPTY_RANGE_READ.to_wire())
 
-Request = tuple[Any, ...]
-"""A checked request. It has all fields and arguments, with defaults for those that the sender left out."""
+
+class ErrorResult(NamedTuple):
+    """The result of a reply whose status is an error code."""
+
+    message: str = ""
+    details: Any = None
+
+
+class EventsFrame(NamedTuple):
+    """Events, and the revision of the last one. With `has_more`, more events of that revision follow."""
+
+    kind: int
+    events: Sequence[WireEvent]
+    revision: int
+    has_more: bool
+
+
+class ProgressFrame(NamedTuple):
+    """A progress mark: all events up to `revision` were delivered."""
+
+    kind: int
+    revision: int
+    compaction_revision: int = 0
+    """Sent only to the node's etcd port."""
+
+
+def read_error(reply: WireReply) -> ErrorResult:
+    """Give names to the result fields of a reply whose status is an error code."""
+    return read_as(ErrorResult, reply[R_RESULT:])
+
+
+def read_frame(values: WireArray) -> EventsFrame | ProgressFrame:
+    """Give names to the result fields of a successful reply on a watch's stream."""
+    return read_as(EventsFrame, values) if values[0] == FRAME_EVENTS else read_as(ProgressFrame, values)
 
 
 def check(request: Any) -> Request:
@@ -76,24 +129,26 @@ def check(request: Any) -> Request:
     if type(request[0]) is not int or request[0] != VERSION:
         raise ProtocolVersion(f"unsupported protocol version: this node supports only version {VERSION}")
     op = request[OP]
-    operation = OPERATIONS.get(op) if type(op) is str else None
-    if operation is None:
+    declaration = OPERATIONS.get(op) if type(op) is str else None
+    if declaration is None:
         quoted_op = ascii(op[:60]) if type(op) is str else "that is not a string"
         raise ProtocolVersion(f"unknown operation {quoted_op}")
     if len(request) < ARGS:
         request += (None,) * (ARGS - len(request))
     _check_header(request)
-    if operation.repeatable and request[SERIAL] is not None:
+    if declaration.is_repeatable and request[SERIAL] is not None:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
-    declared = operation.arguments
+    max_arguments = len(declaration.arguments)
     argument_count = len(request) - ARGS
-    if argument_count != len(declared):
-        if not operation.required <= argument_count <= len(declared):
-            raise InvalidArgument(f"{op} takes {operation.required} to {len(declared)} arguments, got {argument_count}")
-        request += operation.defaults[argument_count:]
+    if argument_count != max_arguments:
+        if not declaration.min_arguments <= argument_count <= max_arguments:
+            raise InvalidArgument(
+                f"{op} takes {declaration.min_arguments} to {max_arguments} arguments, got {argument_count}"
+            )
+        request += declaration.defaults[argument_count:]
     position = ARGS
-    for name, validate, default in operation.checks:
+    for name, validate, default in declaration.checks:
         if request[position] is not default:
             replacement = validate(name, request[position])
             if replacement is not None:
@@ -125,26 +180,31 @@ def _check_header(request: Request) -> None:
             and 0 <= low_water_or_zero <= MAX_INTEGER
         ):
             raise InvalidArgument(
-                "client ID and serial must be integers from 1 to 2^53, and low_water must be nil or an integer from 0 to "
-                "2^53"
+                "client ID and serial must be integers from 1 to 2^53, and low_water must be nil or an integer "
+                "from 0 to 2^53"
             )
 
 
-def check_call(op: str, args: tuple[Any, ...], timeout_ms: int | None = None, consistency: str | None = None) -> None:
+def check_call(op: str, args: WireArray, timeout_ms: int | None = None, consistency: str | None = None) -> None:
     """Validate a request as a node would, so that an invalid request costs no round trip."""
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
 
+def parse_operation(request: Request) -> Operation[Any]:
+    """Give names to the arguments of a validated request."""
+    return tuple.__new__(OPERATIONS[request[OP]].operation_type, request[ARGS:])
+
+
 def operation_kind(op: Any) -> str | None:
     """Kind of an operation; None if there is no such operation."""
-    operation = OPERATIONS.get(op) if type(op) is str else None
-    return None if operation is None else operation.kind
+    declaration = OPERATIONS.get(op) if type(op) is str else None
+    return None if declaration is None else declaration.kind
 
 
 def needs_serial(op: str) -> bool:
     """Whether a client sends this operation with a serial, so that it is applied exactly once."""
-    operation = OPERATIONS.get(op)
-    return operation is not None and operation.kind == WRITE and not operation.repeatable
+    declaration = OPERATIONS.get(op)
+    return declaration is not None and declaration.kind == WRITE and not declaration.is_repeatable
 
 
 def is_request(value: Any) -> bool:
@@ -174,7 +234,12 @@ def pack_request(
     )
 
 
-def unpack_replies(body: bytes) -> Iterator[tuple[Any, ...]]:
+def pack_operation(operation: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
+    """Pack a request that has no session, without checking it."""
+    return pack_request(operation.declaration.name, request_id, *operation.to_wire(), timeout_ms=timeout_ms)
+
+
+def unpack_replies(body: bytes) -> Iterator[WireReply]:
     """Yield the replies in a body. Raises `codec.Malformed` for anything else."""
     for reply in codec.unpack_stream(body):
         if type(reply) is not tuple or tuple(map(type, reply[:R_RESULT])) != _REPLY_TYPES or reply[0] != VERSION:

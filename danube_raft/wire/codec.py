@@ -12,9 +12,13 @@ msgpack 1.2.4 or later, because earlier versions allocate as much as an array he
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, TypeAlias, TypeVar
 
 import msgpack
+
+WireArray: TypeAlias = tuple[Any, ...]
+"""A MessagePack array whose items have no names yet, or no longer. Code passes it on, or names them with `read_as`."""
+NamedT = TypeVar("NamedT", bound=WireArray)
 
 FEED_CHUNK_BYTES = 1 << 20
 """`StreamDecoder` passes its input to the decoder in chunks of this size."""
@@ -145,6 +149,18 @@ class StreamDecoder:
 
     def _malformed_error(self, error: Exception) -> Malformed:
         return Malformed(f"invalid MessagePack after byte {self._consumed_bytes}: {type(error).__name__}")
+
+
+def read_as(named_type: type[NamedT], values: WireArray) -> NamedT:
+    """Convert an array from a trusted node to a NamedTuple, without validation.
+
+    Items that a newer node has appended are dropped. Fields with defaults may be missing.
+    """
+    layout: Any = named_type
+    count = len(layout._fields)
+    if len(values) < count and layout._field_defaults:
+        return named_type(*values)
+    return tuple.__new__(named_type, values[:count])
 
 
 def expect(condition: bool, message: str) -> None:

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from danube_raft.errors import Rejected
 from danube_raft.wire import client, codec
-from danube_raft.wire.declarations import INTERNAL, WRITE, Operation
+from danube_raft.wire.declarations import INTERNAL, WRITE
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
 
@@ -45,7 +45,7 @@ Such a client is unrestricted unless authentication is enabled.
 """
 
 _WRITES = {name: each for name, each in OPERATIONS.items() if each.kind in (WRITE, INTERNAL)}
-_EXTENDED = {name: each for name, each in _WRITES.items() if each.added}
+_EXTENDED = {name: each for name, each in _WRITES.items() if each.added_arguments}
 
 
 def command_of_key(request: client.Request, key: str) -> Command:
@@ -59,17 +59,10 @@ def command_of(request: client.Request) -> Command:
     session, serial, low_water = request[client.CLIENT_ID : client.ARGS]
     op, arguments = request[client.OP], request[client.ARGS :]
     if op in _EXTENDED:
-        arguments = _omit_default_arguments(_EXTENDED[op], arguments)
+        arguments = _EXTENDED[op].omit_defaults(arguments)
     if session is None:
         return op, NO_SESSION, 0, 0, *arguments
     return op, session, serial, serial if low_water is None else low_water, *arguments
-
-
-def _omit_default_arguments(operation: Operation, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    min_count = len(operation.arguments) - operation.added
-    while len(arguments) > min_count and arguments[-1] == operation.defaults[len(arguments) - 1]:
-        arguments = arguments[:-1]
-    return arguments
 
 
 def pack_batch(commands: Sequence[Command]) -> bytes:
@@ -97,7 +90,7 @@ def _validate_command(command: Any) -> Command | None:
     if operation is None:
         return None
     missing = ARGUMENTS + len(operation.checks) - len(command)
-    if missing and not 0 < missing <= operation.added:
+    if missing and not 0 < missing <= operation.added_arguments:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
         if not (_is_keyed_session(session) and type(serial) is type(low_water) is int):

@@ -1,13 +1,44 @@
-"""The types that declare an operation: its kind, arguments, validators, result and required permissions.
+'''How operations and transaction steps are declared.
 
-`operations.py` uses them for the operations of the client protocol, and `transactions.py` for transaction steps.
-"""
+An operation is one class. Its fields are the arguments in wire order, each with its type, validator and default:
 
-from __future__ import annotations
+    class DeleteOp(Operation[DeleteResult], name="delete", kind=WRITE):
+        """Delete a key. Result: number removed, previous record or nil."""
 
-from typing import Any, NamedTuple
+        key: KeyArg
+        prev: BoolArg = False
+
+        def required_permissions(self) -> RequiredPermissions:
+            return permissions.write_key(self.key, reveals_value=self.prev)
+
+Validation, routing, feature-level checks and the table in docs/protocol.md are derived from these classes. Senders
+construct them by keyword, and handlers receive them, so mypy checks every name and type at both ends.
+
+Modules with declarations must not postpone the evaluation of annotations, because annotations hold the validators.
+'''
+
+from collections import namedtuple
+from collections.abc import Callable
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Final,
+    Generic,
+    NamedTuple,
+    Self,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    dataclass_transform,
+)
 
 from danube_raft.wire import arguments, permissions
+from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.permissions import RequiredPermissions
 
 WRITE = "write"
 READ = "read"
@@ -17,66 +48,215 @@ INTERNAL = "internal"
 """Kinds of operations. A WRITE goes through the log. INTERNAL is a write that only a kv-server proposes."""
 
 REQUIRED: Any = object()
+"""The default of an argument that has none."""
+
+ResultT = TypeVar("ResultT", bound=WireArray)
+OwnerT = TypeVar("OwnerT")
+SentT = TypeVar("SentT")
+ReceivedT = TypeVar("ReceivedT")
+
+WireStep: TypeAlias = tuple[str, *tuple[object, ...]]
+"""A transaction step on the wire: its name and arguments. `transactions.parse_step` gives access to the arguments."""
+Handlers: TypeAlias = dict[str, Callable[[OwnerT, Any], Any]]
+"""The methods that execute operations, by operation name. `Operation.handler` fills such a table."""
 
 
 class Argument(NamedTuple):
-    """An argument's name, validator and default. An argument without a default is required."""
+    """An argument's name, validator and default."""
 
     name: str
     check: arguments.Validator
-    default: Any = REQUIRED
+    default: Any
 
 
-class Operation:
-    """An operation's kind, its arguments in order, a description of its result, and the permissions that it needs.
+class DeclarationOptions(TypedDict, total=False):
+    """The keywords in the class statement of an operation. A subclass inherits them."""
 
-    `needs` has no default, so that no operation is declared without a decision about permissions. `repeatable` marks a
-    write that is safe to apply twice, which clients send without a serial. `added` is the number of trailing arguments
-    that nodes at an earlier feature level do not support; a command omits them if they have their default values.
+    kind: str
+    requires: RequiredPermissions
+    """The required permissions, if they do not depend on the arguments. Otherwise override `required_permissions`."""
+    feature_level: int
+    """The feature level that a client write needs, if it was added at level 3 or later."""
+    added_arguments: int
+    """The number of trailing arguments that release 0.1.0 lacks. They are omitted if they have their defaults."""
+    is_repeatable: bool
+    """Whether the write is safe to apply twice, so that clients send it without a serial. Default: no."""
+    needs_space: bool
+    """Whether a node whose disk is nearly full rejects the write (`kv/quota.py`). Default: yes."""
+    writes_data: bool
+    """Whether the write changes keys or leases, so that the alarm `corrupt` blocks it. Default: no."""
+
+
+class Declaration:
+    """What nodes and clients derive from the class of an operation. `DeclarationOptions` describes the options."""
+
+    def __init__(self, operation_type: "type[Operation[Any]]", name: str, options: DeclarationOptions) -> None:
+        self.operation_type = operation_type
+        self.name = name
+        self.kind = options["kind"]
+        self.feature_level = options.get("feature_level", 1)
+        self.added_arguments = options.get("added_arguments", 0)
+        self.is_repeatable = options.get("is_repeatable", False)
+        self.needs_space = options.get("needs_space", True)
+        self.writes_data = options.get("writes_data", False)
+        # A field whose name would be a Python keyword has a trailing underscore.
+        self.arguments = tuple([each._replace(name=each.name.rstrip("_")) for each in operation_type.field_list])
+        self.checks = [tuple(argument) for argument in self.arguments]
+        """The arguments as plain tuples, which unpack several times faster when a request is validated."""
+        self.defaults = tuple([argument.default for argument in self.arguments])
+        self.min_arguments = self.defaults.count(REQUIRED)
+
+    @property
+    def result_description(self) -> str:
+        """The text after "Result:" in the docstring of the operation."""
+        return " ".join((self.operation_type.__doc__ or "").split()).partition("Result: ")[2].removesuffix(".")
+
+    def parse(self, values: WireArray) -> "Operation[Any]":
+        """Build the operation from validated arguments. Omitted trailing arguments get their defaults."""
+        return tuple.__new__(self.operation_type, values + self.defaults[len(values) :])
+
+    def omit_defaults(self, values: WireArray, min_count: int | None = None) -> WireArray:
+        """Drop trailing arguments that have their defaults. See `Operation.to_wire`."""
+        count, defaults = len(values), self.defaults
+        if min_count is None:
+            min_count = len(defaults) - self.added_arguments
+        while count > min_count and values[count - 1] is defaults[count - 1]:
+            count -= 1
+        return values[:count]
+
+
+@dataclass_transform()
+class Operation(tuple[object, ...], Generic[ResultT]):
+    """The arguments of an operation or transaction step whose result is a `ResultT`.
+
+    An instance is a tuple with named fields. Unlike a NamedTuple, the class has options and can be inherited from, and
+    mypy rejects any use of an item that was read by position. A class without a `name` only serves as a base.
     """
 
-    __slots__ = (
-        "added",
-        "arguments",
-        "checks",
-        "defaults",
-        "kind",
-        "needs",
-        "repeatable",
-        "required",
-        "result",
-    )
+    declaration: ClassVar[Declaration]
+    field_list: ClassVar[tuple[Argument, ...]] = ()
+    _options: ClassVar[DeclarationOptions] = {}
+    _result_type: ClassVar[type[Any]]
 
-    def __init__(
-        self,
-        kind: str,
-        arguments: tuple[Argument, ...],
-        result: str,
-        needs: permissions.Needs,
-        repeatable: bool = False,
-        added: int = 0,
-    ) -> None:
-        self.kind = kind
-        self.arguments = arguments
-        self.result = result
-        self.needs = needs
-        self.repeatable = repeatable
-        self.added = added
-        self.checks = [tuple(argument) for argument in arguments]
-        """The arguments as plain tuples, which unpack several times faster when a request is validated."""
-        self.defaults = tuple(argument.default for argument in arguments)
-        self.required = self.defaults.count(REQUIRED)
-        """Number of required arguments; they come first."""
+    def __init_subclass__(cls, name: str = "", **options: Unpack[DeclarationOptions]) -> None:
+        super().__init_subclass__()
+        cls._options = cls._options | options
+        for base in vars(cls).get("__orig_bases__", ()):
+            (cls._result_type,) = base.__args__
+        if cls.__annotations__:
+            cls._add_fields()
+        if name:
+            has_method = cls.required_permissions is not Operation.required_permissions
+            assert has_method != ("requires" in cls._options), f"{name} must declare its permissions in exactly one way"
+            cls.declaration = Declaration(cls, name, cls._options)
+
+    @classmethod
+    def _add_fields(cls) -> None:
+        """Give the class the constructor and the accessors of a named tuple with its annotated fields."""
+        cls.field_list += tuple(
+            Argument(name, annotation.__metadata__[0], vars(cls).get(name, REQUIRED))
+            for name, annotation in cls.__annotations__.items()
+        )
+        names = [field.name for field in cls.field_list]
+        defaults = [field.default for field in cls.field_list if field.default is not REQUIRED]
+        template = namedtuple(cls.__name__, names, defaults=defaults)  # type: ignore[misc]  # noqa: PYI024
+        for attribute in ("__new__", "__getnewargs__", "__repr__", "_make", "_replace", *names):
+            setattr(cls, attribute, vars(template)[attribute])
+
+    if TYPE_CHECKING:
+
+        def _replace(self, **changes: object) -> Self:
+            """Return a copy with some fields changed. The project's mypy plugin checks their names and types."""
+
+    def required_permissions(self) -> RequiredPermissions:
+        """The permissions that the sender needs.
+
+        They depend only on the arguments, so the node that receives a request and every replica reach the same result.
+        """
+        return self._options["requires"]
+
+    def to_wire(self, min_count: int | None = None) -> WireArray:
+        """The arguments to send. Trailing arguments that have their defaults are omitted, down to `min_count`.
+
+        Without `min_count`, only the arguments that older nodes would reject are omitted.
+        """
+        return self.declaration.omit_defaults(self, min_count)
+
+    def to_step(self, min_count: int | None = None) -> WireStep:
+        """The operation as a transaction step. See `to_wire` for `min_count`."""
+        return self.declaration.name, *self.to_wire(min_count)
+
+    def result_to_wire(self, result: ResultT) -> WireArray:
+        """The result as a plain tuple, which a session can store. Override this to omit fields."""
+        return tuple(result)
+
+    @classmethod
+    def read_result(cls, values: WireArray) -> ResultT:
+        """Give names to the result fields of a successful reply or step."""
+        result: ResultT = read_as(cls._result_type, values)
+        return result
+
+    @classmethod
+    def handler(
+        cls, handlers: Handlers[OwnerT]
+    ) -> Callable[[Callable[[OwnerT, Self], ResultT]], Callable[[OwnerT, Self], ResultT]]:
+        """Return a decorator that adds a method to `handlers`. mypy checks the method's argument and result types."""
+
+        def register(method: Callable[[OwnerT, Self], ResultT]) -> Callable[[OwnerT, Self], ResultT]:
+            assert cls.declaration.name not in handlers, f"{cls.declaration.name} has two handlers"
+            handlers[cls.declaration.name] = method
+            return method
+
+        return register
 
 
-KEY = Argument("key", arguments.check_key)
-VALUE = Argument("value", arguments.check_bytes)
-PREV = Argument("prev", arguments.check_bool, False)
-KEYS_ONLY = Argument("keys_only", arguments.check_bool, False)
-LIMIT = Argument("limit", arguments.check_optional_positive, None)
-WATCHABLE = Argument("watchable", arguments.check_bool, False)
-"""Treat a past revision as compacted unless a watch can start at it. etcd's reads and watches share one compaction revision."""
-START = Argument("start", arguments.optional(arguments.check_bound), None)
-END = Argument("end", arguments.optional(arguments.check_bound), None)
-LEASE = Argument("lease", arguments.check_lease_id_or_zero, 0)
-"""0 means no lease."""
+class AdminWrite(Operation[ResultT], kind=WRITE, requires=permissions.ADMIN_ONLY):
+    """A write that only admins may send."""
+
+
+class InternalWrite(Operation[ResultT], kind=INTERNAL, requires=permissions.NODE_ONLY):
+    """A write that only a kv-server proposes."""
+
+
+class EmptyResult(NamedTuple):
+    """The result of an operation that returns nothing."""
+
+
+class RemovedResult(NamedTuple):
+    """The number of keys, users or access keys that were removed."""
+
+    removed_count: int
+
+
+# ---------------------------------------------------------------- argument types that several modules use
+
+
+class Converted(Generic[SentT, ReceivedT]):
+    """For mypy: a field that is constructed from a `SentT`, and holds a `ReceivedT` once the request is validated."""
+
+    if TYPE_CHECKING:
+
+        def __get__(self, instance: object, owner: type) -> ReceivedT: ...
+        def __set__(self, instance: object, value: SentT) -> None: ...
+
+
+ConvertedKey: TypeAlias = Converted[str | bytes, AnyKey]
+
+KeyArg: TypeAlias = Annotated[ConvertedKey, arguments.check_key]
+PrefixArg: TypeAlias = Annotated[ConvertedKey, arguments.check_prefix]
+BoundArg: TypeAlias = Annotated[ConvertedKey, arguments.check_bound]
+OptionalBoundArg: TypeAlias = Annotated[
+    Converted[str | bytes | None, AnyKey | None], arguments.optional(arguments.check_bound)
+]
+BytesArg: TypeAlias = Annotated[bytes, arguments.check_bytes]
+BoolArg: TypeAlias = Annotated[bool, arguments.check_bool]
+TextArg: TypeAlias = Annotated[str, arguments.check_text]
+NonNegativeArg: TypeAlias = Annotated[int, arguments.check_non_negative]
+PositiveArg: TypeAlias = Annotated[int, arguments.check_positive]
+OptionalPositiveArg: TypeAlias = Annotated[int | None, arguments.check_optional_positive]
+LeaseArg: TypeAlias = Annotated[int, arguments.check_lease_id]
+LeaseOrZeroArg: TypeAlias = Annotated[int, arguments.check_lease_id_or_zero]
+
+EMPTY_PREFIX: Final[Any] = ""
+UNBOUNDED: Final[Any] = None
+"""The defaults of `Converted` fields, which mypy accepts only with the type Any."""

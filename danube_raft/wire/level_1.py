@@ -10,35 +10,37 @@ other nodes have already applied, and the client must not mistake that rejection
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
 from danube_raft.errors import ProtocolVersion
 from danube_raft.wire.arguments import COUNTERS_PREFIX, USER_COPIES_PREFIX
-from danube_raft.wire.byte_key import ByteKey
-from danube_raft.wire.client import ARGS, OP, Request
+from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix
+from danube_raft.wire.client import ARGS, OP, Request, parse_operation
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
+from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
 from danube_raft.wire.limits import MAX_INTEGER
-from danube_raft.wire.transactions import SHORT, Step
+from danube_raft.wire.transactions import SHORT_FORM, Branch, TxnOp, parse_step
 
-_KEY_WRITES = ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap")
 _MAX_STEP_ARGUMENTS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_id": 2, "get": 1, "range": 3}
-"""The maximum number of arguments of each step."""
 
 
 def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.1.0 would not accept this write."""
-    op, arguments = request[OP], request[ARGS:]
-    if _has_level_2_value(arguments):
+    if _has_level_2_value(request[ARGS:]):
         raise _needs_level_2("a key that is not UTF-8, or a lease ID above 2^53,")
-    if op in _KEY_WRITES:
-        _check_not_reserved("a key", arguments[0])
-    elif op == "lock":
-        _check_not_reserved("a lock", arguments[0] + "/")
-    elif op == "txn":
-        _check_txn(*arguments)
-    elif op in ("lease_grant", "lease_time_to_live") and arguments[1]:
-        raise _needs_level_2(f"this argument of {op}")
+    op = parse_operation(request)
+    _check_written_key("a key", op)
+    if isinstance(op, LockOp):
+        _check_not_reserved("a lock", op.name + "/")
+    elif isinstance(op, TxnOp):
+        if any(len(condition) > SHORT_FORM for condition in op.compare):
+            raise _needs_level_2("a condition with a relation or a range end")
+        _check_branch(op.then)
+        _check_branch(op.else_)
+    elif (isinstance(op, LeaseGrantOp) and op.id) or (isinstance(op, LeaseTimeToLiveOp) and op.keys):
+        raise _needs_level_2(f"this argument of {request[OP]}")
 
 
 def _needs_level_2(feature: str) -> ProtocolVersion:
@@ -54,27 +56,29 @@ def _has_level_2_value(value: Any) -> bool:
     return type(value) is ByteKey or (type(value) is int and value > MAX_INTEGER)
 
 
-def _check_not_reserved(name: str, key: str) -> None:
-    if key.startswith(COUNTERS_PREFIX):
+def _check_written_key(name: str, op: Operation[Any]) -> None:
+    if isinstance(op, PutOp | PutWithTtlOp | DeleteOp | CompareAndSwapOp):
+        _check_not_reserved(name, op.key)
+    elif isinstance(op, DeletePrefixOp):
+        _check_not_reserved(name, op.prefix)
+
+
+def _check_not_reserved(name: str, key: AnyKey) -> None:
+    if has_prefix(key, COUNTERS_PREFIX):
         raise _needs_level_2(f"{name} below {COUNTERS_PREFIX}, which is reserved for counters,")
-    if key.startswith(USER_COPIES_PREFIX):
+    if has_prefix(key, USER_COPIES_PREFIX):
         raise _needs_level_2(f"{name} below {USER_COPIES_PREFIX}, which is reserved for users,")
 
 
-def _check_txn(conditions: Sequence[Step], *branches: Sequence[Step]) -> None:
-    if any(len(condition) > SHORT for condition in conditions):
-        raise _needs_level_2("a condition with a relation or a range end")
-    for branch in branches:
-        for name, *arguments in branch:
-            if len(arguments) > _MAX_STEP_ARGUMENTS.get(name, 0):
-                raise _needs_level_2(f"this form of the step {name}")
-            if name in _KEY_WRITES:
-                _check_not_reserved(f"a key of {name}", arguments[0])
-        deleted = sorted([step[1] for step in branch if step[0] == "delete"])
-        prefixes = sorted([step[1] for step in branch if step[0] == "delete_prefix"])
-        if any(before == key for before, key in pairwise(deleted)) or any(
-            key.startswith(tuple(prefixes)) for key in deleted
-        ):
-            raise _needs_level_2("a transaction that deletes the same key twice")
-        if any(later.startswith(earlier) for earlier, later in pairwise(prefixes)):
-            raise _needs_level_2("a transaction that deletes two overlapping prefixes")
+def _check_branch(branch: Branch) -> None:
+    steps = list(map(parse_step, branch))
+    for (name, *values), step in zip(branch, steps, strict=True):
+        if len(values) > _MAX_STEP_ARGUMENTS.get(name, 0):
+            raise _needs_level_2(f"this form of the step {name}")
+        _check_written_key(f"a key of {name}", step)
+    keys = sorted([step.key for step in steps if isinstance(step, DeleteOp)])
+    prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
+    if len(set(keys)) < len(keys) or any(has_prefix(key, prefixes) for key in keys):
+        raise _needs_level_2("a transaction that deletes the same key twice")
+    if any(has_prefix(later, earlier) for earlier, later in pairwise(prefixes)):
+        raise _needs_level_2("a transaction that deletes two overlapping prefixes")

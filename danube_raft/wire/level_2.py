@@ -9,45 +9,42 @@ from __future__ import annotations
 from typing import Any
 
 from danube_raft.errors import ProtocolVersion
-from danube_raft.wire import transactions
 from danube_raft.wire.arguments import is_user_name
-from danube_raft.wire.byte_key import key_size
-from danube_raft.wire.client import ARGS, OP, Request
+from danube_raft.wire.byte_key import AnyKey, key_size
+from danube_raft.wire.client import ARGS, OP, Request, parse_operation
+from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_KEY_BYTES, MAX_STEPS
-from danube_raft.wire.transactions import TXN, Step
+from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, TxnOp, count_items, parse_condition, parse_step
+from danube_raft.wire.user_operations import UserRemoveOp
 
 MAX_NESTED = 10
 MAX_READ_RECORDS = 1_000
 MAX_READ_BYTES = 1 << 20
 """The limits of the same names in `limits.py`, below feature level 3."""
-OPERATIONS = frozenset((
-    "alarm", "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove", "role_grant", "role_revoke",
-    "auth_enable", "auth_disable",
-))  # fmt: skip
-"""The writes that feature level 3 adds."""
-_RANGE_ARGUMENTS = 13
+_MAX_RANGE_STEP_ARGUMENTS = 13
 
 
 def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.2.0 would not accept this write."""
-    op, arguments = request[OP], request[ARGS:]
-    if op in OPERATIONS:
-        raise _needs_level_3(f"the operation {op}")
-    if op == "compact" and arguments[1]:
+    op = parse_operation(request)
+    if op.declaration.feature_level == 3:
+        raise _needs_level_3(f"the operation {request[OP]}")
+    if isinstance(op, CompactOp) and op.strict:
         raise _needs_level_3("a strict compaction")
-    if op == "user_remove" and not is_user_name(arguments[0]):
+    if isinstance(op, UserRemoveOp) and not is_user_name(op.name):
         raise _needs_level_3("this user name")
-    if _has_large_lease(arguments):
+    if _has_large_lease(request[ARGS:]):
         raise _needs_level_3("a lease ID of 2^63 or higher")
-    if op == TXN:
-        if max(map(transactions.count_items, arguments[1:])) > MAX_STEPS:
+    if isinstance(op, TxnOp):
+        if max(count_items(op.then), count_items(op.else_)) > MAX_STEPS:
             raise _needs_level_3(f"a branch with more than {MAX_STEPS} nested items")
-        _check_txn(0, *arguments)
+        _check_txn(op, 0)
 
 
 def _needs_level_3(feature: str) -> ProtocolVersion:
     return ProtocolVersion(
-        f"{feature} needs feature level 3, which the cluster reaches after all nodes run this version; `danube-raft node status -o simple` shows the level"
+        f"{feature} needs feature level 3, which the cluster reaches after all nodes run this version; "
+        "`danube-raft node status -o simple` shows the level"
     )
 
 
@@ -57,22 +54,22 @@ def _has_large_lease(value: Any) -> bool:
     return type(value) is int and value >= FIRST_NEGATIVE_LEASE
 
 
-def _check_txn(depth: int, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> None:
+def _check_txn(txn: TxnOp, depth: int) -> None:
     if depth > MAX_NESTED:
         raise _needs_level_3(f"nesting transactions more than {MAX_NESTED} deep")
-    for condition in conditions:
-        _check_bounds(*transactions.full_condition(condition)[2:4])
-    for name, *arguments in (step for branch in branches for step in branch):
-        if name == TXN:
-            _check_txn(depth + 1, *arguments)
-        elif name == "delete_range":
-            _check_bounds(*arguments[:2])
-        elif name == "range":
-            _check_bounds(*arguments[3:5])
-            if len(arguments) > _RANGE_ARGUMENTS:
+    for condition in map(parse_condition, txn.compare):
+        _check_bounds(condition.key, condition.end)
+    for wire_step in txn.then + txn.else_:
+        step = parse_step(wire_step)
+        if isinstance(step, TxnOp):
+            _check_txn(step, depth + 1)
+        elif isinstance(step, DeleteRangeStep | RangeStep):
+            _check_bounds(step.start, step.end)
+            # Release 0.2.0 rejects `watchable` even if it is false.
+            if len(wire_step) - 1 > _MAX_RANGE_STEP_ARGUMENTS:
                 raise _needs_level_3("the argument watchable in a transaction")
 
 
-def _check_bounds(*bounds: Any) -> None:
+def _check_bounds(*bounds: AnyKey | None) -> None:
     if any(bound is not None and key_size(bound) > MAX_KEY_BYTES for bound in bounds):
         raise _needs_level_3(f"a range bound of more than {MAX_KEY_BYTES} bytes")

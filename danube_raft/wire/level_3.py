@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from danube_raft.errors import ProtocolVersion
 from danube_raft.wire.client import OP, Request
-
-OPERATIONS = frozenset(("user_copies",))
-"""The client writes that feature level 4 adds."""
+from danube_raft.wire.operations import OPERATIONS
 
 
 def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.3.0 would not accept this write."""
-    if request[OP] in OPERATIONS:
+    if OPERATIONS[request[OP]].feature_level == 4:
         raise ProtocolVersion(
             f"the operation {request[OP]} needs feature level 4, which the cluster reaches after all nodes run this "
             "version; `danube-raft node status -o simple` shows the level"

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple, get_args
 
 from danube_raft.wire import codec
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import Entry, HardState
 from danube_raft.wire.status import SupervisorDiagnostics
 
@@ -72,10 +73,10 @@ class TransferLeadership(NamedTuple):
 
 
 class LeaderRequest(NamedTuple):
-    """A request for the leader's consensus process: a name and its arguments. The reply is LeaderResult."""
+    """A request for the leader's consensus process: an operation name and its arguments. The reply is LeaderResult."""
 
     id: int
-    request: tuple[Any, ...]
+    request: WireArray
 
 
 class SnapshotsFound(NamedTuple):
@@ -151,7 +152,7 @@ class ProposeRejected(NamedTuple):
 
 
 class TransferLeadershipReply(NamedTuple):
-    """Reply to HandOver. `started` is false if this node is not the leader or no other node can become the leader."""
+    """Reply to TransferLeadership. `started` is false if this node is not the leader or has no possible successor."""
 
     started: bool
 
@@ -490,11 +491,11 @@ class Stop(NamedTuple):
 
 Message = (
     Propose | ReadIndex | Applied | SnapshotDone | RequestSnapshot | StatusRequest | Committed | ProposeRejected
-    | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge
-    | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
-    | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | DiskSpaceStatus | FreeSpace
-    | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
-    | GetOutline | Outline | CompareEntry | EntryCompared
+    | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge | InstallPoint | Recovered | Durable
+    | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop | CheckSnapshot | SnapshotUnusable
+    | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | DiskSpaceStatus
+    | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
+    | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 
@@ -507,7 +508,7 @@ _build_entry = partial(tuple.__new__, Entry)
 """Builds an Entry from its seven fields, skipping the validation that is needed only for messages from peers."""
 
 
-def _build_entries(raw: tuple[Any, ...]) -> tuple[Entry, ...]:
+def _build_entries(raw: WireArray) -> tuple[Entry, ...]:
     return tuple(map(_build_entry, raw))
 
 

@@ -1,4 +1,4 @@
-"""Password hashes in the form that etcd stores: bcrypt with the prefix `$2a$`. Each of the two verifies the other's hashes.
+"""Password hashes that are interchangeable with etcd's: bcrypt with the prefix `$2a$`.
 
 Both functions take about 60 ms of CPU time and release the GIL, so an event loop calls them in a thread. `bcrypt` is
 imported on first use, because most processes never need it.

@@ -21,7 +21,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from danube_raft.wire import codec
-from danube_raft.wire.codec import Malformed, expect
+from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, unpack_configuration
 from danube_raft.wire.term_starts import unpack_term_starts
 
@@ -357,15 +357,15 @@ class _Schema(NamedTuple):
     """The fields of one kind of message by position, including the header."""
 
     message: type[Message]
-    types: tuple[Any, ...]
-    defaults: tuple[Any, ...]
+    types: tuple[object, ...]
+    defaults: tuple[object, ...]
     """`...` for a field without a default; it matches no type."""
-    integers: Callable[[tuple[Any, ...]], tuple[int, ...]]
-    arrays: tuple[tuple[int, Callable[[tuple[Any, ...]], bool]], ...]
+    integers: Callable[[WireArray], tuple[int, ...]]
+    arrays: tuple[tuple[int, Callable[[WireArray], bool]], ...]
     """(position, validator) of each array field except entries."""
 
 
-def _is_integer_triple(value: tuple[Any, ...]) -> bool:
+def _is_integer_triple(value: WireArray) -> bool:
     # Written out for speed, as in `_unpack_entries`: every follower runs this for every entry.
     return (
         len(value) == 3
@@ -376,15 +376,15 @@ def _is_integer_triple(value: tuple[Any, ...]) -> bool:
     )
 
 
-def _is_string_array(value: tuple[Any, ...]) -> bool:
+def _is_string_array(value: WireArray) -> bool:
     return all(type(item) is str for item in value)
 
 
-def _is_integer_array(value: tuple[Any, ...]) -> bool:
+def _is_integer_array(value: WireArray) -> bool:
     return all(type(item) is int and 0 <= item < _INTEGER_LIMIT for item in value)
 
 
-_ARRAY_VALIDATORS: dict[Any, Callable[[tuple[Any, ...]], bool]] = {
+_ARRAY_VALIDATORS: dict[Any, Callable[[WireArray], bool]] = {
     tuple[int, int, int]: _is_integer_triple,
     tuple[str, ...]: _is_string_array,
     tuple[int, ...]: _is_integer_array,
@@ -430,11 +430,12 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     header = Header._make(fields[2:_HEADER_FIELDS])
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
-    body = fields[_HEADER_FIELDS:]
-    if message_type is AppendEntries:
-        body = (*body[:4], _unpack_entries(body, header.term), *body[5:])
-    message = message_type._make(body)
-    if isinstance(message, NodeInfo | Invite) and message.configuration:
+    message = message_type._make(fields[_HEADER_FIELDS:])
+    if isinstance(message, AppendEntries):
+        prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce = message
+        entries = _unpack_entries(raw_entries, prev_index, prev_term, header.term)
+        message = AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, boot_nonce)
+    elif isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):
         expect(
@@ -457,12 +458,11 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     return header, message
 
 
-def _unpack_entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
-    """Unpack entries, which must follow `prev_index` without gaps. Terms never decrease or exceed the sender's."""
-    last_index, last_term = body[:2]
+def _unpack_entries(raw_entries: WireArray, last_index: int, last_term: int, term: int) -> tuple[Entry, ...]:
+    """Unpack entries, which must follow `last_index` without gaps. Terms never decrease or exceed the sender's."""
     expect(last_index >= 0 <= last_term, "prev_index and prev_term of an AppendEntries must not be negative")
     entries = []
-    for fields in body[4]:
+    for fields in raw_entries:
         if type(fields) is not tuple or len(fields) != 7:
             raise Malformed("an entry must have seven fields")
         index, entry_term, kind, stamp_ms, wall_ms, origin, payload = fields

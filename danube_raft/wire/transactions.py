@@ -5,7 +5,7 @@
     then       the steps to execute if they hold
     else       the steps to execute otherwise
     condition  [field, key, expected], or [field, relation, key, end, expected]
-    step       [name, argument…], declared below like the operation of that name
+    step       [name, argument…], declared like an operation (`declarations.py`)
 
     field                                              expected
     value                                              bytes. A key that does not exist has no value
@@ -23,34 +23,35 @@ the state before the transaction. Reads see the effects of earlier steps. A key 
 deleted, so the order of the writes does not matter.
 """
 
-from __future__ import annotations
-
 import operator
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey, prefix_range
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
-    END,
-    KEY,
-    KEYS_ONLY,
-    LEASE,
-    LIMIT,
-    PREV,
     READ,
-    START,
-    VALUE,
-    WATCHABLE,
+    UNBOUNDED,
     WRITE,
-    Argument,
+    BoolArg,
+    BoundArg,
+    Declaration,
+    KeyArg,
+    NonNegativeArg,
     Operation,
+    OptionalBoundArg,
+    OptionalPositiveArg,
+    PrefixArg,
+    WireStep,
 )
+from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
 from danube_raft.wire.limits import MAX_NESTED, MAX_NESTED_STEPS, MAX_STEPS
-from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
+from danube_raft.wire.records import WireRecord
 
 EXISTS: Final = "exists"
 EMPTY: Final = "empty"
@@ -74,99 +75,184 @@ RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
 SORT_TARGETS = ("key", "value", "version", "create_revision", "mod_revision")
 """What a range can be sorted by."""
 
-STEPS: dict[str, Operation] = {
-    "put": Operation(
-        WRITE,
-        (
-            KEY,
-            VALUE,
-            PREV,
-            LEASE,
-            Argument("keep_value", arguments.check_bool, False),
-            Argument("keep_lease", arguments.check_bool, False),
-        ),
-        "mod_revision, version, previous record or nil",
-        permissions.write_key_with_prev(2),
-    ),
-    "delete": Operation(
-        WRITE, (KEY, PREV), "number removed, previous record or nil", permissions.write_key_with_prev(1)
-    ),
-    "delete_prefix": Operation(
-        WRITE, (Argument("prefix", arguments.check_key),), "number removed", permissions.write_prefix
-    ),
-    "delete_range": Operation(
-        WRITE,
-        (Argument("start", arguments.check_bound), END, PREV),
-        "number removed, their previous records or nil",
-        permissions.write_span,
-    ),
-    "allocate_id": Operation(
-        WRITE,
-        (Argument("counter", arguments.check_counter_name), Argument("count", arguments.check_id_count, 1)),
-        "first id of the block",
-        permissions.write_counter,
-    ),
-    "get": Operation(READ, (Argument("key", arguments.check_key),), "record or nil", permissions.read_key),
-    "range": Operation(
-        READ,
-        (
-            Argument("prefix", arguments.check_prefix),
-            LIMIT,
-            KEYS_ONLY,
-            START,
-            END,
-            Argument("revision", arguments.check_optional_positive, None),
-            Argument("order", arguments.one_of(*SORT_TARGETS), "key"),
-            Argument("descending", arguments.check_bool, False),
-            Argument("min_mod_revision", arguments.check_non_negative, 0),
-            Argument("max_mod_revision", arguments.check_optional_positive, None),
-            Argument("min_create_revision", arguments.check_non_negative, 0),
-            Argument("max_create_revision", arguments.check_optional_positive, None),
-            Argument("total", arguments.check_bool, False),
-            WATCHABLE,
-        ),
-        "records, whether more follow; with `total`, also the number of keys in the range, ignoring the limit "
-        "and the revision filters",
-        permissions.read_step,
-    ),
-}
-
-Step = tuple[Any, ...]
-SHORT, LONG = 3, 5
-"""The number of items in the first and the second form of a condition."""
 TXN: Final = "txn"
 """The name of the step that is a nested transaction. It takes the same arguments as the `txn` operation."""
+STEP_NAME: Final = 0
+"""The index of the name in a `WireStep`."""
+
+Branch: TypeAlias = tuple[WireStep, ...]
+
+# ---------------------------------------------------------------- conditions
+
+WireCondition: TypeAlias = tuple[object, ...]
+"""A condition on the wire, in either form. `parse_condition` gives access to its fields."""
+SHORT_FORM, LONG_FORM = 3, 5
+"""The number of items in the first and the second form of a condition."""
+
+
+class Comparison(NamedTuple):
+    """A validated condition in its second form."""
+
+    field: str
+    relation: str
+    key: AnyKey
+    end: AnyKey | None
+    expected: Any
+
+
+def short_condition(*, field: str, key: str | bytes, expected: bytes | int) -> WireCondition:
+    """Build a condition in its first form."""
+    return field, key, expected
+
+
+def long_condition(
+    *, field: str, relation: str, key: str | bytes, end: str | bytes | None, expected: bytes | int
+) -> WireCondition:
+    """Build a condition in its second form, which needs feature level 2."""
+    return field, relation, key, end, expected
+
+
+def parse_condition(condition: WireCondition) -> Comparison:
+    """Give names to the items of a condition in either form."""
+    if len(condition) == SHORT_FORM:
+        field, key, expected = condition
+        condition = field, EQUAL, key, None, expected
+    return tuple.__new__(Comparison, condition)
+
+
+# ---------------------------------------------------------------- steps that differ from the operation of their name
+
+
+class PutStep(PutOp, name="put"):
+    """Store a value, or keep the current value or lease of a key that exists."""
+
+    keep_value: BoolArg = False
+    keep_lease: BoolArg = False
+
+
+class DeleteRangeResult(NamedTuple):
+    """The number of deleted keys, and their previous records if `prev` was set."""
+
+    removed_count: int
+    previous_records: tuple[WireRecord, ...] | None
+
+
+class DeleteRangeStep(Operation[DeleteRangeResult], name="delete_range", kind=WRITE, needs_space=False):
+    """Delete the keys in [start, end)."""
+
+    start: BoundArg
+    end: OptionalBoundArg = UNBOUNDED
+    prev: BoolArg = False
+
+    def required_permissions(self) -> RequiredPermissions:
+        to_write = permissions.for_range(permissions.WRITE, start=self.start, end=self.end)
+        if self.prev:
+            return to_write + permissions.for_range(permissions.READ, start=self.start, end=self.end)
+        return to_write
+
+
+class GetStep(Operation[GetResult], name="get", kind=READ, needs_space=False):
+    """Read one key."""
+
+    key: KeyArg
+
+    def required_permissions(self) -> RequiredPermissions:
+        return (RequiredPermission(permissions.READ, self.key),)
+
+
+class RangeStepResult(NamedTuple):
+    """The records, and whether more follow. `total` counts the range, ignoring the limit and the revision filters."""
+
+    records: Sequence[WireRecord]
+    has_more: bool
+    total: int | None = None
+
+
+class RangeStep(Operation[RangeStepResult], name="range", kind=READ, added_arguments=1, needs_space=False):
+    """Read, filter and sort the keys that have `prefix` and are in [start, end)."""
+
+    prefix: PrefixArg
+    limit: OptionalPositiveArg = None
+    keys_only: BoolArg = False
+    start: OptionalBoundArg = UNBOUNDED
+    end: OptionalBoundArg = UNBOUNDED
+    revision: OptionalPositiveArg = None
+    order: Annotated[str, arguments.one_of(*SORT_TARGETS)] = "key"
+    descending: BoolArg = False
+    min_mod_revision: NonNegativeArg = 0
+    max_mod_revision: OptionalPositiveArg = None
+    min_create_revision: NonNegativeArg = 0
+    max_create_revision: OptionalPositiveArg = None
+    total: BoolArg = False
+    watchable: BoolArg = False
+
+    def required_permissions(self) -> RequiredPermissions:
+        return permissions.for_range(permissions.READ, start=self.start or "", end=self.end, prefix=self.prefix)
+
+    def result_to_wire(self, result: RangeStepResult) -> WireArray:
+        return tuple(result) if self.total else result[:-1]
+
+
+STEPS: dict[str, Declaration] = {
+    step.declaration.name: step.declaration
+    for step in (PutStep, DeleteOp, DeletePrefixOp, DeleteRangeStep, AllocateIdOp, GetStep, RangeStep)
+}
+"""All steps except the nested transaction, by name."""
+
+
+def parse_step(step: WireStep) -> Operation[Any]:
+    """Give names to the arguments of a validated step. A nested transaction becomes a `TxnOp`."""
+    return STEPS.get(step[STEP_NAME], TxnOp.declaration).parse(step[1:])
+
+
+def walk_steps(*branches: Branch) -> Iterator[Operation[Any]]:
+    """Yield all steps of the branches, including those in both branches of nested transactions."""
+    for step in map(parse_step, chain.from_iterable(branches)):
+        yield step
+        if isinstance(step, TxnOp):
+            yield from walk_steps(step.then, step.else_)
+
+
+def count_items(branch: Branch) -> int:
+    """The number of steps, including the conditions and steps of nested transactions."""
+    count = len(branch)
+    for step in branch:
+        if step[STEP_NAME] == TXN and isinstance(nested := parse_step(step), TxnOp):
+            count += len(nested.compare) + count_items(nested.then) + count_items(nested.else_)
+    return count
+
+
+Step = tuple[Any, ...]
+SHORT = SHORT_FORM
 
 
 def full(step: Step) -> Step:
     """The step with defaults for the arguments that it leaves out."""
-    if step[0] == TXN:
-        return step if len(step) > 3 else (*step, ())
-    return (*step, *STEPS[step[0]].defaults[len(step) - 1 :])
+    return (step[0], *parse_step(step))
 
 
-def full_condition(condition: Step) -> Step:
-    """The condition in its second form."""
-    if len(condition) == LONG:
-        return condition
-    field, key, expected = condition
-    return field, EQUAL, key, None, expected
+def iter_steps(*branches: tuple[Step, ...]) -> Iterator[Step]:
+    """Like `walk_steps`, without names."""
+    for step in chain.from_iterable(branches):
+        yield step
+        if step[0] == TXN:
+            yield from iter_steps(*step[2:])
 
 
 # ---------------------------------------------------------------- validators, see `arguments`
 
 
-def conditions(name: str, value: Any) -> Any:
+def check_conditions(name: str, value: Any) -> Any:
     """The conditions of a transaction."""
-    return arguments.apply_replacements(value, [_condition(name, each) for each in _items(name, value)])
+    return arguments.apply_replacements(value, [_check_condition(name, each) for each in _check_list(name, value)])
 
 
-def _condition(name: str, condition: Any) -> Any:
-    if type(condition) is not tuple or len(condition) not in (SHORT, LONG):
+def _check_condition(name: str, condition: Any) -> Any:
+    if type(condition) is not tuple or len(condition) not in (SHORT_FORM, LONG_FORM):
         raise InvalidArgument(
             f"{name} must be a list of [field, key, expected] or [field, relation, key, end, expected]"
         )
-    field, relation, key, end, expected = full_condition(condition)
+    field, relation, key, end, expected = parse_condition(condition)
     check = FIELDS.get(field) if type(field) is str else None
     if check is None:
         raise InvalidArgument(f"{name} has an unknown field; expected one of {', '.join(FIELDS)}")
@@ -179,74 +265,70 @@ def _condition(name: str, condition: Any) -> Any:
     check_key = (
         arguments.check_bound if end is not None else arguments.check_prefix if field == EMPTY else arguments.check_key
     )
-    made = check_key(f"a key in {name}", key)
-    made_end = None if end is None else arguments.check_bound(f"a range end in {name}", end)
+    canonical_key = check_key(f"a key in {name}", key)
+    canonical_end = None if end is None else arguments.check_bound(f"a range end in {name}", end)
     check(f"the expected {field}", expected)
-    if made is None and made_end is None:
+    if canonical_key is None and canonical_end is None:
         return None
-    key, end = key if made is None else made, end if made_end is None else made_end
-    return (field, key, expected) if len(condition) == SHORT else (field, relation, key, end, expected)
+    key, end = key if canonical_key is None else canonical_key, end if canonical_end is None else canonical_end
+    return (field, key, expected) if len(condition) == SHORT_FORM else (field, relation, key, end, expected)
 
 
-def steps(name: str, value: Any) -> Any:
+def check_branch(name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
-    made = _branch(name, value, 0)
-    checked = value if made is None else made
-    if any(step[0] == TXN for step in checked) and count_items(checked) > MAX_NESTED_STEPS:
+    replacement = _check_steps(name, value, 0)
+    branch = value if replacement is None else replacement
+    if count_items(branch) > MAX_NESTED_STEPS:
         raise TooManyOperations(f"{name} has more than {MAX_NESTED_STEPS} items, including nested ones")
-    _written(name, checked)
-    return made
+    _collect_writes(name, branch)
+    return replacement
 
 
-def reads(name: str, value: Any) -> Any:
+def check_read_only_branch(name: str, value: Any) -> Any:
     """The steps of a branch that writes nothing."""
-    made = steps(name, value)
-    if any(step[0] != TXN and STEPS[step[0]].kind != READ for step in iter_steps(value)):
+    replacement = check_branch(name, value)
+    if any(step.declaration.kind != READ and not isinstance(step, TxnOp) for step in walk_steps(value)):
         raise InvalidArgument(f"{name} must not contain a write")
-    return made
+    return replacement
 
 
-def iter_steps(*branches: tuple[Step, ...]) -> Iterator[Step]:
-    """All steps of the branches, including those in both branches of nested transactions."""
-    for step in chain.from_iterable(branches):
-        yield step
-        if step[0] == TXN:
-            yield from iter_steps(*step[2:])
+def _check_steps(name: str, value: Any, depth: int) -> Any:
+    return arguments.apply_replacements(value, [_check_step(name, step, depth) for step in _check_list(name, value)])
 
 
-def _branch(name: str, value: Any, depth: int) -> Any:
-    return arguments.apply_replacements(value, [_step(name, step, depth) for step in _items(name, value)])
-
-
-def _step(name: str, step: Any, depth: int) -> Any:
-    if type(step) is tuple and step and step[0] == TXN:
-        return _nested(name, step, depth)
-    declared = STEPS.get(step[0]) if type(step) is tuple and step and type(step[0]) is str else None
-    if declared is None:
+def _check_step(name: str, step: Any, depth: int) -> Any:
+    step_name = step[STEP_NAME] if type(step) is tuple and step else None
+    if step_name == TXN:
+        return _check_nested_txn(name, step, depth)
+    declaration = STEPS.get(step_name) if type(step_name) is str else None
+    if declaration is None:
         raise InvalidArgument(
             f"{name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
-    if not declared.required < len(step) <= len(declared.arguments) + 1:
+    values = step[1:]
+    if not declaration.min_arguments <= len(values) <= len(declaration.arguments):
         raise InvalidArgument(
-            f"{step[0]} in {name} takes {declared.required} to {len(declared.arguments)} arguments, got {len(step) - 1}"
+            f"{step_name} in {name} takes {declaration.min_arguments} to {len(declaration.arguments)} arguments, "
+            f"got {len(values)}"
         )
-    made = [
-        argument.check(f"{argument.name} of {step[0]} in {name}", given)
-        for argument, given in zip(declared.arguments, step[1:], strict=False)
+    replacements = [
+        check(f"{argument} of {step_name} in {name}", value)
+        for (argument, check, _), value in zip(declaration.checks, values, strict=False)
     ]
-    return arguments.apply_replacements(step, [None, *made])
+    return arguments.apply_replacements(step, [None, *replacements])
 
 
-def _nested(name: str, step: Step, depth: int) -> Any:
+def _check_nested_txn(name: str, step: WireArray, depth: int) -> Any:
     if not 2 < len(step) < 5:
         raise InvalidArgument(f"{TXN} in {name} takes 2 to 3 arguments, got {len(step) - 1}")
     if depth == MAX_NESTED:
         raise TooManyOperations(f"{name} has transactions nested more than {MAX_NESTED} deep")
-    branches = [_branch(name, branch, depth + 1) for branch in step[2:]]
-    return arguments.apply_replacements(step, [None, conditions(name, step[1]), *branches])
+    _, compare, *branches = step
+    replacements = [_check_steps(name, branch, depth + 1) for branch in branches]
+    return arguments.apply_replacements(step, [None, check_conditions(name, compare), *replacements])
 
 
-def _items(name: str, value: Any) -> tuple[Any, ...]:
+def _check_list(name: str, value: Any) -> WireArray:
     if type(value) is not tuple:
         raise InvalidArgument(f"{name} must be a list")
     if len(value) > MAX_STEPS:
@@ -254,91 +336,122 @@ def _items(name: str, value: Any) -> tuple[Any, ...]:
     return value
 
 
-def count_items(branch: tuple[Step, ...]) -> int:
-    """The number of steps, including the conditions and steps of nested transactions."""
-    return len(branch) + sum([len(step[1]) + sum(map(count_items, step[2:])) for step in branch if step[0] == TXN])
-
-
-class _Written(NamedTuple):
+class _WriteSet:
     """What a branch writes."""
 
-    put: set[AnyKey]
-    counters: set[str]
-    deleted: set[AnyKey]
-    spans: list[tuple[AnyKey, AnyKey | None]]
+    __slots__ = ("counters", "deleted_keys", "deleted_spans", "put_keys")
 
-    def meets(self, name: str, others: _Written) -> None:
-        """Raise DuplicateKey if these steps put a key that the others put or delete."""
-        if self.put & others.put or self.counters & others.counters:
+    def __init__(self) -> None:
+        self.put_keys: set[AnyKey] = set()
+        self.counters: set[str] = set()
+        self.deleted_keys: set[AnyKey] = set()
+        self.deleted_spans: list[tuple[AnyKey, AnyKey | None]] = []
+
+    def check_no_conflict(self, name: str, other: "_WriteSet") -> None:
+        """Raise DuplicateKey if one of the two sets puts a key that the other puts or deletes."""
+        if self.put_keys & other.put_keys or self.counters & other.counters:
             raise DuplicateKey(f"{name} writes the same key twice")
-        self.clears(name, others)
-        others.clears(name, self)
+        self.check_not_deleted_by(name, other)
+        other.check_not_deleted_by(name, self)
 
-    def include(self, others: _Written) -> None:
-        """Add what these steps write."""
-        self.put.update(others.put)
-        self.counters.update(others.counters)
-        self.deleted.update(others.deleted)
-        self.spans.extend(others.spans)
-
-    def clears(self, name: str, others: _Written) -> None:
-        """Raise DuplicateKey if these steps put a key that the others delete."""
-        if self.put & others.deleted:
+    def check_not_deleted_by(self, name: str, other: "_WriteSet") -> None:
+        """Raise DuplicateKey if this set puts a key that `other` deletes."""
+        if self.put_keys & other.deleted_keys:
             raise DuplicateKey(f"{name} writes the same key twice")
-        keys = sorted(self.put) if others.spans else []
-        for start, end in others.spans:
-            place = bisect_left(keys, start)
-            if place < len(keys) and (end is None or keys[place] < end):
+        keys = sorted(self.put_keys) if other.deleted_spans else []
+        for start, end in other.deleted_spans:
+            index = bisect_left(keys, start)
+            if index < len(keys) and (end is None or keys[index] < end):
                 raise DuplicateKey(f"{name} writes a key and also deletes a range that contains it")
 
+    def update(self, other: "_WriteSet") -> None:
+        """Add the writes of `other`."""
+        self.put_keys |= other.put_keys
+        self.counters |= other.counters
+        self.deleted_keys |= other.deleted_keys
+        self.deleted_spans += other.deleted_spans
 
-def _written(name: str, branch: tuple[Step, ...]) -> _Written:
+
+def _collect_writes(name: str, branch: Branch) -> _WriteSet:
     """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it.
 
     Only one branch of a nested transaction is executed, so its two branches may write the same keys.
     """
-    put = [step[1] for step in branch if step[0] == "put"]
-    counters = [step[1] for step in branch if step[0] == "allocate_id"]
-    spans = [prefix_range(step[1]) for step in branch if step[0] == "delete_prefix"]
-    spans += [(step[1], step[2] if step[2:] else None) for step in branch if step[0] == "delete_range"]
-    deleted = {step[1] for step in branch if step[0] == "delete"}
-    written = _Written(set(put), set(counters), deleted, spans)
-    if len(written.put) < len(put) or len(written.counters) < len(counters):
+    writes, put_count = _WriteSet(), 0
+    nested_txns: list[TxnOp] = []
+    for step in map(parse_step, branch):
+        if isinstance(step, PutStep):
+            writes.put_keys.add(step.key)
+            put_count += 1
+        elif isinstance(step, AllocateIdOp):
+            writes.counters.add(step.counter)
+            put_count += 1
+        elif isinstance(step, DeleteOp):
+            writes.deleted_keys.add(step.key)
+        elif isinstance(step, DeletePrefixOp):
+            writes.deleted_spans.append(prefix_range(step.prefix))
+        elif isinstance(step, DeleteRangeStep):
+            writes.deleted_spans.append((step.start, step.end))
+        elif isinstance(step, TxnOp):
+            nested_txns.append(step)
+    if len(writes.put_keys) + len(writes.counters) < put_count:
         raise DuplicateKey(f"{name} writes the same key twice")
-    written.clears(name, written)
-    for step in branch:
-        if step[0] == TXN:
-            sides = [_written(name, side) for side in step[2:]]
-            for side in sides:
-                written.meets(name, side)
-            for side in sides:
-                written.include(side)
-    return written
+    writes.check_not_deleted_by(name, writes)
+    for txn in nested_txns:
+        sides = _collect_writes(name, txn.then), _collect_writes(name, txn.else_)
+        for side in sides:
+            writes.check_no_conflict(name, side)
+        for side in sides:
+            writes.update(side)
+    return writes
 
 
-# ---------------------------------------------------------------- permissions
+# ---------------------------------------------------------------- operations
+
+ConditionsArg: TypeAlias = Annotated[tuple[WireCondition, ...], check_conditions]
 
 
-def needed(given: permissions.Arguments) -> tuple[RequiredPermission, ...]:
-    """The needs of all conditions and of the steps of both branches, regardless of which branch is executed.
+class TxnResult(NamedTuple):
+    """Whether all conditions held, and the results of the executed branch. Read each with its step's `read_result`."""
 
-    ANY_WRITE is also required, because a transaction goes through the log even if it only reads.
+    succeeded: bool
+    step_results: tuple[WireArray, ...] | None
+    """None in the response to a retried write, if the results were too large to retain."""
+
+
+class TxnOp(Operation[TxnResult], name=TXN, kind=WRITE, writes_data=True):
+    """Run a transaction.
+
+    Result: whether all conditions held, result of each step of the executed branch. In the response to a retried write,
+    the results are nil if they were too large to retain.
     """
-    return *_needs(given), RequiredPermission(permissions.ANY_WRITE)
+
+    compare: ConditionsArg
+    then: Annotated[Branch, check_branch]
+    else_: Annotated[Branch, check_branch] = ()
+
+    def required_permissions(self) -> RequiredPermissions:
+        """ANY_WRITE is also required, because a transaction goes through the log even if it only reads."""
+        return *_iter_permissions(self), *permissions.ANY_WRITER
 
 
-def needed_to_read(given: permissions.Arguments) -> tuple[RequiredPermission, ...]:
-    """The needs of a read-only transaction, which does not go through the log."""
-    return tuple(_needs(given))
+class ReadTxnOp(Operation[TxnResult], name="read_txn", kind=READ):
+    """Run a transaction without the log. Result: same as txn, with read-only steps. Served like any other read."""
+
+    compare: ConditionsArg
+    then: Annotated[Branch, check_read_only_branch]
+    else_: Annotated[Branch, check_read_only_branch] = ()
+
+    def required_permissions(self) -> RequiredPermissions:
+        return tuple(_iter_permissions(self))
 
 
-def _needs(given: permissions.Arguments) -> Iterator[RequiredPermission]:
-    compare, *branches = given
-    for condition in compare:
-        field, _, key, end, _ = full_condition(condition)
-        if end is None:
-            yield RequiredPermission(permissions.READ, key, is_prefix=field == EMPTY)
+def _iter_permissions(txn: TxnOp | ReadTxnOp) -> Iterator[RequiredPermission]:
+    """Yield what the conditions and the steps of both branches require, regardless of which branch is executed."""
+    for condition in map(parse_condition, txn.compare):
+        if condition.end is None:
+            yield RequiredPermission(permissions.READ, condition.key, is_prefix=condition.field == EMPTY)
         else:
-            yield from permissions.span(permissions.READ, key, end or None)
-    for name, *rest in chain.from_iterable(branches):
-        yield from _needs(tuple(rest)) if name == TXN else STEPS[name].needs(tuple(rest))
+            yield from permissions.for_range(permissions.READ, start=condition.key, end=condition.end or None)
+    for step in map(parse_step, txn.then + txn.else_):
+        yield from _iter_permissions(step) if isinstance(step, TxnOp) else step.required_permissions()

@@ -244,7 +244,7 @@ async def test_no_right_is_needed_to_learn_that_a_lease_is_gone(method, number):
     if number:
         play(call, failure(LeaseNotFound))
     op, arguments, _ = call.link.asked[-1]
-    assert OPERATIONS[op].needs(arguments + (None,) * 9) == ()
+    assert OPERATIONS[op].parse(arguments).required_permissions() == ()
 
 
 @pytest.mark.process

@@ -139,7 +139,7 @@ class Inputs:
         """Whether it leaves alone what others have written, also in the steps of a transaction."""
         return not any(
             need.permission == permissions.WRITE and any(has_prefix(prefix, need.key) for prefix in OTHERS)
-            for need in (OPERATIONS[op].needs(arguments) if OPERATIONS[op].kind == WRITE else ())
+            for need in (OPERATIONS[op].parse(arguments).required_permissions() if OPERATIONS[op].kind == WRITE else ())
         )
 
     def _valid(self, rng):

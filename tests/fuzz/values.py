@@ -71,9 +71,9 @@ class Values:
         self.pool = [*POOL, *learnt, *([_LARGE] if large else [])]
         self._accepted = {}
         self._made = {
-            transactions.conditions: self._conditions,
-            transactions.steps: self._steps,
-            transactions.reads: self._reads,
+            transactions.check_conditions: self._conditions,
+            transactions.check_branch: self._steps,
+            transactions.check_read_only_branch: self._reads,
         }
         self._of_field = {}
 
@@ -118,10 +118,10 @@ class Values:
         found = ()
         if rng.random() < 0.1:
             found = ((transactions.TXN, self._conditions(rng), (self._step("get", rng),), self._steps(rng)),)
-            found = found if _accepts(transactions.steps, found) else ()
+            found = found if _accepts(transactions.check_branch, found) else ()
         for name in rng.choices(names, k=size):
             longer = (*found, self._step(name, rng))
-            found = longer if _accepts(transactions.steps, longer) else found
+            found = longer if _accepts(transactions.check_branch, longer) else found
         return found
 
     def _reads(self, rng):

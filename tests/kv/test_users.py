@@ -22,6 +22,7 @@ from danube_raft.kv.users import Users, key_of_user
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.entry import Configuration, pack_configuration
+from danube_raft.wire.key_operations import GetOp, RangeOp
 from danube_raft.wire.permissions import RequiredPermission
 
 KEY, OTHER_KEY = "k" * 40, "o" * 40
@@ -73,10 +74,9 @@ TEXT = st.text("/ab0\U0010ffff", max_size=5)
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
 def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, prefix):
     rights = EffectivePermissions(read=(path,))
-    arguments = (prefix, None, None, None, False, False, False, start, end, False)
     inside = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
-    if inside and rights.find_missing(permissions.read_range(arguments)) is None:
-        assert rights.find_missing(permissions.read_key((key,))) is None
+    if inside and rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None:
+        assert rights.find_missing(GetOp(key).required_permissions()) is None
 
 
 def test_a_range_over_what_is_below_a_path_is_granted():
@@ -88,9 +88,9 @@ def test_a_range_over_what_is_below_a_path_is_granted():
         ("", "/t/a", "/t/b"),
         ("", "/x", "/x"),
     ):
-        assert rights.find_missing(permissions.read_range((prefix, *[None] * 6, start, end, False))) is None
+        assert rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None
     for prefix, start, end in (("", "/t/", "/t1"), ("", "/t", "/t0"), ("", "/t/", None), ("", None, "/t0")):
-        assert rights.find_missing(permissions.read_range((prefix, *[None] * 6, start, end, False))) is not None
+        assert rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is not None
 
 
 # ---------------------------------------------------------------- records

@@ -364,7 +364,7 @@ def _requests():
         for name, operation in declared.items():
             found[f"{what} {name}"] = {}
             for place, each in enumerate(operation.arguments, 1):
-                required = place <= operation.required
+                required = type(each.default) is object  # the marker REQUIRED
                 facts = {"required": True} if required else {"default": _plain(each.default)}
                 found[f"{what} {name}({each.name})"] = {"place": place, **facts}
     return found

@@ -152,7 +152,7 @@ class BackupScheduler:
             self._client.request(body, 2 * REQUEST_TIMEOUT_MS, self._view.keys, as_admin=True)
         )
         if reply[client.R_STATUS]:
-            raise errors.from_wire(reply[client.R_STATUS], reply[client.R_RESULT])
+            raise errors.from_wire(reply[client.R_STATUS], client.read_error(reply).message)
         return reply[client.R_RESULT :]
 
     @contextmanager

@@ -83,7 +83,7 @@ def _check_read(loopback: LoopbackClient, keys: NodeKeys | None) -> list[str]:
     except Rejected as error:
         return [error.message]
     is_serving = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
-    return [] if is_serving else [reply[client.R_RESULT]]
+    return [] if is_serving else [client.read_error(reply).message]
 
 
 def check_health(view: NodeView, now: int) -> dict[str, Any]:
