@@ -25,12 +25,16 @@ if TYPE_CHECKING:
         Listing,
         LockInfo,
         MetaOptions,
+        PutResult,
+        QueuePosition,
         Place,
-        Record,
-        Revision,
         Swapped,
         Versioned,
         Written,
+        Record,
+        Revision,
+        SwapResult,
+        VersionedValue,
     )
     from danube_raft.client.state import State
     from danube_raft.client.sync.election import Election
@@ -45,12 +49,12 @@ if TYPE_CHECKING:
     from danube_raft.version import __version__
 
 __all__ = [
-    "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock",
-    "AsyncMetadataStore", "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election",
-    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
-    "Revision", "State", "Swapped", "Uncertain", "Versioned", "Watch", "Written", "__version__", "errors",
-    "when",
+    "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
+    "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal", "Key",
+    "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
+    "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected",
+    "Revision", "State", "SwapResult", "Swapped", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written",
+    "__version__", "errors", "when",
 ]  # fmt: skip
 
 _MODULES = (
@@ -59,18 +63,18 @@ _MODULES = (
 )  # fmt: skip
 """The modules to search for a public name, cheapest import first. The tables below list the exceptions."""
 _ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
-_ALONE = {"Node": ("node.embed.node",), "__version__": ("version",)}
+_MODULES_BY_NAME = {"Node": ("node.embed.node",), "__version__": ("version",)}
 
 
 def __getattr__(name: str) -> Any:
     if name == "errors":
         return importlib.import_module("danube_raft.errors")
     if name in __all__:
-        for module in _ALONE.get(name) or (_ASYNC_MODULES if name.startswith("Async") else _MODULES):
-            found = vars(importlib.import_module(f"danube_raft.{module}"))
-            if name in found:
-                globals()[name] = found[name]
-                return found[name]
+        for module in _MODULES_BY_NAME.get(name) or (_ASYNC_MODULES if name.startswith("Async") else _MODULES):
+            namespace = vars(importlib.import_module(f"danube_raft.{module}"))
+            if name in namespace:
+                globals()[name] = namespace[name]
+                return namespace[name]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -14,7 +14,7 @@
     └── Fatal               the node or its data is unusable
         ├── Corrupt
         │   └── HistoryConflict
-        ├── StateLost, PromisesLost, RemovedFromCluster
+        ├── StateLost, RaftStateLost, RemovedFromCluster
         ├── DiskFailed
         │   └── DiskFull
         └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
@@ -250,10 +250,14 @@ class StateLost(Fatal):
     code = 159
 
 
-class PromisesLost(Fatal):
+class RaftStateLost(Fatal):
     """The disk has lost votes or acknowledged entries, so the node must not reuse its node ID."""
 
     code = 160
+
+
+PromisesLost = RaftStateLost
+"""The name that releases up to 0.3.0 used. Applications import it, and pickles refer to it."""
 
 
 class RemovedFromCluster(Fatal):
@@ -298,23 +302,28 @@ class CrashLoop(Fatal):
     exit_code = 13
 
 
-def _tree(root: type[DanubeRaftError]) -> dict[int, type[DanubeRaftError]]:
-    found = {root.code: root}
+def _classes_by_code(root: type[DanubeRaftError]) -> dict[int, type[DanubeRaftError]]:
+    classes = {root.code: root}
     for child in root.__subclasses__():
-        found.update(_tree(child))
-    return found
+        classes.update(_classes_by_code(child))
+    return classes
 
 
-BY_CODE: dict[int, type[DanubeRaftError]] = _tree(DanubeRaftError)
+BY_CODE: dict[int, type[DanubeRaftError]] = _classes_by_code(DanubeRaftError)
 """Error class by wire code."""
+
+
+def code_name(error_class: type[BaseException]) -> str:
+    """Return the textual error code for JSON output and metric labels: the name under which the class was released."""
+    return "PromisesLost" if error_class is RaftStateLost else error_class.__name__
 
 
 def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
     """Build the error for a wire response. An unknown code maps to `Rejected`, `Uncertain` or `Fatal` by its range."""
-    kind = BY_CODE.get(code)
-    if kind is None:
-        kind = Rejected if code < Uncertain.code else Uncertain if code < Fatal.code else Fatal
-    return kind(message, details)
+    error_class = BY_CODE.get(code)
+    if error_class is None:
+        error_class = Rejected if code < Uncertain.code else Uncertain if code < Fatal.code else Fatal
+    return error_class(message, details)
 
 
 class Incomplete(Uncertain):

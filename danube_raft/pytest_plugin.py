@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from danube_raft.node.embed.local_cluster import LocalNode
 
 HOST = "127.0.0.1"
-MEMORY = Path("/dev/shm")  # noqa: S108 -- only the parent of a randomly named directory
-SMALL: dict[str, Any] = {
+TMPFS_DIR = Path("/dev/shm")  # noqa: S108 -- only the parent of a randomly named directory
+TEST_NODE_SETTINGS: dict[str, Any] = {
     "ballast_bytes": 0,
     "low_space_bytes": 0,
     "log_level": "warning",
@@ -40,34 +40,34 @@ SMALL: dict[str, Any] = {
     "raft_advertise": "",
 }
 """Settings for a throwaway node. They override environment variables that are meant for a production node."""
-NODES = 3
-PORTS = 3 * NODES
+NODE_COUNT = 3
+PORT_COUNT = 3 * NODE_COUNT
 FIRST_PORT = 10_000
 LAST_PORT = 32_000
 """Below the ephemeral port range."""
 
 
 @contextlib.contextmanager
-def held_ports(count: int) -> Iterator[int]:
+def reserve_ports(count: int) -> Iterator[int]:
     """Reserve `count` consecutive ports for the duration of the block, and yield the first.
 
     A bound socket reserves each port. A node can still listen on it, because both sockets set SO_REUSEADDR.
     """
     # Avoid the global generator, because tests seed it, identically in every xdist worker.
-    source = random.SystemRandom()
+    rng = random.SystemRandom()
     while True:
-        base = source.randrange(FIRST_PORT, LAST_PORT - count)
-        with contextlib.ExitStack() as held:
+        base_port = rng.randrange(FIRST_PORT, LAST_PORT - count)
+        with contextlib.ExitStack() as reservations:
             try:
-                for port in range(base, base + count):
+                for port in range(base_port, base_port + count):
                     with socket.socket() as probe:
                         probe.bind((HOST, port))
-                    holder = held.enter_context(socket.socket())
-                    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    holder.bind((HOST, port))
+                    reservation = reservations.enter_context(socket.socket())
+                    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    reservation.bind((HOST, port))
             except OSError:
                 continue
-            yield base
+            yield base_port
             return
 
 
@@ -89,8 +89,8 @@ class Cluster:
         with self.store(timeout_ms=30_000) as store:
             # A linearizable read succeeds only when there is a leader.
             store.revision(consistency="linearizable")
-            leading = {member["client_addr"] for member in store.members() if member["is_leader"]}
-        return next(node for node in self.nodes if node.config.client_address in leading)
+            leader_addresses = {member["client_addr"] for member in store.members() if member["is_leader"]}
+        return next(node for node in self.nodes if node.config.client_address in leader_addresses)
 
     def kill(self, *nodes: LocalNode) -> None:
         """Kill the given nodes with SIGKILL. Their data directories are kept."""
@@ -116,18 +116,18 @@ def _await_ready(nodes: Sequence[LocalNode]) -> None:
 @pytest.fixture
 def danube_node() -> Iterator[Node]:
     """Provide an empty node for one test. The node runs in threads of the test process."""
-    in_memory = str(MEMORY) if os.access(MEMORY, os.W_OK) else None
+    tmpfs_dir = str(TMPFS_DIR) if os.access(TMPFS_DIR, os.W_OK) else None
     with (
-        tempfile.TemporaryDirectory(prefix="danube-raft-", dir=in_memory) as directory,
-        held_ports(2) as base,
+        tempfile.TemporaryDirectory(prefix="danube-raft-", dir=tmpfs_dir) as directory,
+        reserve_ports(2) as base_port,
         danube_raft.Node(
             data_dir=f"{directory}/data",
             threads=True,
-            client_listen=f"{HOST}:{base}",
-            raft_listen=f"{HOST}:{base + 1}",
+            client_listen=f"{HOST}:{base_port}",
+            raft_listen=f"{HOST}:{base_port + 1}",
             seed_nodes=[],
             cluster_key_file="",
-            **SMALL,
+            **TEST_NODE_SETTINGS,
         ) as node,
     ):
         yield node
@@ -145,6 +145,9 @@ def danube_cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Provide a three-node cluster for one test, to test how an application handles node failures."""
     from danube_raft.node.embed.local_cluster import ClusterPlan, running  # noqa: PLC0415 -- every run of pytest loads this module
 
-    with held_ports(PORTS) as base, running(tmp_path, ClusterPlan(NODES, base), **SMALL) as nodes:
+    with (
+        reserve_ports(PORT_COUNT) as base_port,
+        running(tmp_path, ClusterPlan(NODE_COUNT, base_port), **TEST_NODE_SETTINGS) as nodes,
+    ):
         _await_ready(nodes)
         yield Cluster(nodes)

@@ -10,11 +10,11 @@ except PackageNotFoundError:
     __version__ = "unknown"  # the folder was copied, not installed
 
 
-def interpreter() -> str:
+def describe_interpreter() -> str:
     """Return the Python version, with a note if the build is unoptimised, which costs a node about 20% more CPU time.
 
     Linux distributions optimise their interpreters (prefix /usr) without recording it in CONFIG_ARGS.
     """
-    built_with = str(sysconfig.get_config_var("CONFIG_ARGS"))
-    is_optimised = "--enable-optimizations" in built_with or "'--prefix=/usr'" in built_with
+    configure_args = str(sysconfig.get_config_var("CONFIG_ARGS"))
+    is_optimised = "--enable-optimizations" in configure_args or "'--prefix=/usr'" in configure_args
     return platform.python_version() + ("" if is_optimised else ", built without optimisation")

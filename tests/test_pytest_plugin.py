@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.pytest_plugin import HOST, PORTS, held_ports
+from danube_raft.pytest_plugin import HOST, PORT_COUNT, reserve_ports
 
 PROGRAM = """
 import gc
@@ -74,9 +74,9 @@ def test_no_two_tests_get_the_same_ports_even_if_they_seed_random_in_the_same_wa
     """As the workers of xdist do."""
     random.seed(1)
     before = random.getstate()
-    with held_ports(PORTS) as one:
+    with reserve_ports(PORT_COUNT) as one:
         assert random.getstate() == before
-        for port in range(one, one + PORTS):
+        for port in range(one, one + PORT_COUNT):
             with socket.socket() as other, pytest.raises(OSError, match="in use"):
                 other.bind((HOST, port))
 

@@ -134,7 +134,7 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
 
     from ..commands.node import query_statuses
 
-    names = Endpoints.parse(endpoints).names
+    names = Endpoints.parse(endpoints).addresses
     if target is not TargetNodes.ALL:
         names = tuple(dict.fromkeys([*names, *(member["client_addr"] for member in store.members())]))
     *_, statuses = query_statuses(store, names)

@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 import msgpack
 import zmq
 
-from danube_raft.client.core.call import error_of
+from danube_raft.client.core.call import decode_error
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import dealer, open_context, whole_ms
-from danube_raft.client.core.watch_protocol import PROBE_MS
+from danube_raft.client.core.link import open_context, open_dealer, poll_timeout_ms
+from danube_raft.client.core.watch_protocol import PROBE_INTERVAL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.net import describe_dns_failures, is_ip_address, resolve
@@ -40,7 +40,7 @@ TIMEOUT_CHECK_S = 0.25
 """Interval between checks for requests that have timed out."""
 CREDIT_BYTES = 8 << 20
 """More than the usual credit of a watch: the generator must not slow down the events that it measures."""
-KEEP_ALIVE_S = PROBE_MS / 1000
+KEEP_ALIVE_S = PROBE_INTERVAL_MS / 1000
 """Time between two keep-alives of a watch: a node closes a watch whose client sends nothing for 30 s."""
 
 _UINT32_TAG = b"\xce"
@@ -104,7 +104,7 @@ class Watchers:
         """Process one watch frame and return the credit to send, if any. Raises the error that closed the watch."""
         watch_id = reply[wire.R_REQUEST_ID]
         if reply[wire.R_STATUS] != wire.STATUS_OK:
-            raise error_of(reply)
+            raise decode_error(reply)
         frame = reply[wire.R_RESULT :]
         if frame[0] == wire.FRAME_PROGRESS:
             self.open_count += self.revisions[watch_id] == 0
@@ -156,7 +156,7 @@ class LoadGenerator:
                 endpoint, address = endpoints[index % len(endpoints)], addresses[index % len(endpoints)]
                 if not address:
                     raise NoConnection(describe_dns_failures([endpoint]) or f"cannot connect to {endpoint}")
-                self.sockets.append(dealer(self._context, keyring.key_for(endpoint)))
+                self.sockets.append(open_dealer(self._context, keyring.key_for(endpoint)))
                 self.sockets[-1].ipv6 = address.startswith("[")
                 self.sockets[-1].connect(f"tcp://{address}")
             self._wait_connected(endpoints)
@@ -165,7 +165,7 @@ class LoadGenerator:
     def _wait_connected(self, endpoints: Sequence[str]) -> None:
         deadline = time.monotonic() * 1000 + self._timeout_ms
         for index, socket in enumerate(self.sockets):
-            if not socket.poll(whole_ms(deadline - time.monotonic() * 1000), zmq.POLLOUT):
+            if not socket.poll(poll_timeout_ms(deadline - time.monotonic() * 1000), zmq.POLLOUT):
                 endpoint = endpoints[index % len(endpoints)]
                 raise NoConnection(f"no connection to {endpoint} within {self._timeout_ms} ms")
             self._poller.register(socket, zmq.POLLIN)
@@ -178,7 +178,7 @@ class LoadGenerator:
             raise Timeout(f"no response to {op} within {self._timeout_ms} ms")
         (reply,) = wire.unpack_replies(socket.recv())
         if reply[wire.R_STATUS] != wire.STATUS_OK:
-            raise error_of(reply)
+            raise decode_error(reply)
         return reply
 
     def drain_writes(self, key: str, timeout_ms: int) -> None:
@@ -190,7 +190,7 @@ class LoadGenerator:
         for socket in self.sockets:
             has_reply = False
             while not has_reply:
-                if not socket.poll(whole_ms(deadline - time.monotonic() * 1000)):
+                if not socket.poll(poll_timeout_ms(deadline - time.monotonic() * 1000)):
                     raise Timeout(f"no response within {timeout_ms} ms")
                 has_reply = any(reply[wire.R_REQUEST_ID] == request_id for reply in wire.unpack_replies(socket.recv()))
 
@@ -383,7 +383,7 @@ class ClientGroup:
     def _record_error(self, reply: tuple[Any, ...]) -> None:
         self.error_count += 1
         if self.first_error is None:
-            self.first_error = error_of(reply)
+            self.first_error = decode_error(reply)
 
     def check_timeouts(self, now: float, timeout_s: float) -> None:
         """Raise Timeout if a request has had no response for `timeout_s`."""

@@ -65,7 +65,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
     Every node collects the reports of all nodes but loses them on restart, and a diverged node restarts. The command
     therefore queries any node and accumulates the reports itself.
     """
-    from danube_raft.client.core.call import RETRYABLE
+    from danube_raft.client.core.call import RETRYABLE_ERRORS
     from danube_raft.kv.digests import Report
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:
@@ -82,7 +82,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
             if report_count > known_reports:
                 known_reports, quiet_since = report_count, now
             elif now - quiet_since >= RETRY_S * 2 ** (len(digests) - 1):
-                with suppress(*RETRYABLE):
+                with suppress(*RETRYABLE_ERRORS):
                     # Another digest cannot help a member that is down.
                     reachable_ids = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
                     if not any(reports.keys() >= reachable_ids for reports in digests.values()):

@@ -88,11 +88,11 @@ def _describe_cluster_key(file: Path) -> dict[str, Any]:
 
 
 def _describe_access_key(file: str | Path | None, zmq: bool) -> dict[str, Any]:
-    from danube_raft.client.core.keyring import find
+    from danube_raft.client.core.keyring import load_keys
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import public_key
 
-    keys, source = find(None, file)
+    keys, source = load_keys(None, file)
     if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
     port, secret = keys[0]

@@ -56,7 +56,7 @@ from ..output import (
 from ..progress import ProgressBar
 
 if TYPE_CHECKING:
-    from danube_raft.client.record import Swapped
+    from danube_raft.client.record import SwapResult
     from danube_raft.client.sync.store import MetadataStore
 
 LS_PAGE_KEYS = 1_000
@@ -354,7 +354,7 @@ def cas(
         _warn_if_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
 
 
-def _show_swapped(key: str, result: Swapped, output_format: Format) -> None:
+def _show_swapped(key: str, result: SwapResult, output_format: Format) -> None:
     fields: dict[str, Any] = {"key": key_to_json(key), "swapped": result.swapped}
     if result.swapped:
         fields |= {"revision": result.revision, "version": result.version}

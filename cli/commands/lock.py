@@ -137,10 +137,10 @@ def _run_or_show_holder(
 
 def _show_holder(settings: Settings, name: str, break_: bool) -> None:
     """Show the holder of the lock. With `break_`, also delete the holder's key."""
-    from danube_raft.client.record import queue_of
+    from danube_raft.client.record import sort_lock_queue
 
     with settings.store() as store:
-        queue = queue_of(name, store.get_prefix(f"{name}/", consistency="linearizable"))
+        queue = sort_lock_queue(name, store.get_prefix(f"{name}/", consistency="linearizable"))
         if not queue:
             fail(f"lock {name!r} is not held", NOT_FOUND)
         if break_:

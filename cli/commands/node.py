@@ -74,7 +74,7 @@ def status(settings: Settings) -> None:
     """
     from danube_raft.client.core.endpoints import Endpoints
 
-    names = Endpoints.parse(settings.endpoints).names
+    names = Endpoints.parse(settings.endpoints).addresses
     output_format = settings.format(Format.TABLE)
     entries: list[EndpointStatus] = []
     printed_lines = 0

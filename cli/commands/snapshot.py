@@ -77,7 +77,7 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
 
     from .snapshot_download import check_writable, save
 
-    endpoints = Endpoints.parse(settings.endpoints).names
+    endpoints = Endpoints.parse(settings.endpoints).addresses
     check_writable(file)
     for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:

@@ -22,7 +22,7 @@ from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta, v
 from ..progress import ProgressBar
 
 if TYPE_CHECKING:
-    from danube_raft.client.core.operation import SavedMeta
+    from danube_raft.client.core.operation import SnapshotInfo
     from danube_raft.client.sync.store import MetadataStore
 
 
@@ -66,7 +66,7 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
     raise Timeout(f"the node replaced its snapshot during each of {MAX_ATTEMPTS} download attempts: try again")
 
 
-def _download(store: MetadataStore, remote_meta: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
+def _download(store: MetadataStore, remote_meta: SnapshotInfo, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
     temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
     try:
@@ -93,7 +93,7 @@ def _download(store: MetadataStore, remote_meta: SavedMeta, file: Path, progress
             temp_path.unlink()
 
 
-def _write_chunks(store: MetadataStore, remote_meta: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
+def _write_chunks(store: MetadataStore, remote_meta: SnapshotInfo, output: IO[bytes], progress: ProgressBar) -> bool:
     """Write all chunks to `output`. Returns False if the node no longer has the snapshot."""
     offset = 0
     while offset < remote_meta.size_bytes:

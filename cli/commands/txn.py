@@ -173,7 +173,7 @@ def _parse_conditions(item: Item) -> list[Condition]:
         elif isinstance(value, dict) and len(value) == 1:
             ((relation, value),) = value.items()
         conditions.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
-    transactions.check_conditions("this condition", tuple([condition.encoded(RAW) for condition in conditions]))
+    transactions.check_conditions("this condition", tuple([condition.to_wire(RAW) for condition in conditions]))
     return conditions
 
 
@@ -203,7 +203,7 @@ def _parse_step(item: Item) -> Step[Any]:
         (item[name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
         _returned,
     )
-    transactions.check_branch("this step", (step.encoded(RAW),))
+    transactions.check_branch("this step", (step.to_wire(RAW),))
     return step
 
 
@@ -232,7 +232,7 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tupl
     """Format an outcome as JSON, and as table rows of step, key and result."""
     results: list[Item] = []
     rows: list[tuple[str, str, str]] = []
-    for step, result in zip(transaction.steps if outcome else transaction.others, outcome.results, strict=True):
+    for step, result in zip(transaction.steps if outcome else transaction.else_steps, outcome.results, strict=True):
         if isinstance(result, tuple):
             key = step.arguments[0]
             fields, cells = _format_result(step.name, key if isinstance(key, str) else format_key(key), result)

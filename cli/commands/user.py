@@ -317,14 +317,14 @@ def _add_key(
     The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if
     the cluster rejects the request.
     """
-    from danube_raft.client.core.keyring import find
+    from danube_raft.client.core.keyring import load_keys
     from danube_raft.errors import ConfigInvalid, Rejected
     from danube_raft.wire.arguments import check_user_name
     from danube_raft.wire.credentials import UserKey, public_key
 
     check_user_name("USER", name)
     check_user_name("HOLDER", key_owner)
-    own_keys, _ = find(None, settings.key_file)
+    own_keys, _ = load_keys(None, settings.key_file)
     if not own_keys:
         raise ConfigInvalid(
             "adding an access key requires your own access key, and none was found. If the cluster has a cluster key, set "

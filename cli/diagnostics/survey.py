@@ -138,7 +138,7 @@ class Surveyor:
 
     def __init__(self, store: MetadataStore, endpoints: str, *, diagnostics: bool = True) -> None:
         self._store = store
-        self._endpoints = Endpoints.parse(endpoints).names
+        self._endpoints = Endpoints.parse(endpoints).addresses
         self._wants_diagnostics = diagnostics
         self._members: list[MemberStatus] = []
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from danube_raft.client.record import LockInfo, queue_of
+from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
@@ -197,7 +197,7 @@ class UiApi:
 
     def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
         """The first waiters of a lock, in queue order."""
-        queue = queue_of(lock.name, self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS))
+        queue = sort_lock_queue(lock.name, self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS))
         waiters = [record for record in queue if record.key != lock.holder.key]
         return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:MAX_WAITERS]]
 

@@ -23,7 +23,7 @@ W = TypeVar("W")
 PUT: Final = "put"
 DELETE: Final = "delete"
 
-RECORD_BYTES: Final = 500
+RECORD_OVERHEAD_BYTES: Final = 500
 """Memory overhead of a record in addition to its key and value, measured in a mirror of 100,000 records."""
 
 
@@ -60,7 +60,7 @@ class Record:
     @property
     def memory_bytes(self) -> int:
         """Approximate memory usage of the record in bytes."""
-        return RECORD_BYTES + len(self.key) + len(self.raw or b"")
+        return RECORD_OVERHEAD_BYTES + len(self.key) + len(self.raw or b"")
 
     @staticmethod
     def of(fields: Sequence[Any], codec: Codec) -> Record:
@@ -105,16 +105,16 @@ class Event:
         return Event(
             PUT if kind == wire.PUT_EVENT else DELETE,
             Record.of(record, codec),
-            record_of(previous, codec),
+            decode_record(previous, codec),
         )
 
 
-def record_of(fields: Sequence[Any] | None, codec: Codec) -> Record | None:
+def decode_record(fields: Sequence[Any] | None, codec: Codec) -> Record | None:
     """Build a record from its wire representation, or return None for a missing record."""
     return None if fields is None else Record.of(fields, codec)
 
 
-class Versioned(NamedTuple):
+class VersionedValue(NamedTuple):
     """One entry of the result of `get_bulk`."""
 
     key: str
@@ -136,7 +136,7 @@ class Listing(NamedTuple, Generic[W]):
     """A watch of all changes after `revision`."""
 
 
-class Written(NamedTuple):
+class PutResult(NamedTuple):
     """The result of a put."""
 
     revision: int
@@ -149,13 +149,13 @@ class Written(NamedTuple):
     """Whether `put_with_ttl` only renewed the TTL, because the value was unchanged."""
 
     @staticmethod
-    def of(result: Sequence[Any], codec: Codec) -> Written:
+    def of(result: Sequence[Any], codec: Codec) -> PutResult:
         """Build the result from its wire representation. For internal use."""
         revision, version, previous = result[:3]
-        return Written(revision, version, record_of(previous, codec), len(result) > 3 and bool(result[3]))
+        return PutResult(revision, version, decode_record(previous, codec), len(result) > 3 and bool(result[3]))
 
 
-class Swapped(NamedTuple):
+class SwapResult(NamedTuple):
     """The result of `compare_and_swap`. It is true if the new value was stored."""
 
     swapped: bool
@@ -204,7 +204,7 @@ class LockInfo(NamedTuple):
     """The number of waiters."""
 
 
-class Place(NamedTuple):
+class QueuePosition(NamedTuple):
     """A position in a lock's queue, returned by `try_lock`. It is true if the lock is held."""
 
     token: int
@@ -217,11 +217,11 @@ class Place(NamedTuple):
         return self.ahead == 0
 
 
-def queue_of(name: str, records: Sequence[Record]) -> list[Record]:
+def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
     """Select the queue entries from the records under a lock's name, in queue order. The first entry is the holder."""
-    start = len(name) + 1
-    places = [record for record in records if isinstance(record.key, str) and record.key[start:].isdigit()]
-    return sorted(places, key=lambda record: (record.create_revision, record.key))
+    suffix_offset = len(name) + 1
+    entries = [record for record in records if isinstance(record.key, str) and record.key[suffix_offset:].isdigit()]
+    return sorted(entries, key=lambda record: (record.create_revision, record.key))
 
 
 def lease_id(lease: SupportsIndex) -> int:
@@ -241,3 +241,10 @@ class MetaOptions(Enum):
     """`get` returns all records whose keys start with the given key."""
     WITH_PREV_KEY = "with_prev_key"
     """`put` also returns the previous record. Has no effect on `get`."""
+
+
+# The names that releases up to 0.3.0 used. Applications import them, and pickles refer to them.
+Place = QueuePosition
+Swapped = SwapResult
+Versioned = VersionedValue
+Written = PutResult

@@ -29,9 +29,9 @@ Listener: TypeAlias = Callable[[State], object]
 """A callback that receives each new state. Until its first call, it may assume CONNECTED."""
 
 
-def reports_loss(kind: type[BaseException] | None) -> bool:
+def should_report_loss(exc_type: type[BaseException] | None) -> bool:
     """Whether a block that exits with this exception type (or None) should raise LeaseNotFound for a lost lease.
 
     The loss is the likely cause of the exception, which remains attached as the context of LeaseNotFound.
     """
-    return kind is None or (issubclass(kind, Exception) and kind is not LeaseNotFound)
+    return exc_type is None or (issubclass(exc_type, Exception) and exc_type is not LeaseNotFound)

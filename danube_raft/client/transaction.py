@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from operator import index
 from typing import Any, Generic, NamedTuple, Self, SupportsIndex, TypedDict, TypeVar, Unpack, overload
 
-from danube_raft.client.record import Record, Written, lease_id, record_of
+from danube_raft.client.record import PutResult, Record, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
@@ -34,7 +34,7 @@ T = TypeVar("T")
 Result = tuple[Any, ...]
 
 
-class Value(NamedTuple):
+class UnencodedValue(NamedTuple):
     """A value that the client's codec has not encoded yet."""
 
     value: Any
@@ -50,10 +50,10 @@ class Condition(NamedTuple):
     end: str | bytes | None = None
     """End of the range. None means a single key, and an empty end means no upper bound."""
 
-    def encoded(self, codec: Codec) -> tuple[Any, ...]:
+    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
         """Return the wire representation of the condition. For internal use."""
         field, key, expected, relation, end = self
-        if type(expected) is Value:
+        if type(expected) is UnencodedValue:
             expected = codec.encode(expected.value)
         return (field, key, expected) if self.is_simple else (field, relation, key, end, expected)
 
@@ -73,7 +73,7 @@ class Step(Generic[T]):
         self.arguments = arguments
         self.read = read
 
-    def encoded(self, codec: Codec) -> tuple[Any, ...]:
+    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
         """Return the wire representation of the step. For internal use.
 
         Trailing default arguments are omitted, because release 0.1.0 does not support all of them.
@@ -82,7 +82,9 @@ class Step(Generic[T]):
         defaults = STEPS[self.name].defaults
         while arguments[-1] is defaults[len(arguments) - 1]:
             arguments.pop()
-        return self.name, *[codec.encode(each.value) if type(each) is Value else each for each in arguments]
+        return self.name, *[
+            codec.encode(argument.value) if type(argument) is UnencodedValue else argument for argument in arguments
+        ]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return the step itself, so that the original steps can index a copy of an outcome."""
@@ -103,24 +105,24 @@ class RangeResult(NamedTuple):
 # Decoders of step results. They are module-level functions so that steps and outcomes can be pickled.
 
 
-def _number(result: Result, _: Codec) -> int:
+def _decode_number(result: Result, _: Codec) -> int:
     number: int = result[0]
     return number
 
 
-def _found_record(result: Result, codec: Codec) -> Record | None:
-    return record_of(result[0], codec)
+def _decode_get(result: Result, codec: Codec) -> Record | None:
+    return decode_record(result[0], codec)
 
 
-def _taken(result: Result, codec: Codec) -> Record | None:
-    return record_of(result[1], codec)
+def _decode_deleted_record(result: Result, codec: Codec) -> Record | None:
+    return decode_record(result[1], codec)
 
 
-def _all_taken(result: Result, codec: Codec) -> list[Record]:
+def _decode_deleted_records(result: Result, codec: Codec) -> list[Record]:
     return [Record.of(fields, codec) for fields in result[1]]
 
 
-def _found(result: Result, codec: Codec) -> RangeResult:
+def _decode_range(result: Result, codec: Codec) -> RangeResult:
     return RangeResult([Record.of(fields, codec) for fields in result[0]], *result[1:3])
 
 
@@ -149,21 +151,21 @@ class Field:
         self._key = key
         self._end = end
 
-    def _compared(self, relation: str, expected: Any) -> Condition:
-        wanted = Value(expected) if self._name == "value" else index(expected)
-        return Condition(self._name, self._key, wanted, relation, self._end)
+    def _build_condition(self, relation: str, expected: Any) -> Condition:
+        operand = UnencodedValue(expected) if self._name == "value" else index(expected)
+        return Condition(self._name, self._key, operand, relation, self._end)
 
     def __eq__(self, expected: object) -> Condition:  # type: ignore[override]  # as in other query builders
-        return self._compared("=", expected)
+        return self._build_condition("=", expected)
 
     def __ne__(self, expected: object) -> Condition:  # type: ignore[override]
-        return self._compared("!=", expected)
+        return self._build_condition("!=", expected)
 
     def __lt__(self, expected: Any) -> Condition:
-        return self._compared("<", expected)
+        return self._build_condition("<", expected)
 
     def __gt__(self, expected: Any) -> Condition:
-        return self._compared(">", expected)
+        return self._build_condition(">", expected)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -232,17 +234,17 @@ class Key(_Comparable):
             raise InvalidArgument(
                 f"has() takes one or more of {', '.join(Fields.__annotations__)}; to test for existence, use exists()"
             )
-        wanted: dict[str, Any] = {**fields}
+        expected_by_field: dict[str, Any] = {**fields}
         if "value" in fields:
-            wanted["value"] = Value(fields["value"])
+            expected_by_field["value"] = UnencodedValue(fields["value"])
         if "lease" in fields:
-            wanted["lease"] = lease_id(fields["lease"])
-        return tuple(Condition(field, self.name, expected) for field, expected in wanted.items())
+            expected_by_field["lease"] = lease_id(fields["lease"])
+        return tuple(Condition(field, self.name, expected) for field, expected in expected_by_field.items())
 
     def put(
         self, value: Any, *, lease: SupportsIndex = 0, prev: bool = False, keep_lease: bool = False
-    ) -> Step[Written]:
-        """Return a step that sets the value of the key. Its result is a `Written`.
+    ) -> Step[PutResult]:
+        """Return a step that sets the value of the key. Its result is a `PutResult`.
 
         Args:
             value: The value. It is not copied: the client encodes it when it receives the transaction.
@@ -250,28 +252,28 @@ class Key(_Comparable):
             prev: Include the previous record in the result.
             keep_lease: Keep the key's current lease. The key must exist.
         """
-        return Step("put", (self.name, Value(value), prev, lease_id(lease), False, keep_lease), Written.of)
+        return Step("put", (self.name, UnencodedValue(value), prev, lease_id(lease), False, keep_lease), PutResult.of)
 
-    def attach(self, lease: SupportsIndex, *, prev: bool = False) -> Step[Written]:
+    def attach(self, lease: SupportsIndex, *, prev: bool = False) -> Step[PutResult]:
         """Return a step that attaches the key to another lease and keeps its value. The key must exist.
 
         Args:
             lease: A lease or lease ID. 0 detaches the key from its lease.
             prev: Include the previous record in the result.
         """
-        return Step("put", (self.name, b"", prev, lease_id(lease), True, False), Written.of)
+        return Step("put", (self.name, b"", prev, lease_id(lease), True, False), PutResult.of)
 
     def delete(self) -> Step[int]:
         """Return a step that deletes the key. Its result is the number of deleted keys (0 or 1)."""
-        return Step("delete", (self.name, False), _number)
+        return Step("delete", (self.name, False), _decode_number)
 
     def take(self) -> Step[Record | None]:
         """Return a step that deletes the key. Its result is the deleted record, or None."""
-        return Step("delete", (self.name, True), _taken)
+        return Step("delete", (self.name, True), _decode_deleted_record)
 
     def get(self) -> Step[Record | None]:
         """Return a step that reads the key, including the effects of earlier steps. Its result is a record or None."""
-        return Step("get", (self.name,), _found_record)
+        return Step("get", (self.name,), _decode_get)
 
 
 class Keys(_Comparable):
@@ -286,11 +288,11 @@ class Keys(_Comparable):
 
     def take(self) -> Step[list[Record]]:
         """Return a step that deletes all keys in the range. Its result is the list of deleted records."""
-        return Step("delete_range", (self._start, self._end, True), _all_taken)
+        return Step("delete_range", (self._start, self._end, True), _decode_deleted_records)
 
     def delete(self) -> Step[int]:
         """Return a step that deletes all keys in the range. Its result is the number of deleted keys."""
-        return Step("delete_range", (self._start, self._end, False), _number)
+        return Step("delete_range", (self._start, self._end, False), _decode_number)
 
     def get(
         self,
@@ -323,15 +325,15 @@ class Keys(_Comparable):
             max_create_revision: Omit records with a higher `create_revision`.
             total: Also count all keys in the range, regardless of `limit` and the revision filters.
         """
-        revisions = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
-        prefix, start, end = self._where()
+        revision_filters = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
+        prefix, start, end = self._range_bounds()
         return Step(
             "range",
-            (prefix, limit, keys_only, start, end, revision, order, descending, *revisions, total),
-            _found,
+            (prefix, limit, keys_only, start, end, revision, order, descending, *revision_filters, total),
+            _decode_range,
         )
 
-    def _where(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
+    def _range_bounds(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
         return "", self._start, self._end
 
 
@@ -356,9 +358,9 @@ class Prefix(Keys):
 
     def delete(self) -> Step[int]:
         """Return a step that deletes all keys with the prefix. Its result is the number of deleted keys."""
-        return Step("delete_prefix", (self.name,), _number)
+        return Step("delete_prefix", (self.name,), _decode_number)
 
-    def _where(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
+    def _range_bounds(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
         return self.name, None, None
 
 
@@ -371,7 +373,7 @@ class Counter:
 
     def allocate(self, count: int = 1) -> Step[int]:
         """Return a step that allocates `count` consecutive IDs. Its result is the first ID."""
-        return Step("allocate_id", (self.name, count), _number)
+        return Step("allocate_id", (self.name, count), _decode_number)
 
 
 class Nested(Step["Outcome"]):
@@ -383,8 +385,8 @@ class Nested(Step["Outcome"]):
         super().__init__(TXN, (), txn.outcome)
         self.txn = txn
 
-    def encoded(self, codec: Codec) -> tuple[Any, ...]:
-        return TXN, *self.txn.arguments(codec)
+    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
+        return TXN, *self.txn.to_wire(codec)
 
 
 class Txn(NamedTuple):
@@ -398,35 +400,39 @@ class Txn(NamedTuple):
     """The conditions, all of which must hold for the `then` branch to run."""
     steps: tuple[Step[Any], ...] = ()
     """The steps of the `then` branch."""
-    others: tuple[Step[Any], ...] = ()
+    else_steps: tuple[Step[Any], ...] = ()
     """The steps of the `otherwise` branch."""
 
     def then(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if all conditions hold."""
-        return self._replace(steps=self.steps + _steps(steps))
+        return self._replace(steps=self.steps + _as_steps(steps))
 
     def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if any condition fails."""
-        return self._replace(others=self.others + _steps(steps))
+        return self._replace(others=self.else_steps + _as_steps(steps))
 
-    def arguments(self, codec: Codec) -> tuple[Any, ...]:
+    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
         """Return the arguments of the wire operation. For internal use."""
         return (
-            tuple([each.encoded(codec) for each in self.conditions]),
-            tuple([step.encoded(codec) for step in self.steps]),
-            tuple([step.encoded(codec) for step in self.others]),
+            tuple([condition.to_wire(codec) for condition in self.conditions]),
+            tuple([step.to_wire(codec) for step in self.steps]),
+            tuple([step.to_wire(codec) for step in self.else_steps]),
         )
 
     def outcome(self, result: Result, codec: Codec) -> Outcome:
         """Decode the result of the wire operation. For internal use."""
-        held, results = result[:2]
-        branch = self.steps if held else self.others
+        succeeded, results = result[:2]
+        branch = self.steps if succeeded else self.else_steps
         if results is None:
             raise Uncertain(
-                f"the transaction was applied, and its conditions {'held' if held else 'did not hold'}, but its results are "
+                f"the transaction was applied, and its conditions {'held' if succeeded else 'did not hold'}, but its results are "
                 "unavailable: the first response was lost, and they were too large for the nodes to keep"
             )
-        return Outcome(held, branch, [step.read(each, codec) for step, each in zip(branch, results, strict=True)])
+        return Outcome(
+            succeeded,
+            branch,
+            [step.read(step_result, codec) for step, step_result in zip(branch, results, strict=True)],
+        )
 
 
 class Outcome:
@@ -461,8 +467,8 @@ class Outcome:
         """Return the result of a step, given the step or its position. Raises KeyError if the step did not run."""
         if isinstance(step, int):
             return self.results[step]
-        for each, result in zip(self._steps, self.results, strict=True):
-            if each is step or (isinstance(each, Nested) and each.txn is step):
+        for candidate, result in zip(self._steps, self.results, strict=True):
+            if candidate is step or (isinstance(candidate, Nested) and candidate.txn is step):
                 return result
         name = TXN if isinstance(step, Txn) else step.name
         raise KeyError(f"the {name} step did not run: it belongs to the other branch")
@@ -483,11 +489,20 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
         *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
             conditions, the `then` branch always runs.
     """
-    flat: list[Condition] = []
-    for each in conditions:
-        flat += (each,) if isinstance(each, Condition) else each
-    return Txn(tuple(flat))
+    flattened: list[Condition] = []
+    for condition in conditions:
+        flattened += (condition,) if isinstance(condition, Condition) else condition
+    return Txn(tuple(flattened))
 
 
-def _steps(given: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:
-    return tuple([Nested(step) if isinstance(step, Txn) else step for step in given])
+def _as_steps(steps: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:
+    return tuple([Nested(step) if isinstance(step, Txn) else step for step in steps])
+
+
+# Pickles of steps, transactions and outcomes from releases up to 0.3.0 refer to these names.
+Value = UnencodedValue
+_number = _decode_number
+_found_record = _decode_get
+_taken = _decode_deleted_record
+_all_taken = _decode_deleted_records
+_found = _decode_range

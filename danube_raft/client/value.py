@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from danube_raft.errors import InvalidArgument
 
 
-def _number(text: str) -> float | int:
+def _parse_number(text: str) -> float | int:
     """Parse a JSON number with a fraction or exponent. Integral values become integers."""
     value = float(text)
     return int(value) if value.is_integer() else value
@@ -24,7 +24,7 @@ def _number(text: str) -> float | int:
 # These are not attributes of the codec, because records refer to it and they cannot be copied or pickled.
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _decode = json.JSONDecoder().decode
-_decode_equal = json.JSONDecoder(parse_float=_number).decode
+_decode_normalized = json.JSONDecoder(parse_float=_parse_number).decode
 
 
 class Codec(Protocol):
@@ -98,21 +98,21 @@ def stores_json(codec: Codec) -> bool:
     return isinstance(codec, JsonCodec | JsonTextCodec)
 
 
-def are_equal(codec: Codec, one: bytes, other: bytes) -> bool:
+def are_equal(codec: Codec, left: bytes, right: bytes) -> bool:
     """Whether two stored values are equal.
 
     JSON values are equal if they decode to the same value, regardless of whitespace, member order and string escapes.
     If an object has a duplicate name, the last value wins. Numbers are compared with Python's `==`, so 1, 1.0 and 1e0
     are equal, as are 0 and -0.0. Neither true nor "1" equals 1. All other values are compared as bytes.
     """
-    if one == other or not stores_json(codec):
-        return one == other
+    if left == right or not stores_json(codec):
+        return left == right
     try:
-        return _normal(one) == _normal(other)
+        return _canonicalize(left) == _canonicalize(right)
     except (ValueError, RecursionError):
         return False
 
 
-def _normal(data: bytes) -> str:
+def _canonicalize(data: bytes) -> str:
     """Return the canonical form of a JSON value. Raises ValueError for invalid JSON, including NaN."""
-    return _encode(_decode_equal(data.decode()))
+    return _encode(_decode_normalized(data.decode()))

@@ -5,7 +5,7 @@ those of the old ID, as if that node had crashed permanently. The new ID has not
 cannot contradict itself. The leader adds it as a member in place of the old ID.
 
 - The identity and the boot epoch are checked at every start (`ensure_identity`). The log is checked when the log-writer
-  opens it (PromisesLost).
+  opens it (RaftStateLost).
 - The intact part of the log is kept if the identity or the durable mark establishes which node and cluster it belongs
   to. Otherwise all files are set aside and the node starts empty.
 - A node that has neither other members nor other seed nodes cannot rejoin. It changes nothing and exits.

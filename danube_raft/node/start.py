@@ -48,7 +48,7 @@ from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
-from danube_raft.version import __version__, interpreter
+from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
 ORPHANS_WAIT_MS = 10_000
@@ -164,7 +164,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     with locked_data_dir(config, inheritable=True) as data_dir:
         identity = data_dir.identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
-        log.info("danube-raft %s, Python %s", __version__, interpreter())
+        log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
         if not config.cluster_key_file:
             log.info(
                 "this node has no cluster key: any client that can connect to %s can read and modify all data",

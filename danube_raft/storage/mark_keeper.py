@@ -3,7 +3,7 @@
 RocksDB opens without an error even if part or all of the log is missing. One flipped bit in a record's length looks
 like a torn tail, and everything after it is dropped. The log alone cannot reveal such a loss, but the mark can. If the
 log lacks something that the mark records, the node may have forgotten a vote or an acknowledged entry, and must never
-use its node ID again (PromisesLost).
+use its node ID again (RaftStateLost).
 
 - The mark never records more than the log contains. It advances after the log's fsync, and is lowered before the log is
   truncated. A crash therefore never forces a node with an intact disk to change its ID.
@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, PromisesLost
+from danube_raft.errors import Corrupt, RaftStateLost
 from danube_raft.storage.durable_mark import Mark, MarkFile, encode, newest, slots_of
 from danube_raft.storage.log_store import LogStore
 from danube_raft.storage.recovery import Point, Recovery, is_older
@@ -83,7 +83,7 @@ class MarkKeeper:
         """Open the log, compare it with the mark, and save the mark before the node acts on the log.
 
         `replaces` lists the previous node IDs of this data directory. With `read_only`, which is used when the disk is
-        full, nothing is written if the log is intact. Raises PromisesLost, DiskFailed or NewerFormat.
+        full, nothing is written if the log is intact. Raises RaftStateLost, DiskFailed or NewerFormat.
         """
         self._now = now
         known = self._read()
@@ -116,25 +116,25 @@ class MarkKeeper:
     def _read(self) -> Mark:
         slots = self._slots.read()
         if slots is None:
-            raise PromisesLost(MISSING)
+            raise RaftStateLost(MISSING)
         known = newest(slots)
         if known is None:
-            raise PromisesLost(UNREADABLE)
+            raise RaftStateLost(UNREADABLE)
         self._seq, self._place, mark = known
         return mark
 
     def _sound(self, known: Mark) -> Recovery:
-        """Open the log and check that it has lost nothing that the mark records. Raises PromisesLost."""
+        """Open the log and check that it has lost nothing that the mark records. Raises RaftStateLost."""
         if known.node_id not in (0, self._mark.node_id):
-            raise PromisesLost(f"the durable mark belongs to another node ({known.node_id})")
+            raise RaftStateLost(f"the durable mark belongs to another node ({known.node_id})")
         try:
             found = self._store.open()
         except Corrupt as error:
-            raise PromisesLost(error.message) from None
+            raise RaftStateLost(error.message) from None
         lost = judge(known, found, self._store)
         if lost:
             self._store.close()
-            raise PromisesLost(lost)
+            raise RaftStateLost(lost)
         return found
 
     def replace(self, found: Recovery) -> None:

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, is_typeddict
 
 import danube_raft
 from danube_raft import errors, pytest_plugin
-from danube_raft.client.core.operation import NodeDigest, SavedMeta
+from danube_raft.client.core import operation
+from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
 from danube_raft.client.transaction import RangeResult, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
@@ -27,8 +28,8 @@ from scripts.reference.markdown import code, escape, table
 SECTIONS = {
     "Client": ("MetadataStore", "Codec"),
     "Results": (
-        "Record", "Event", "Written", "Swapped", "Listing", "Versioned", "Revision", "LeaseInfo", "LockInfo", "Place",
-        "MetaOptions", "SavedMeta", "NodeDigest",
+        "Record", "Event", "PutResult", "SwapResult", "Listing", "VersionedValue", "Revision", "LeaseInfo",
+        "LockInfo", "QueuePosition", "MetaOptions", "SnapshotInfo", "NodeDigest",
     ),
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
@@ -45,7 +46,7 @@ UNEXPORTED = (
     NodeStatus,
     NodeUsage,
     RangeResult,
-    SavedMeta,
+    SnapshotInfo,
     Txn,
 )
 """Types of arguments and results that applications do not import."""
@@ -60,12 +61,15 @@ CONSTRUCTED = {
     "Counter",
 }
 """Classes that applications instantiate. A store creates the others."""
-INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
+INTERNAL = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is the installed version.
 Other modules are internal. Some types on this page, such as `Txn` and `NodeStatus`, are not exported and only describe arguments or results.
 The [Python guide](../guides/python.md) has examples."""
+ALIASES_INTRODUCTION = """\
+These names from earlier releases remain valid, without warnings. Each is the same object as its class, and is
+imported from the same module."""
 
 
 class Member(NamedTuple):
@@ -79,8 +83,9 @@ class Member(NamedTuple):
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
     public = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
+    aliases = _find_aliases(public | vars(errors) | vars(operation))
     public |= {kind.__name__: kind for kind in UNEXPORTED}
-    listed = {"errors", "__version__", *vars(errors), *itertools.chain(*SECTIONS.values())}
+    listed = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
     assert public.keys() <= listed, f"add {public.keys() - listed} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
     for title, names in SECTIONS.items():
@@ -92,11 +97,22 @@ def blocks() -> Iterator[str]:
     fixtures = (name for name in vars(pytest_plugin) if name.startswith("danube_") and name != "danube_raft")
     yield table(("Fixture", "Description"), ((f"`{name}`", _doc(getattr(pytest_plugin, name))) for name in fixtures))
     yield from _item("Cluster", pytest_plugin.Cluster)
+    yield from ("## Aliases", ALIASES_INTRODUCTION)
+    yield table(("Alias", "Class"), ((f"`{alias}`", f"`{name}`") for alias, name in sorted(aliases.items())))
+
+
+def _find_aliases(namespace: dict[str, Any]) -> dict[str, str]:
+    """The name of the class that each alias in the namespace refers to."""
+    return {
+        name: value.__name__
+        for name, value in namespace.items()
+        if inspect.isclass(value) and value.__module__.startswith("danube_raft") and value.__name__ != name
+    }
 
 
 def _errors() -> Iterator[tuple[str, str, str]]:
     for name, kind in vars(errors).items():
-        if inspect.isclass(kind) and issubclass(kind, errors.DanubeRaftError):
+        if inspect.isclass(kind) and issubclass(kind, errors.DanubeRaftError) and kind.__name__ == name:
             yield f"`{name}`", ", ".join(f"`{base.__name__}`" for base in kind.__bases__), _doc(kind)
 
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, Self
 
-from danube_raft import AsyncMetadataStore, AsyncMirror, DanubeRaftError, Event, Record, Written
+from danube_raft import AsyncMetadataStore, AsyncMirror, DanubeRaftError, Event, PutResult, Record
 from examples import broker
 
 MIRROR_BYTES = 1 << 30
@@ -66,7 +66,7 @@ class ToldStore(AsyncMetadataStore):
         self._mirrors.append(ToldMirror(self, prefix))
         return self._mirrors[-1]
 
-    async def put(self, key: str, value: Any, *more: Any, **named: Any) -> Written:
+    async def put(self, key: str, value: Any, *more: Any, **named: Any) -> PutResult:
         """See the base class."""
         begun = time.monotonic()
         try:

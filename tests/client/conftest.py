@@ -13,7 +13,7 @@ from danube_raft.client.core import call
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """An attempt is given up after 250 ms, which is still long for a busy machine."""
-    monkeypatch.setattr(call, "ATTEMPT_MS", 250)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
 
 
 @pytest.fixture

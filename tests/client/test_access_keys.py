@@ -11,8 +11,8 @@ from zmq.utils import z85
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.core import keyring
-from danube_raft.client.core.call import REFUSALS_MAX
-from danube_raft.client.core.keyring import find
+from danube_raft.client.core.call import AUTH_FAILURES_MAX
+from danube_raft.client.core.keyring import load_keys
 from danube_raft.wire import client as wire
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
@@ -148,7 +148,7 @@ def test_a_store_waits_for_room_at_a_full_port(make):
     ):
 
         def make_room():
-            until(lambda: node.strangers > REFUSALS_MAX, "more attempts than a store makes with a wrong key")
+            until(lambda: node.strangers > AUTH_FAILURES_MAX, "more attempts than a store makes with a wrong key")
             node.full = False
 
         later = threading.Thread(target=make_room)
@@ -247,13 +247,13 @@ def test_a_write_that_may_be_applied_is_uncertain_whatever_happens_to_the_key(ke
 
 def test_the_nearest_key_wins(tmp_path, monkeypatch):
     """An argument, then the two variables, then the user's own file; an empty name of a file: none."""
-    monkeypatch.setattr(keyring, "DEFAULT_FILE", str(tmp_path / "key"))
+    monkeypatch.setattr(keyring, "DEFAULT_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.delenv("DANUBE_RAFT_KEY_FILE")
-    assert find(None, None) == ((), "")
+    assert load_keys(None, None) == ((), "")
     given = [line(OLD, bytes([number]) * 32) for number in range(1, 6)]
 
     def found(key=None, key_file=None):
-        (held,), _ = find(key, key_file)
+        (held,), _ = load_keys(key, key_file)
         return credentials.to_line(held)
 
     write(tmp_path / "key", given[0])
@@ -264,9 +264,9 @@ def test_the_nearest_key_wins(tmp_path, monkeypatch):
     assert found() == given[2]
     assert found(key=given[3]) == given[3]
     assert found(key_file=write(tmp_path / "b.key", given[4])) == given[4]
-    assert find(None, "") == ((), "")
+    assert load_keys(None, "") == ((), "")
     with pytest.raises(errors.InvalidArgument, match="mutually exclusive"):
-        find(given[0], tmp_path / "a.key")
+        load_keys(given[0], tmp_path / "a.key")
 
 
 def test_variables_may_have_quotes_and_a_tilde(tmp_path, monkeypatch):
@@ -278,15 +278,15 @@ def test_variables_may_have_quotes_and_a_tilde(tmp_path, monkeypatch):
     path = write(tmp_path / "my.key", line(OLD))
     for written in ("~/my.key", "'~/my.key'", f'"{path}"'):
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", written)
-        assert find(None, None)[1] == str(path)
-        assert find(None, written)[1] == str(path)
+        assert load_keys(None, None)[1] == str(path)
+        assert load_keys(None, written)[1] == str(path)
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", '""')
-    assert find(None, None) == ((), "")
+    assert load_keys(None, None) == ((), "")
     monkeypatch.setenv("DANUBE_RAFT_KEY", f'"{line(NEW)}"')
-    assert credentials.to_line(find(None, None)[0][0]) == line(NEW)
+    assert credentials.to_line(load_keys(None, None)[0][0]) == line(NEW)
     quoted = write(tmp_path / "'quoted'", line(OLD))
     monkeypatch.chdir(tmp_path)
-    assert find(None, quoted.name)[1] == quoted.name
+    assert load_keys(None, quoted.name)[1] == quoted.name
 
 
 def test_a_bad_key_is_told_when_the_store_is_opened(make, tmp_path):

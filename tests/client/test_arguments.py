@@ -103,7 +103,7 @@ def test_a_process_without_room_for_a_socket_is_told(monkeypatch, make):
 def test_a_write_that_was_sent_stays_uncertain_when_this_side_cannot_go_on():
     refused = errors.Overloaded("no room")
     call = Call(ClientSession(), Endpoints.parse("127.0.0.1:1"), "put", ("/a", b"1"), now=0)
-    assert call.unable(refused) is refused
-    assert call.next(0)
-    call.sent(0)
-    assert isinstance(call.unable(refused), errors.Uncertain)
+    assert call.classify_local_error(refused) is refused
+    assert call.next_attempt(0)
+    call.on_sent(0)
+    assert isinstance(call.classify_local_error(refused), errors.Uncertain)

@@ -70,14 +70,14 @@ def test_the_input_is_read_only_one_batch_ahead(store, node, monkeypatch):
 
 
 def test_large_results_are_yielded_before_the_batch_ends(node, monkeypatch):
-    monkeypatch.setattr(call, "ATTEMPT_MS", 5_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 5_000)
     monkeypatch.setattr(pipeline, "BATCH_BYTES", 100_000)
     monkeypatch.setattr(pipeline, "WINDOW_BYTES", 50_000)
     with MetadataStore(node.endpoint, raw=True) as store:
         store.put("/a", bytes(10_000))
         records = store.get_many(["/a"] * 500)
         next(records)
-        assert len(node.of("get")) <= pipeline.WINDOW_FIRST + 15
+        assert len(node.of("get")) <= pipeline.WINDOW_MIN + 15
         assert sum(1 for _ in records) == 499
 
 
@@ -89,9 +89,9 @@ def test_the_window_is_limited_by_bytes(store, node, monkeypatch):
 
 @pytest.mark.parametrize("slow_ms", [0, 10_000])
 def test_the_window_grows_only_while_responses_are_fast(make, node, monkeypatch, slow_ms):
-    monkeypatch.setattr(pipeline, "WINDOW_FIRST", 4)
+    monkeypatch.setattr(pipeline, "WINDOW_MIN", 4)
     monkeypatch.setattr(pipeline, "WINDOW_REQUESTS", 32)
-    monkeypatch.setattr(pipeline, "SLOW_MS", slow_ms)
+    monkeypatch.setattr(pipeline, "SLOW_RESPONSE_MS", slow_ms)
     with make(node.endpoint, timeout_ms=60_000) as store:
         store.put_many(pairs(200))
     assert 1 + max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == (32 if slow_ms else 4)
@@ -134,11 +134,11 @@ def test_on_error_receives_each_failed_item_and_the_call_continues(store):
     assert count == 2
     assert [item for item, _ in seen] == items
     assert [type(outcome).__name__ for _, outcome in seen] == [
-        "Written", "KeyEmpty", "InvalidArgument", "InvalidArgument", "InvalidArgument", "RequestTooLarge", "Written",
+        "PutResult", "KeyEmpty", "InvalidArgument", "InvalidArgument", "InvalidArgument", "RequestTooLarge", "PutResult",
     ]  # fmt: skip
     assert is_settled(store)
-    assert all(store._pool.serials.try_take() for _ in range(limits.SESSION_SERIALS))
-    assert not store._pool.serials.try_take()
+    assert all(store._pool.serial_permits.try_acquire() for _ in range(limits.SESSION_SERIALS))
+    assert not store._pool.serial_permits.try_acquire()
 
 
 def test_a_failed_read_raises_at_its_position(node):
@@ -196,7 +196,7 @@ def test_the_window_waits_for_serials_behind_a_slow_put(make, node, monkeypatch)
 def test_a_put_is_overloaded_if_other_writers_hold_all_serials(make, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
     with make(node.endpoint, timeout_ms=300) as store:
-        assert store._pool.serials.try_take()
+        assert store._pool.serial_permits.try_acquire()
         with pytest.raises(errors.Incomplete, match="too many writes"):
             store.put_many(pairs(3))
     assert not node.of("put")
@@ -236,9 +236,9 @@ async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch
 @pytest.mark.parametrize("how", ["cancel", "close"])
 async def test_an_interrupted_call_releases_its_serials(node, how):
     async with AsyncMetadataStore(node.endpoint) as store:
-        node.script += [PROBE, *[HOLD] * pipeline.WINDOW_FIRST]
+        node.script += [PROBE, *[HOLD] * pipeline.WINDOW_MIN]
         task = asyncio.create_task(store.put_many(pairs(1_000)))
-        await asyncio.to_thread(node.until, lambda: len(node.of("put")) >= pipeline.WINDOW_FIRST)
+        await asyncio.to_thread(node.until, lambda: len(node.of("put")) >= pipeline.WINDOW_MIN)
         if how == "cancel":
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -248,8 +248,8 @@ async def test_an_interrupted_call_releases_its_serials(node, how):
             with pytest.raises(errors.Incomplete, match="the store is closed"):
                 await task
         assert is_settled(store)
-        assert not store._pool.channel.multiplexer.flights
-    assert len(node.records) == pipeline.WINDOW_FIRST
+        assert not store._pool.channel.multiplexer.pending_calls
+    assert len(node.records) == pipeline.WINDOW_MIN
 
 
 def test_a_retry_does_not_overwrite_a_later_put_of_the_same_key(store, node):
@@ -270,13 +270,13 @@ def test_a_quorum_loss_stops_the_call_within_one_window_even_with_on_error(make,
     with make(node.endpoint, timeout_ms=300) as store:
         node.script += [without_leader] * 20_000
         with pytest.raises(errors.Incomplete) as caught:
-            store.put_many(pairs(5 * pipeline.WINDOW_FIRST), on_error=lambda item, _: failed.append(item))
-    assert caught.value.attempted == pipeline.WINDOW_FIRST
-    assert failed == list(pairs(pipeline.WINDOW_FIRST))
+            store.put_many(pairs(5 * pipeline.WINDOW_MIN), on_error=lambda item, _: failed.append(item))
+    assert caught.value.attempted == pipeline.WINDOW_MIN
+    assert failed == list(pairs(pipeline.WINDOW_MIN))
 
 
 def test_on_error_continues_after_a_timeout_if_the_cluster_is_available(make, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "WINDOW_FIRST", 1)
+    monkeypatch.setattr(pipeline, "WINDOW_MIN", 1)
 
     def loses_one_key(request):
         return node._step(LOST if "/k/0" in request else OK, None, request)

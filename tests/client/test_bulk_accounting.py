@@ -188,7 +188,7 @@ def scenarios(node, monkeypatch, endings):
         print(f"seed {seed}")
         node.scenario = scenario = Scenario(seed, endings)
         monkeypatch.setattr(pipeline, "BATCH_ITEMS", scenario.random.choice([3, 10, 10_000]))
-        monkeypatch.setattr(pipeline, "WINDOW_FIRST", scenario.random.choice([2, 64]))
+        monkeypatch.setattr(pipeline, "WINDOW_MIN", scenario.random.choice([2, 64]))
         monkeypatch.setattr(reader, "GRACE_MS", scenario.random.choice([0, 5]))
         yield scenario
 
@@ -197,7 +197,7 @@ def count_outcomes(reports):
     return Counter(type(outcome).__name__ for _, outcome in reports)
 
 
-OUTCOMES = {"Written", "Outcome", "InvalidArgument", "LeaseNotFound", "Uncertain", "NoneType"}
+OUTCOMES = {"PutResult", "Outcome", "InvalidArgument", "LeaseNotFound", "Uncertain", "NoneType"}
 
 
 def test_sync_bulk_write_reports_each_item_once(monkeypatch):

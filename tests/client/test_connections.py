@@ -14,8 +14,8 @@ from danube_raft.wire import client as wire
 
 
 def test_the_state_follows_the_nodes(danube_node, monkeypatch):
-    monkeypatch.setattr(async_mirror, "LOOK_MS", 20)
-    monkeypatch.setattr(async_mirror, "PATIENCE_MS", 60)
+    monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", 20)
+    monkeypatch.setattr(async_mirror, "FAILOVER_GRACE_MS", 60)
     told = []
     config = danube_node.config
     with MetadataStore(danube_node.endpoint) as store, store.connection() as connection:
@@ -39,7 +39,7 @@ def test_the_state_follows_the_nodes(danube_node, monkeypatch):
 
 def test_a_store_goes_on_with_members_that_it_was_not_given(node, monkeypatch):
     """All nodes that a program was started with may be replaced one day, one by one."""
-    monkeypatch.setattr(endpoints, "MEMBERS_MS", 1)
+    monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
     with FakeNode() as other, MetadataStore(node.endpoint, timeout_ms=2_000) as store:
         monkeypatch.setattr(
             node,
@@ -55,7 +55,7 @@ def test_a_store_goes_on_with_members_that_it_was_not_given(node, monkeypatch):
 
 def test_a_found_endpoint_never_leads_to_another_cluster(node, monkeypatch):
     """The nodes may know each other as 127.0.0.1, where this host has a node of its own."""
-    monkeypatch.setattr(endpoints, "MEMBERS_MS", 1)
+    monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
     with FakeNode() as stranger, MetadataStore(node.endpoint, timeout_ms=500) as store:
         stranger.cluster_id = CLUSTER_ID + 1
         monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": stranger.endpoint}], True))
@@ -80,25 +80,25 @@ def test_a_mirror_of_a_store_that_reads_stale_records_never_lists_older_ones(nod
 @pytest.mark.parametrize("given", ['"a:1,b:1"', "'a:1, b:1'", "\"a:1\",'b:1',"])
 def test_endpoints_may_have_quotes(given):
     """`docker --env-file` passes those in the file on."""
-    assert Endpoints.parse(given).names == ("a:1", "b:1")
+    assert Endpoints.parse(given).addresses == ("a:1", "b:1")
 
 
 def test_given_endpoints_stay_and_former_members_go():
     endpoints = Endpoints.parse("a:1,b:1")
     endpoints.add_members(["b:1", "c:1", "d:1", "not an address"])
-    assert endpoints.names == ("a:1", "b:1", "c:1", "d:1")
-    endpoints.unreachable(2, 0.0)
+    assert endpoints.addresses == ("a:1", "b:1", "c:1", "d:1")
+    endpoints.mark_down(2, 0.0)
     endpoints.add_members(["d:1", "e:1"])
-    assert endpoints.names == ("a:1", "b:1", "e:1", "d:1")
-    assert endpoints.choose(2, 0.0) == 2, "the new one is not down"
+    assert endpoints.addresses == ("a:1", "b:1", "e:1", "d:1")
+    assert endpoints.next_available(2, 0.0) == 2, "the new one is not down"
 
 
 def test_a_silent_endpoint_is_left_by_later_requests():
     endpoints = Endpoints.parse("a:1,b:1")
-    endpoints.silent(1)
-    assert endpoints.place == 0
-    endpoints.silent(0)
-    assert endpoints.place == 1
+    endpoints.deprioritize(1)
+    assert endpoints.preferred_index == 0
+    endpoints.deprioritize(0)
+    assert endpoints.preferred_index == 1
 
 
 def test_nobody_has_to_hurry_without_a_connection():

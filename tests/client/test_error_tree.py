@@ -20,6 +20,6 @@ def documented_edges():
 
 
 def test_the_tree_lists_every_error_once_under_its_parent():
-    classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
+    classes = {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
     actual = [(each.__name__, each.__base__.__name__) for each in classes if each is not errors.DanubeRaftError]
     assert sorted(documented_edges()) == sorted(actual)

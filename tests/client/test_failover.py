@@ -18,9 +18,9 @@ TIMEOUT_MS = 10_000
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """No timer helps: the end of a connection must be noticed when it happens."""
-    monkeypatch.setattr(call, "ATTEMPT_MS", 600_000)
-    monkeypatch.setattr(endpoints, "CONNECT_MS", 600_000)
-    monkeypatch.setattr(watch_connection, "CONNECT_MS", 600_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_connection, "CONNECT_TIMEOUT_MS", 600_000)
 
 
 def by_tasks(endpoints, count, strike):
@@ -80,14 +80,14 @@ def test_a_node_that_restarts_is_found_again(node, make):
 def test_waiting_for_a_dead_cluster_takes_no_processor_time(make, monkeypatch):
     """A poller without sockets returns at once, whatever it is told."""
     decisions = 0
-    following = call.Call.next
+    following = call.Call.next_attempt
 
     def count(self, now):
         nonlocal decisions
         decisions += 1
         return following(self, now)
 
-    monkeypatch.setattr(call.Call, "next", count)
+    monkeypatch.setattr(call.Call, "next_attempt", count)
     with make("127.0.0.1:1", timeout_ms=500) as store, pytest.raises(errors.NoConnection):
         store.put("/a", 1)
     assert 3 <= decisions < 50
@@ -98,21 +98,21 @@ def test_idle_threads_keep_one_connection_each(node, other):
     with MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         for endpoint in (node.endpoint, other.endpoint):
             store.status(endpoint)
-            (channel,) = store._pool._idle
+            (channel,) = store._pool._idle_channels
             assert list(channel._links) == [endpoint]
 
 
 def test_threads_that_take_turns_do_not_connect_again_for_each_request(node, other, monkeypatch):
     """Some writes then begin while there is no other request, and go to the leader; the others do not."""
-    monkeypatch.setattr(endpoints, "QUIET_MS", math.inf)
+    monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MS", math.inf)
     with MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)
-        store._endpoints.leader = 1
+        store._endpoints.leader_index = 1
 
         def put_beside_another_request(claim, number):
             store._pool._admit(claim, 0)
             store.put("/a", number)
-            store._pool._leave(claim)
+            store._pool._finish_request(claim)
 
         for number in range(5):
             store.put("/a", number)

@@ -7,12 +7,12 @@ import pytest
 from fake_node import delete_event, put_event
 
 from danube_raft import AsyncMetadataStore
-from danube_raft.client.core.link import AT_ONCE, turn
+from danube_raft.client.core.link import ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import Record
 from danube_raft.wire import client as wire
 
-KEYS = 10 * AT_ONCE
-MOST = 3 * AT_ONCE
+KEYS = 10 * ITEMS_PER_YIELD
+MOST = 3 * ITEMS_PER_YIELD
 """A key costs a few steps, and the end of one part of the work may be followed at once by the beginning of the next."""
 LIMIT_MS = 20_000
 
@@ -49,13 +49,13 @@ class Turns:
             while True:
                 look()
                 self._steps = 0
-                await turn()
+                await yield_control()
                 self.most = max(self.most, self._steps)
 
         task = asyncio.create_task(take())
         try:
             yield
-            await turn()
+            await yield_control()
         finally:
             task.cancel()
         assert 0 < self.most <= MOST
@@ -89,7 +89,7 @@ async def test_a_watch_lets_others_have_their_turns(node, turns, one_by_one):
 
 
 async def test_a_mirror_lets_others_have_their_turns_and_they_see_whole_revisions(node, turns):
-    node.page = AT_ONCE
+    node.page = ITEMS_PER_YIELD
     node.records = {name: put_event(name, b"1", 1)[1] for name in names()}
     seen = set()
 

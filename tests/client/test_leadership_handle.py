@@ -13,8 +13,8 @@ from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.aio import leadership as async_leadership
 from danube_raft.client.core import leader_view
 from danube_raft.client.core.call import Call
-from danube_raft.client.core.leader_view import HOLD_MS, POLL_MS, Attachment
-from danube_raft.client.core.link import Owner
+from danube_raft.client.core.leader_view import LONG_POLL_MS, VALIDITY_MS, LeaderView
+from danube_raft.client.core.link import OwnerProcess
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.sync import leadership
 from danube_raft.wire import client as wire
@@ -25,26 +25,26 @@ NOBODY = Leadership(False, None, None, 0)
 
 def polling(monkeypatch, poll_ms, hold_ms):
     """How long a poll waits at the node, and how long an answer holds."""
-    monkeypatch.setattr(leader_view, "POLL_MS", poll_ms)
+    monkeypatch.setattr(leader_view, "LONG_POLL_MS", poll_ms)
     for module in (leader_view, async_leadership, leadership):
-        monkeypatch.setattr(module, "HOLD_MS", hold_ms)
+        monkeypatch.setattr(module, "VALIDITY_MS", hold_ms)
 
 
 def test_an_answer_holds_for_three_seconds_and_no_longer(monkeypatch):
     """Also when the thread that polls is stuck."""
     now = 100.0
     monkeypatch.setattr(leader_view, "now_ms", lambda: now)
-    seen = Attachment("a:1", Owner())
-    poll = Call(ClientSession(), *seen._request(), now, HOLD_MS, once=True)
-    assert poll.next(now) is not None
-    poll.sent(now)
-    poll.receive((wire.VERSION, poll._current, 0, 9, NODE_ID, 7, 4, NODE_ID, 7, "leader"), now)
-    seen._learn(poll)
-    now += HOLD_MS - 1
+    seen = LeaderView("a:1", OwnerProcess())
+    poll = Call(ClientSession(), *seen._build_poll(), now, VALIDITY_MS, single_attempt=True)
+    assert poll.next_attempt(now) is not None
+    poll.on_sent(now)
+    poll.receive((wire.VERSION, poll._current_request_id, 0, 9, NODE_ID, 7, 4, NODE_ID, 7, "leader"), now)
+    seen._apply_poll(poll)
+    now += VALIDITY_MS - 1
     assert seen.state == Leadership(True, NODE_ID, NODE_ID, 7)
     now += 1
     assert seen.state == Leadership(False, None, NODE_ID, 7)
-    assert POLL_MS < HOLD_MS == 3_000
+    assert LONG_POLL_MS < VALIDITY_MS == 3_000
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_it_knows_and_is_told(node, handle):
         NODE_ID,
         1,
     )
-    node.until(lambda: node.of("leadership_poll")[-1][wire.ARGS :] == (1, NODE_ID, POLL_MS))
+    node.until(lambda: node.of("leadership_poll")[-1][wire.ARGS :] == (1, NODE_ID, LONG_POLL_MS))
     asked = len(node.of("leadership_poll"))
     node.leads(7, 2)
     assert reached(handle, term=2) == Leadership(False, 7, NODE_ID, 2)
@@ -161,7 +161,7 @@ def test_a_node_that_falls_silent_leads_no_longer(node, handle, monkeypatch):
 
 
 def test_an_idle_handle_stays_sure_over_many_polls(node, handle, monkeypatch):
-    polling(monkeypatch, 20, HOLD_MS)
+    polling(monkeypatch, 20, VALIDITY_MS)
     state = reached(handle, is_leader=True)
     node.leads(NODE_ID, 2)
     state = reached(handle, term=2)
@@ -225,7 +225,7 @@ def test_a_bug_in_the_polls_is_reported_and_ends_the_waits(store, monkeypatch, c
     """Otherwise nobody would notice it, and all waits would last for ever."""
     printed = []
     monkeypatch.setattr(threading, "excepthook", lambda failure: printed.append(failure.exc_type))
-    monkeypatch.setattr(Attachment, "_learn", lambda _self, poll: 1 / 0)
+    monkeypatch.setattr(LeaderView, "_apply_poll", lambda _self, poll: 1 / 0)
     with store.leadership() as handle:
         assert handle.wait(LIMIT_MS, NOBODY) is None
     assert printed == [ZeroDivisionError] or "because of a bug" in caplog.text

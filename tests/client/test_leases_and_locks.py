@@ -18,7 +18,7 @@ from real_node import RealNode, ran, until
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import lease as async_lease
 from danube_raft.client.aio import pool as async_pool
-from danube_raft.client.core.link import Owner
+from danube_raft.client.core.link import OwnerProcess
 
 LIMIT_S = 20.0
 
@@ -69,7 +69,7 @@ class SlowStore:
     """In place of a store whose nodes take a while to renew a lease."""
 
     def __init__(self):
-        self._pool = SimpleNamespace(owner=Owner(), check_loop=lambda: None, revoking={})
+        self._pool = SimpleNamespace(owner=OwnerProcess(), check_loop=lambda: None, revoke_tasks={})
         self._timeout_ms = 5_000
         self.renewed = asyncio.Event()
 
@@ -217,7 +217,7 @@ async def test_whoever_closes_a_lock_ends_the_block_of_its_owner(danube_node):
 
 async def test_waits_for_locks_leave_room_for_other_requests(danube_node, monkeypatch):
     """A program that waited for a thousand locks could not renew those that it had."""
-    monkeypatch.setattr(async_pool, "OTHERS_MAX", 1)
+    monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
     async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=300) as store, store.lock("/locks/a"):
         waiting = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:
@@ -333,7 +333,7 @@ def test_an_owner_that_was_stopped_does_no_harm(danube_store, danube_node):
 
 async def test_waiting_for_a_lock_outlasts_a_lost_lease(danube_node, monkeypatch):
     """The place in the queue goes with the lease. Whoever still waits gets another one."""
-    monkeypatch.setattr(async_lease, "QUEUE_MS", 100)
+    monkeypatch.setattr(async_lease, "LOCK_POLL_MS", 100)
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         held = await store.lock("/locks/a").open()
         told = []

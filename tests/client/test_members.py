@@ -12,7 +12,7 @@ from danube_raft.wire.entry import MemberChangeRecord
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch):
     """Requests for the same change follow each other at once."""
-    monkeypatch.setattr(operation, "CHANGE_AGAIN_MS", 1)
+    monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
 def test_the_request_is_repeated_until_the_change_is_done(store, node):

@@ -21,7 +21,7 @@ from danube_raft import (
     when,
 )
 from danube_raft.client.aio import mirror as async_mirror
-from danube_raft.client.core.mirror_state import Contents, Mirrored
+from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
 from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.value import RAW
 
@@ -68,9 +68,9 @@ def test_a_program_waits_for_its_own_write_wherever_it_was(danube_store, topics)
 
 
 def test_a_wait_for_the_far_future_delays_no_other(danube_store, topics, monkeypatch, threads):
-    monkeypatch.setattr(async_mirror, "LOOK_MS", LIMIT_MS)
+    monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", LIMIT_MS)
     patient = threads.submit(topics.wait, 9_999)
-    until(lambda: topics._inner._waiting, "the patient one")
+    until(lambda: topics._inner._revision_waiters, "the patient one")
     topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=2_000)
     topics.close()
     with pytest.raises(errors.Rejected, match="closed"):
@@ -131,10 +131,10 @@ def test_whoever_reads_in_the_middle_of_a_change_sees_a_whole_revision(monkeypat
 
     So this one does, after each: a trace function is called there.
     """
-    contents = Contents("", 1 << 20)
+    contents = MirrorContents("", 1 << 20)
     monkeypatch.setattr(contents, "lock", OneThreadLock())
     finished(contents.apply([_record(key, 2) for key in ("/a", "/b", "/old")], 2))
-    mirrored = Mirrored(contents)
+    mirrored = MirrorMapping(contents)
     found = []
     counted = set()
 
@@ -173,7 +173,7 @@ async def test_a_mirror_lists_again_after_a_compaction_and_reports_only_what_is_
             store.delete("/m/gone")
             store.compact(store.revision())
             watch._connection._protocol.next_revision = 2
-            watch._connection._protocol.lost(0.0)
+            watch._connection._protocol.on_disconnect(0.0)
             await m.wait(store.revision(), LIMIT_MS)
             assert list(m) == ["/m/kept", "/m/new"]
     assert [(e.kind, e.key) for e in seen] == [
@@ -263,8 +263,8 @@ def _deleted(key, revision):
 @given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
 def test_contents_follow_any_changes_and_listings(steps):
     """Compared with a plain dictionary: what is there, in which order, how much memory it takes, and what was reported."""
-    contents = Contents("", 1 << 20)
-    mirrored = Mirrored(contents)
+    contents = MirrorContents("", 1 << 20)
+    mirrored = MirrorMapping(contents)
     model = {}
     told = {}
     for revision, (lists, changes) in enumerate(steps, 2):

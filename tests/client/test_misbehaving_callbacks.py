@@ -11,9 +11,9 @@ from real_node import until
 
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
 from danube_raft.client.aio.lease import AsyncLease
-from danube_raft.client.core.callback import Callbacks
-from danube_raft.client.core.mirror_state import Contents
-from danube_raft.client.sync.background import Background
+from danube_raft.client.core.callback import CallbackTimer
+from danube_raft.client.core.mirror_state import MirrorContents
+from danube_raft.client.sync.background import BackgroundThread
 
 TTL_MS = 600
 LIMIT_S = 20
@@ -53,7 +53,7 @@ async def test_the_error_of_a_lease_names_a_slow_listener(danube_node):
             ended = await store.lease().open()
             ended.add_listener(partial(slow_listener, TTL_MS / 1_000))
             await store.lease_revoke(ended)
-            ended._lose("it has ended")
+            ended._mark_lost("it has ended")
             await asyncio.Event().wait()
 
 
@@ -86,9 +86,9 @@ def test_lost_lease_names_a_denied_renewal(danube_store, monkeypatch):
 
 
 def test_short_callbacks_are_not_blamed():
-    callbacks = Callbacks()
+    callbacks = CallbackTimer()
     callbacks.run(list, ())
-    assert callbacks.slowest(0.0) == ("", 0.0)
+    assert callbacks.find_slowest(0.0) == ("", 0.0)
 
 
 def broken(*_):
@@ -100,7 +100,7 @@ def test_a_bug_in_a_mirrors_task_is_its_error(danube_store, monkeypatch, caplog)
     """The mirror said that its task was cancelled."""
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/") as mirror:
-        monkeypatch.setattr(Contents, "apply", broken)
+        monkeypatch.setattr(MirrorContents, "apply", broken)
         danube_store.put("/m/a", 2)
         until(lambda: mirror.state is State.LOST, "the end")
         reads = [
@@ -181,16 +181,16 @@ async def test_the_error_of_a_request_names_a_slow_callback(node, monkeypatch):
         ):
             # Otherwise the answer might be there by chance when the callback returns.
             monkeypatch.setattr(node, "_get", lambda *_: None)
-            mirror._report([Event("put", Record("/m/a", b"1", 2, 2, 1, 0, 0))])
+            mirror._notify_on_change([Event("put", Record("/m/a", b"1", 2, 2, 1, 0, 0))])
             await store.get("/m/a")
 
 
 def test_a_mirror_whose_first_report_fails_leaves_nothing_open(danube_store):
-    background = Background.of(danube_store)
+    background = BackgroundThread.get_or_start(danube_store)
     for _ in range(3):
         with pytest.raises(ZeroDivisionError):
             danube_store.mirror("/m/", on_change=broken).open()
-    assert not background.store._pool._open
+    assert not background.store._pool._open_handles
 
 
 def test_a_mirror_that_was_closed_before_it_was_opened_stays_closed(danube_store):

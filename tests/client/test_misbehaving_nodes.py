@@ -12,9 +12,9 @@ from danube_raft.wire import client as wire
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """On a busy machine, a node must not be passed over because it is slow."""
-    monkeypatch.setattr(call, "ATTEMPT_MS", 10_000)
-    monkeypatch.setattr(endpoints, "CONNECT_MS", 10_000)
-    monkeypatch.setattr(cluster, "POLL_MS", 10_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 10_000)
+    monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 10_000)
+    monkeypatch.setattr(cluster, "POLL_TIMEOUT_MS", 10_000)
 
 
 FULL = errors.NoSpace("the disk is nearly full: delete keys, or make room on it")
@@ -73,7 +73,7 @@ def test_a_store_in_use_leaves_a_node_that_was_cut_off(node, other, make, monkey
         store.get("/new")
         other._put("/new", b"1", prev=False)
         monkeypatch.setattr(node, "_members", lambda: ([MEMBER], False))
-        store._endpoints._look_at = 1.0
+        store._endpoints._next_discovery_at = 1.0
         assert store.get("/new").value == 1
 
 

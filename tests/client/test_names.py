@@ -96,7 +96,7 @@ def test_a_watch_connects_although_every_lookup_is_slow(node, make, names):
 
 
 def test_a_store_knows_its_cluster_and_keeps_its_connection_however_far_the_nodes_are(node, make, names, monkeypatch):
-    monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_MS", 20)
+    monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 20)
     names.silent_s = 0.05
     for name in ("far1", "far2", "far3"):
         names.addresses[name], names.silent[name] = ["127.0.0.1"], threading.Event()
@@ -114,7 +114,7 @@ def test_a_name_that_is_found_too_late_is_no_refusal(names):
     with open_context() as context:
         link = Link(context, "127.0.0.1.:1", Keyring(key_file=""))
         assert link.monitor.poll(LIMIT_MS)
-        assert link.inquiry() is None
+        assert link.prepare_diagnosis() is None
         link.close()
 
 
@@ -145,9 +145,9 @@ def test_a_link_learns_its_address_although_there_was_no_descriptor_left(names):
         last = context.socket(zmq.PAIR)
         link = Link(context, "db:1", Keyring(key_file=""))
         assert not link.wait_connected(now_ms() + 100)
-        assert not link.lost
+        assert not link.is_lost
         last.close()
-        until(lambda: link.lost, "the end of the search")
+        until(lambda: link.is_lost, "the end of the search")
         link.close()
 
 

@@ -90,7 +90,7 @@ def test_a_leadership_handle_that_is_polled_tells_the_news(node, make):
 class RefusingLink:
     """A connection to a node that has no leader."""
 
-    connected, lost = True, False
+    is_connected, is_lost = True, False
 
     def __init__(self, stream):
         self._stream = stream
@@ -117,7 +117,7 @@ def test_a_watch_that_a_node_refuses_does_not_keep_its_caller_busy(monkeypatch):
 class SlowLink:
     """A connection to a node that is far away."""
 
-    connected = lost = False
+    is_connected = is_lost = False
 
     def __init__(self):
         self.sent = []
@@ -144,6 +144,6 @@ def test_a_watch_gets_its_connection_although_nobody_waits_that_long():
         steps = watch.changes(None, None)
         next(steps)
         steps.close()
-    links[0].connected = True
+    links[0].is_connected = True
     next(watch.changes(None, None))
     assert [len(link.sent) for link in links] == [1]

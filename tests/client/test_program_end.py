@@ -51,7 +51,7 @@ def test_what_a_program_forgets_to_close_does_not_keep_it_alive(danube_store):
 
     These close what they hold.
     """
-    (endpoint,) = danube_store._endpoints.names
+    (endpoint,) = danube_store._endpoints.addresses
     done = ran(sys.executable, "-c", HOLDS, endpoint)
     assert (done.stdout, done.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
     assert danube_store.get("/late") is not None

@@ -8,12 +8,12 @@ from real_node import ran
 import danube_raft
 
 NAMES = [
-    "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock",
-    "AsyncMetadataStore", "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election",
-    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
-    "Revision", "State", "Swapped", "Uncertain", "Versioned", "Watch", "Written", "__version__", "errors",
-    "when",
+    "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
+    "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal", "Key",
+    "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
+    "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected",
+    "Revision", "State", "SwapResult", "Swapped", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written",
+    "__version__", "errors", "when",
 ]  # fmt: skip
 
 METHODS = [

@@ -39,7 +39,7 @@ def reached(handle, leads):
 
 
 def test_a_node_says_that_it_leads_until_it_is_stopped(tmp_path, monkeypatch):
-    monkeypatch.setattr(leader_view, "POLL_MS", 100)
+    monkeypatch.setattr(leader_view, "LONG_POLL_MS", 100)
     node = node_in(tmp_path)
     with node.leadership() as handle:
         assert handle.state == Leadership(False, None, None, 0)

@@ -161,7 +161,7 @@ def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_ans
 
     It sends no progress marks, since it has no leader.
     """
-    monkeypatch.setattr(watch_protocol, "SILENCE_MS", 50)
+    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)
     node._put("/k", b'"old"', prev=False)
     with MetadataStore([node.endpoint, other.endpoint]) as store, store.mirror("/") as mirror:
         assert mirror["/k"].value == "old"

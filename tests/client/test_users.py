@@ -21,7 +21,7 @@ def test_a_wrong_key_is_refused_before_it_is_sent():
 
 
 def test_only_the_hash_of_a_password_is_sent():
-    first, second = (operation.with_password("user_password", "u", "größe") for _ in range(2))
+    first, second = (operation.password_request("user_password", "u", "größe") for _ in range(2))
     check_call(first.op, first.args)
     assert verify_password("größe".encode(), first.args[1])
     assert first.args[2] != second.args[2]
@@ -30,7 +30,7 @@ def test_only_the_hash_of_a_password_is_sent():
 @pytest.mark.parametrize("password", ["", b"x" * 73, "\udc80", 5])
 def test_a_bad_password_is_rejected(password):
     with pytest.raises(InvalidArgument, match="the password"):
-        operation.with_password("user_create", "u", password)
+        operation.password_request("user_create", "u", password)
 
 
 @pytest.mark.parametrize(
@@ -45,4 +45,4 @@ def test_a_bad_password_is_rejected(password):
     ],
 )
 def test_the_keys_of_a_permission_are_encoded_as_by_etcdctl(given, sent):
-    assert operation.bounds(*given) == sent
+    assert operation.permission_range(*given) == sent

@@ -18,27 +18,27 @@ from danube_raft import (
     LeaseInfo,
     MetadataStore,
     Outcome,
-    Place,
     Prefix,
+    PutResult,
+    QueuePosition,
     Record,
     Revision,
-    Swapped,
-    Versioned,
-    Written,
+    SwapResult,
+    VersionedValue,
     errors,
     when,
 )
-from danube_raft.client.core.operation import NodeDigest, SavedMeta
+from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
 from danube_raft.client.value import JSON
 
 RECORD = Record("/a", b'{"n":1}', 5, 6, 2, 0, 1_700_000_000_000)
 GET, PUT, LIST = Key("/a").get(), Key("/a").put(2, prev=True), Prefix("/").get()
 TXN = when(Key("/a").exists()).then(GET, PUT, LIST, Key("/b").delete())
-OUTCOME = Outcome(True, (GET, PUT), [RECORD, Written(7, 3, RECORD)])
+OUTCOME = Outcome(True, (GET, PUT), [RECORD, PutResult(7, 3, RECORD)])
 VALUES = [
-    RECORD, Event("put", RECORD), Event("delete", RECORD, RECORD), Written(5, 1, RECORD), Swapped(False, 0, 0, RECORD),
-    Versioned("/a", b"1", 1), Revision(5), LeaseInfo(7, 1_000, 500, 2), Place(5, 0), Leadership(True, 1, 1, 3),
-    SavedMeta(1, 1, 10, b""), NodeDigest(1, 1, b""),
+    RECORD, Event("put", RECORD), Event("delete", RECORD, RECORD), PutResult(5, 1, RECORD), SwapResult(False, 0, 0, RECORD),
+    VersionedValue("/a", b"1", 1), Revision(5), LeaseInfo(7, 1_000, 500, 2), QueuePosition(5, 0), Leadership(True, 1, 1, 3),
+    SnapshotInfo(1, 1, 10, b""), NodeDigest(1, 1, b""),
 ]  # fmt: skip
 
 

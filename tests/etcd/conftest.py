@@ -8,7 +8,7 @@ from ports import free_ports
 from real_node import START_S, RealNode, until
 
 from danube_raft.node.embed.local_cluster import ClusterPlan, running
-from danube_raft.pytest_plugin import SMALL, Cluster, held_ports
+from danube_raft.pytest_plugin import TEST_NODE_SETTINGS, Cluster, reserve_ports
 from tests.etcd.gateway import ask, await_another_leader, leader_of
 
 CLIENTS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "etcd-clients"
@@ -48,8 +48,8 @@ def cluster(tmp_path_factory):
     """Three nodes shared by all tests of a module. A test that kills a node must restart it."""
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        held_ports(4 * NODES) as base,
-        running(directory, ClusterPlan(NODES, base), etcd=True, **SMALL) as nodes,
+        reserve_ports(4 * NODES) as base,
+        running(directory, ClusterPlan(NODES, base), etcd=True, **TEST_NODE_SETTINGS) as nodes,
     ):
         for node in nodes:
             while node.news():

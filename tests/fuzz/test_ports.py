@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.client.core.keyring import FILE_VARIABLE
+from danube_raft.client.core.keyring import KEY_FILE_ENV_VAR
 from tests.fuzz.__main__ import main
 from tests.fuzz.inputs import Inputs, Learnt
 
@@ -11,7 +11,7 @@ from tests.fuzz.inputs import Inputs, Learnt
 @pytest.mark.parametrize("keys", [(), ("--keys",)], ids=["open", "keys"])
 def test_a_node_stands_a_short_attack(keys, monkeypatch):
     # The command sets it for its own process.
-    monkeypatch.setenv(FILE_VARIABLE, "")
+    monkeypatch.setenv(KEY_FILE_ENV_VAR, "")
     kinds = [f"--only={kind}" for kind in ("request", "extreme", "claimed", "nested", "message", "handshake")]
     assert main(["--nodes=1", "--minutes=0.05", "--seed=1", *keys, *kinds]) == 0
 

@@ -5,7 +5,7 @@ write from being applied twice when a batch is proposed again. After a timeout, 
 """
 
 from danube_raft import errors
-from danube_raft.client.core.call import error_of
+from danube_raft.client.core.call import decode_error
 from danube_raft.wire.client import (
     R_REQUEST_ID,
     R_RESULT,
@@ -62,7 +62,7 @@ class BareClient:
             if reply[R_STATUS] == STATUS_OK:
                 self._end(request_id, OK, reply[R_RESULT:], reply[R_REVISION])
                 continue
-            error = error_of(reply)
+            error = decode_error(reply)
             self.overloaded += isinstance(error, errors.Overloaded)
             if request_id == self._waits_for:
                 self.operations[-1].error = f"{type(error).__name__}: {error.message}"

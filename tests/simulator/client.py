@@ -39,7 +39,7 @@ class Client:
 
     @property
     def endpoint_count(self):
-        return len(self._endpoints.names)
+        return len(self._endpoints.addresses)
 
     @property
     def busy(self):
@@ -53,7 +53,7 @@ class Client:
         operation = Operation(self.number, op, recorded, level, self._schedule.now)
         operation.seen_before = self.program.seen
         self.operations.append(operation)
-        endpoints = self._endpoints if endpoint is None else Endpoints((self._endpoints.names[endpoint],))
+        endpoints = self._endpoints if endpoint is None else Endpoints((self._endpoints.addresses[endpoint],))
         self._call = Call(
             self.program.session,
             endpoints,
@@ -121,7 +121,7 @@ class Client:
         if call is None or step != self._step:
             return
         try:
-            attempt = call.next(self._now())
+            attempt = call.next_attempt(self._now())
         except errors.DanubeRaftError as error:
             self._failed(error)
             return
@@ -136,10 +136,10 @@ class Client:
             return
         if self._transmit(self.number, attempt.endpoint, attempt.body):
             self.operations[-1].attempts += 1
-            call.sent(self._now())
+            call.on_sent(self._now())
             self._wait(call)
-        elif self._now() >= attempt.connect_until:
-            call.unreachable(attempt.endpoint, self._now())
+        elif self._now() >= attempt.connect_deadline:
+            call.on_unreachable(attempt.endpoint, self._now())
             self._pump(step)
         else:
             self._schedule.after(TRY_AGAIN_US, self._try, step, attempt)

@@ -32,7 +32,7 @@ class Crowd:
             return
         free = [task for task in self._tasks if not task.busy]
         for task in self._random.sample(free, min(TOGETHER, len(free))):
-            if task.program.session.may_write:
+            if task.program.session.can_write:
                 self._written += 1
                 self._last[task.number] = self._written
                 task.begin("put", (f"/crowd/{task.number}", b"%d" % self._written), None, 5_000)

@@ -88,7 +88,7 @@ class Keeper:
         self._loop = VirtualLoop(schedule)
         self._store = AsyncMetadataStore(endpoints, timeout_ms=source.choice((1_000, 5_000)), key_file="")
         pool = self._store._pool
-        pool.session = ClientSession(source=source)
+        pool.session = ClientSession(rng=source)
         pool.channel.context.term()
         pool.channel.context = NoContext()
         pool.channel.connect = partial(Link, connections, number, self._loop)

@@ -5,7 +5,7 @@ The command line does the same through the store's client. Here the request is b
 """
 
 from danube_raft import errors
-from danube_raft.client.core.call import error_of
+from danube_raft.client.core.call import decode_error
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, STATUS_OK, pack_request, unpack_replies
 from tests.simulator.schedule import MS
 
@@ -80,7 +80,7 @@ class Operator:
     def _answered(self, reply):
         action, node = self._request
         if reply[R_STATUS] != STATUS_OK:
-            error = error_of(reply)
+            error = decode_error(reply)
             if isinstance(error, TRY_AGAIN):
                 self._schedule.after(AGAIN_MS * MS, self._ask_again, self._asked)
                 return

@@ -16,7 +16,7 @@ The node routes the messages.
 from collections import deque
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DiskFailed, HistoryConflict, PromisesLost, RemovedFromCluster, StateLost
+from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost, RemovedFromCluster, StateLost
 from tests.simulator.schedule import MS, SECOND
 
 DRAIN_MESSAGES = 1_000
@@ -161,7 +161,7 @@ class Process:
             step(self._clock.read())
         except StateLost:
             self.state_lost()
-        except (PromisesLost, RemovedFromCluster) as error:
+        except (RaftStateLost, RemovedFromCluster) as error:
             if self.left is None:
                 raise
             self.left(error)

@@ -22,7 +22,7 @@ class Program:
     """One of them; `source` is for its session."""
 
     def __init__(self, source):
-        self.session = ClientSession(source=source)
+        self.session = ClientSession(rng=source)
         self.seen = 0
         """The highest revision that it was shown."""
         self.writes = 0

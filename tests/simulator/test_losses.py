@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from danube_raft.errors import PromisesLost
+from danube_raft.errors import RaftStateLost
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.wire import local
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
@@ -47,7 +47,7 @@ def test_every_loss_costs_the_id_and_the_intact_part_stays(loss):
         if lost is None:
             continue
         noticed += 1
-        with pytest.raises(PromisesLost):
+        with pytest.raises(RaftStateLost):
             MarkKeeper(disk.mark, disk, 0, OLD, CLUSTER).open(0, (1, 2))
         known = disk.mark.known()
         if known is None:

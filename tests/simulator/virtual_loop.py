@@ -11,7 +11,7 @@ from functools import partial
 
 import zmq
 
-from danube_raft.client.aio.channel import set_once
+from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
@@ -61,7 +61,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     async def passes(self, seconds):
         """Let so much virtual time pass."""
         passed = self.create_future()
-        self.call_later(seconds, set_once, passed)
+        self.call_later(seconds, resolve_future, passed)
         await passed
 
     def _plan(self, time, handle):
@@ -165,22 +165,22 @@ class Link(link.Link):
         if self._probes > PROBES:
             self._wake()
         elif self._open:
-            self._schedule.after(link.VANISHED_MS // PROBES * MS, self._probe)
+            self._schedule.after(link.DEAD_PEER_TIMEOUT_MS // PROBES * MS, self._probe)
 
     @property
-    def connected(self):
-        return self._connection.connected and not self.lost
+    def is_connected(self):
+        return self._connection.connected and not self.is_lost
 
     @property
-    def lost(self):
+    def is_lost(self):
         return self._connection.lost or self._probes > PROBES
 
-    def inquiry(self):
+    def prepare_diagnosis(self):
         """Nobody refuses a key here."""
 
-    def ready(self, flags):
+    def is_ready(self, flags):
         readable = flags & zmq.POLLIN and self._connection.inbox
-        return bool(self.lost or readable or (flags & zmq.POLLOUT and self.connected))
+        return bool(self.is_lost or readable or (flags & zmq.POLLOUT and self.is_connected))
 
     def descriptors(self):
         return (self._descriptor,)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft import errors
-from danube_raft.client.core.endpoints import CONNECT_MS
+from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.record import Event
 from danube_raft.client.value import RAW
@@ -163,7 +163,7 @@ class Watcher:
 
     def _go_on(self):
         while (stream := self._stream) is not None and not self._paused:
-            if stream.ready:
+            if stream.ready_revisions:
                 self._hand_out(stream)
             elif stream.error is not None:
                 self._failed(stream.error)
@@ -173,7 +173,7 @@ class Watcher:
                     return
 
     def _hand_out(self, stream):
-        taken = stream.take()
+        taken = stream.pop_revision()
         self._send_due(stream)
         watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in taken.raw])
         self._around.tell(HandedOut(watch, taken.revision, events))
@@ -250,17 +250,17 @@ class Watcher:
             endpoint = self._endpoints[self._place]
             self._place = (self._place + 1) % len(self._endpoints)
             self._connection = self._around.connections.open(self._machine, endpoint, self._wake)
-            self._connect_until = now + CONNECT_MS
+            self._connect_until = now + CONNECT_TIMEOUT_MS
         elif connection.connected:
             self._connect_until = 0
             body = stream.subscribe(now)
             if connection.send(body):
                 self._subscribed(connection, body)
             else:
-                stream.lost(now)
+                stream.on_disconnect(now)
         elif now >= self._connect_until:
             self._connect_until = 0
-            stream.lost(now)
+            stream.on_disconnect(now)
         else:
             self._wait(self._connect_until)
             return False
@@ -280,10 +280,10 @@ class Watcher:
         gone = connection.lost
         self._drain(stream, connection)
         now = self._now()
-        if stream.connected and (gone or stream.silent(now) or not self._send_due(stream)):
-            self.counts["watches_silent"] += not gone and stream.silent(now)
-            stream.lost(now)
-        if stream.ready or stream.error is not None or not stream.connected:
+        if stream.connected and (gone or stream.has_timed_out(now) or not self._send_due(stream)):
+            self.counts["watches_silent"] += not gone and stream.has_timed_out(now)
+            stream.on_disconnect(now)
+        if stream.ready_revisions or stream.error is not None or not stream.connected:
             return True
         self._mark(stream)
         self._wait(stream.next_timer())
@@ -291,7 +291,7 @@ class Watcher:
 
     def _drain(self, stream, connection):
         """One message at a time until there is something to hand out."""
-        while not stream.ready and stream.connected and stream.error is None:
+        while not stream.ready_revisions and stream.connected and stream.error is None:
             if not connection.inbox:
                 return
             body = connection.inbox.popleft()
@@ -302,11 +302,11 @@ class Watcher:
                         self._around.tell(Framed(self.watches[-1], reply[wire.R_RESULT :]))
                     size = stream.receive(reply, size, self._now())
             except codec.Malformed:
-                stream.lost(self._now())
+                stream.on_disconnect(self._now())
 
     def _send_due(self, stream):
         connection = self._connection
         if connection is None or not stream.connected:
             return True
-        body = stream.due(self._now())
+        body = stream.due_requests(self._now())
         return body is None or connection.send(body)

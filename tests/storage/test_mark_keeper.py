@@ -9,7 +9,7 @@ import re
 import pytest
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DiskFailed, PromisesLost
+from danube_raft.errors import DiskFailed, RaftStateLost
 from danube_raft.storage.durable_mark import Mark, slots_of
 from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, MarkKeeper
 from danube_raft.storage.recovery import Beginning, Point, is_older
@@ -51,7 +51,7 @@ class Machine:
         """The data loss that the next start would detect. Changes nothing."""
         self.stop()
         before = self.slots.read()
-        with pytest.raises(PromisesLost) as raised:
+        with pytest.raises(RaftStateLost) as raised:
             self.open()
         assert self.slots.read() == before
         return raised.value.message
@@ -306,7 +306,7 @@ def test_a_missing_mark_of_a_log_that_holds_nothing():
 
 def test_the_mark_of_another_node(machine):
     machine.stop()
-    with pytest.raises(PromisesLost, match=r"belongs to another node \(7\)"):
+    with pytest.raises(RaftStateLost, match=r"belongs to another node \(7\)"):
         machine.open(RENEWED)
 
 
@@ -390,5 +390,5 @@ def test_a_new_id_can_lose_promises_as_well(machine, place):
     machine.renew()
     machine.slots.damage(place)
     machine.forget(2)
-    with pytest.raises(PromisesLost, match="the log ends at entry 2"):
+    with pytest.raises(RaftStateLost, match="the log ends at entry 2"):
         machine.open(RENEWED, NODE)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from data_dirs import CLUSTER, MEMBER, NODE, made
 
-from danube_raft.errors import Corrupt, DiskFailed, PromisesLost
+from danube_raft.errors import Corrupt, DiskFailed, RaftStateLost
 from danube_raft.storage import set_aside
 from danube_raft.storage.data_dir import RENEWALS_MS, REPLACES_MAX, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import Mark, MarkFile
@@ -160,7 +160,7 @@ def test_a_crash_never_lets_the_old_id_act_again(held, monkeypatch, lost):
             assert not (promise and identity and promise.initialiser == identity.node_id), (
                 "a node that joined would begin an empty log"
             )
-        with pytest.raises((PromisesLost, Corrupt)):
+        with pytest.raises((RaftStateLost, Corrupt)):
             start(held)
     renew(held, NOW_MS + 4 * RENEWALS_MS)
     assert held.boot_epoch() == (0 if lost == "boot_epoch.json" else 1)

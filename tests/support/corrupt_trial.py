@@ -32,7 +32,7 @@ from corrupt_damage import damage
 from corrupt_origin import CONFIG, VICTIM
 from stepped_cluster import SEEDED, DiskNode, SteppedCluster
 
-from danube_raft.errors import DiskFailed, Fatal, PromisesLost
+from danube_raft.errors import DiskFailed, Fatal, RaftStateLost
 from danube_raft.node.handler import CONSENSUS, LOG
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.offline import verify
@@ -109,7 +109,7 @@ def _healed(path, truth, others):
     while True:
         try:
             return _started(path, truth, others)
-        except PromisesLost as error:
+        except RaftStateLost as error:
             data_dir = DataDir(path)
             data_dir.acquire()
             assign_new_id(SEEDED, data_dir, error.message)

@@ -249,7 +249,7 @@ class FakeNode:
             request = wire.check(raw)
             # A store with several endpoints asks which clusters they belong to. That is no step of a script.
             asks = (request[wire.OP], request[wire.ARGS :]) == ("leadership_poll", (0, 0, 0))
-            asks = asks and request[wire.TIMEOUT_MS] <= cluster.POLL_MS
+            asks = asks and request[wire.TIMEOUT_MS] <= cluster.POLL_TIMEOUT_MS
             step = self.script.popleft() if self.script and not asks else OK
             answer = self._step(step, connection, request)
             if answer is not None:

@@ -97,7 +97,7 @@ class Recorder(threading.Thread):
                     return
                 if self._hops:
                     # The endpoint order is private to the store, but this client must override it.
-                    self._store._endpoints.place = self._random.randrange(self._hops)
+                    self._store._endpoints.preferred_index = self._random.randrange(self._hops)
                 if begins:
                     key = self._random.choice(self._keys)
                 operation = turn(key)

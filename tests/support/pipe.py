@@ -6,8 +6,8 @@ It never retries. A put that is rejected or gets no response aborts the measurem
 import time
 from itertools import islice
 
-from danube_raft.client.core.call import error_of
-from danube_raft.client.core.link import dealer, open_context
+from danube_raft.client.core.call import decode_error
+from danube_raft.client.core.link import open_context, open_dealer
 from danube_raft.errors import Timeout
 from danube_raft.wire import client as wire
 
@@ -21,7 +21,7 @@ class Pipe:
 
     def __init__(self, endpoint):
         self._context = open_context()
-        self._socket = dealer(self._context, None)
+        self._socket = open_dealer(self._context, None)
         self._socket.connect(f"tcp://{endpoint}")
         self._next = 1
         self._sent = {}
@@ -75,7 +75,7 @@ class Pipe:
             now = time.monotonic()
             for reply in wire.unpack_replies(body):
                 if reply[wire.R_STATUS] != wire.STATUS_OK:
-                    raise error_of(reply)
+                    raise decode_error(reply)
                 self.latencies.append(now - self._sent.pop(reply[wire.R_REQUEST_ID]))
 
     def close(self):

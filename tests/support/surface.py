@@ -51,7 +51,7 @@ SYNTAX = {
     "__len__", "__bool__", "__index__",
 }  # fmt: skip
 """Methods behind `with`, `for`, `in` and the like."""
-INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
+INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others", "to_wire", "else_steps"}
 """Members that only the client itself uses, to encode and decode messages."""
 
 

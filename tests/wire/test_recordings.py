@@ -24,7 +24,7 @@ from recording import (
 )
 
 from danube_raft import MetadataStore
-from danube_raft.client.core.operation import SavedMeta
+from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import DanubeRaftError, from_wire
 from danube_raft.wire import client, codec, peer
 from danube_raft.wire.operations import OPERATIONS
@@ -41,7 +41,7 @@ CALLS = (
     lambda store: store.digest_reports(7), lambda store: store.snapshot_take(7),
     lambda store: store.set_user("u", "/a"), lambda store: store.remove_user("u"), lambda store: store.whoami(),
     lambda store: store.add_user_key("u", "h", "k" * 40), lambda store: store.remove_user_key("u", "h"),
-    lambda store: store.snapshot_chunk(SavedMeta(7, 2, 100, b""), 0),
+    lambda store: store.snapshot_chunk(SnapshotInfo(7, 2, 100, b""), 0),
 )  # fmt: skip
 
 
@@ -54,7 +54,7 @@ def readers():
     found = {}
 
     def call(request, *_, **__):
-        found[request.op] = request.read
+        found[request.op] = request.decode
         raise Unsent
 
     with MetadataStore("127.0.0.1:1") as store, patch.object(store, "_call", call):

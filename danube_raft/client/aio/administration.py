@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, cast
 
-from danube_raft.client.aio.channel import in_thread, pause
-from danube_raft.client.aio.requests import AsyncRequests
+from danube_raft.client.aio.channel import run_in_thread, sleep_ms
+from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.core import operation
-from danube_raft.client.core.call import unknown_outcome
+from danube_raft.client.core.call import uncertain_change_error
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -17,8 +17,8 @@ from danube_raft.client.core.operation import (
     Progress,
     Range,
     Request,
-    SavedMeta,
-    number,
+    SnapshotInfo,
+    decode_number,
 )
 from danube_raft.client.record import LockInfo
 from danube_raft.client.value import JSON
@@ -35,7 +35,7 @@ from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 
 
-class AsyncAdministration(AsyncRequests):
+class AsyncAdministration(AsyncStoreBase):
     """Cluster administration. With authentication enabled, most methods require an admin's access key."""
 
     async def status(self, endpoint: str | None = None) -> NodeStatus:
@@ -69,7 +69,7 @@ class AsyncAdministration(AsyncRequests):
         Returns:
             The locks, and whether the list is complete. In a very large store it may be incomplete.
         """
-        return await self._send(operation.locks(self._codec, prefix))
+        return await self._send(operation.lock_list(self._codec, prefix))
 
     async def whoami(self) -> dict[str, Any]:
         """Return the user that this client's access key belongs to, and that user's permissions.
@@ -79,7 +79,7 @@ class AsyncAdministration(AsyncRequests):
         """
         return await self._send(Request("whoami", (), lambda result: dict(result[0])))
 
-    async def snapshot_take(self, index: int = 0) -> tuple[int, SavedMeta | None]:
+    async def snapshot_take(self, index: int = 0) -> tuple[int, SnapshotInfo | None]:
         """Request a snapshot that includes the log up to `index`.
 
         Args:
@@ -91,7 +91,7 @@ class AsyncAdministration(AsyncRequests):
         """
         return await self._send(operation.snapshot_take(index))
 
-    async def snapshot_chunk(self, meta: SavedMeta, offset: int) -> bytes | None:
+    async def snapshot_chunk(self, meta: SnapshotInfo, offset: int) -> bytes | None:
         """Read up to 1 MiB of a snapshot file.
 
         All chunks must come from the same node, so use a client with a single endpoint.
@@ -107,7 +107,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def digest(self) -> int:
         """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
-        return await self._send(Request("digest", (), number))
+        return await self._send(Request("digest", (), decode_number))
 
     async def digest_reports(self, index: int = 0, endpoint: str | None = None) -> tuple[int, list[NodeDigest]]:
         """Return the state hashes that one node has collected for a digest.
@@ -165,7 +165,7 @@ class AsyncAdministration(AsyncRequests):
                 still complete it: call the method again to keep waiting.
         """
         request = operation.change_members("add", address, learner=learner, replace=replace)
-        return await self._change(request, timeout_ms, progress)
+        return await self._change_members(request, timeout_ms, progress)
 
     async def promote_member(
         self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
@@ -174,7 +174,7 @@ class AsyncAdministration(AsyncRequests):
 
         `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
         """
-        return await self._change(operation.change_members("promote", node), timeout_ms, progress)
+        return await self._change_members(operation.change_members("promote", node), timeout_ms, progress)
 
     async def demote_member(
         self,
@@ -189,7 +189,7 @@ class AsyncAdministration(AsyncRequests):
         With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
         result and the errors are as in `add_member`.
         """
-        return await self._change(operation.change_members("demote", node, force=force), timeout_ms, progress)
+        return await self._change_members(operation.change_members("demote", node, force=force), timeout_ms, progress)
 
     async def remove_member(
         self,
@@ -204,7 +204,7 @@ class AsyncAdministration(AsyncRequests):
         With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
         result and the errors are as in `add_member`.
         """
-        return await self._change(operation.change_members("remove", node, force=force), timeout_ms, progress)
+        return await self._change_members(operation.change_members("remove", node, force=force), timeout_ms, progress)
 
     async def transfer_leadership(
         self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
@@ -214,40 +214,40 @@ class AsyncAdministration(AsyncRequests):
         Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
         `add_member`.
         """
-        return await self._change(operation.change_members("transfer", node), timeout_ms, progress)
+        return await self._change_members(operation.change_members("transfer", node), timeout_ms, progress)
 
-    async def _change(
+    async def _change_members(
         self, request: Request[MemberChangeProgress], timeout_ms: int | None, progress: Progress | None
     ) -> MemberChangeProgress:
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         deadline = now_ms() + timeout_ms
         call = await self._call(request, None, None, min(timeout_ms, self._timeout_ms))
         assert call.result is not None
-        answer = request.read(call.result)
+        response = request.decode(call.result)
         may_have_started = call.has_lost_attempt
-        while not answer["done"]:
-            may_have_started |= answer["node_id"] != 0
+        while not response["done"]:
+            may_have_started |= response["node_id"] != 0
             if progress is not None:
-                progress(answer)
-            await pause(min(operation.CHANGE_AGAIN_MS, deadline - now_ms()))
-            left_ms = round(deadline - now_ms())
-            if left_ms <= 0:
-                raise operation.not_done(answer, timeout_ms)
-            request = operation.repeated(request, answer)
+                progress(response)
+            await sleep_ms(min(operation.CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
+            remaining_ms = round(deadline - now_ms())
+            if remaining_ms <= 0:
+                raise operation.change_timeout_error(response, timeout_ms)
+            request = operation.follow_up_request(request, response)
             try:
-                call = await self._call(request, None, None, min(left_ms, self._timeout_ms), call.cluster_id)
+                call = await self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
             except (NoConnection, NoLeader, ClusterIdMismatch, Uncertain) as error:
                 # The leader may change during the wait. A node that has started to join continues with the next leader.
                 may_have_started |= isinstance(error, Uncertain)
             except Rejected as error:
                 if not may_have_started:
                     raise
-                raise unknown_outcome(error) from None
+                raise uncertain_change_error(error) from None
             else:
                 assert call.result is not None
-                answer = request.read(call.result)
+                response = request.decode(call.result)
                 may_have_started |= call.has_lost_attempt
-        return answer
+        return response
 
     # ---------------------------------------------------------------- users
 
@@ -266,9 +266,9 @@ class AsyncAdministration(AsyncRequests):
             with suppress(PermissionDenied):
                 return await self._send(operation.user_list(name))
         prefix = operation.users_prefix(status)
-        found = await self._listed(Range(prefix), None)
-        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in found}
-        return {each: user for each, user in users.items() if name in ("", each)}
+        records = await self._list_records(Range(prefix), None)
+        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
+        return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
 
     async def create_user(self, name: str, password: str | bytes | None = None) -> None:
         """Create a user without permissions.
@@ -280,7 +280,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The user already exists.
         """
-        await self._send(await in_thread(operation.with_password, "user_create", name, password))
+        await self._send(await run_in_thread(operation.password_request, "user_create", name, password))
 
     async def set_password(self, name: str, password: str | bytes) -> None:
         """Set a user's password (1 to 72 bytes), and invalidate the user's tokens.
@@ -288,7 +288,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The user does not exist.
         """
-        await self._send(await in_thread(operation.with_password, "user_password", name, password or b""))
+        await self._send(await run_in_thread(operation.password_request, "user_password", name, password or b""))
 
     async def remove_password(self, name: str) -> None:
         """Remove a user's password, and invalidate the user's tokens.
@@ -296,7 +296,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The user does not exist.
         """
-        await self._send(operation.with_password("user_password", name, None))
+        await self._send(operation.password_request("user_password", name, None))
 
     async def grant_role(self, name: str, role: str) -> None:
         """Grant a role to the user `name`. The role `root` makes the user an admin.
@@ -304,7 +304,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The user or the role does not exist.
         """
-        await self._send(operation.plain("user_grant_role", name, role))
+        await self._send(operation.without_result("user_grant_role", name, role))
 
     async def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role from the user `name`.
@@ -312,7 +312,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The user does not have the role.
         """
-        await self._send(operation.plain("user_revoke_role", name, role))
+        await self._send(operation.without_result("user_revoke_role", name, role))
 
     async def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
         """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
@@ -333,7 +333,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def remove_user(self, name: str) -> int:
         """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""
-        return await self._send(Request("user_remove", (name,), number))
+        return await self._send(Request("user_remove", (name,), decode_number))
 
     async def add_user_key(self, name: str, holder: str, public_key: str) -> int:
         """Register an access key for a user, and return the revision of the change.
@@ -343,11 +343,11 @@ class AsyncAdministration(AsyncRequests):
             holder: Name of the key owner, which identifies this access key among those of the user.
             public_key: The public half of the access key, in Z85 encoding.
         """
-        return await self._send(Request("user_key_add", (name, holder, public_key), number))
+        return await self._send(Request("user_key_add", (name, holder, public_key), decode_number))
 
     async def remove_user_key(self, name: str, holder: str) -> int:
         """Revoke the user's access key whose owner is `holder`. Return the number of removed access keys (0 or 1)."""
-        return await self._send(Request("user_key_remove", (name, holder), number))
+        return await self._send(Request("user_key_remove", (name, holder), decode_number))
 
     # ---------------------------------------------------------------- roles
 
@@ -366,7 +366,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The role already exists.
         """
-        await self._send(operation.plain("role_add", role))
+        await self._send(operation.without_result("role_add", role))
 
     async def remove_role(self, role: str) -> None:
         """Remove a role, and revoke it from all users.
@@ -374,7 +374,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The role does not exist.
         """
-        await self._send(operation.plain("role_remove", role))
+        await self._send(operation.without_result("role_remove", role))
 
     async def grant_permission(
         self,
@@ -397,7 +397,9 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The role does not exist, or the range is empty.
         """
-        await self._send(operation.plain("role_grant", role, *operation.bounds(key, end, prefix), access))
+        await self._send(
+            operation.without_result("role_grant", role, *operation.permission_range(key, end, prefix), access)
+        )
 
     async def revoke_permission(
         self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
@@ -407,7 +409,7 @@ class AsyncAdministration(AsyncRequests):
         Raises:
             InvalidArgument: The role has no permission for exactly these keys.
         """
-        await self._send(operation.plain("role_revoke", role, *operation.bounds(key, end, prefix)))
+        await self._send(operation.without_result("role_revoke", role, *operation.permission_range(key, end, prefix)))
 
     # ---------------------------------------------------------------- copies of user records
 
@@ -441,14 +443,14 @@ class AsyncAdministration(AsyncRequests):
                 from other hosts.
             Timeout: A member has not confirmed the level. The message names the member.
         """
-        await self._send(operation.plain("auth_enable"))
+        await self._send(operation.without_result("auth_enable"))
 
     async def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
         A cluster with a cluster key still requires credentials from clients on other hosts.
         """
-        await self._send(operation.plain("auth_disable"))
+        await self._send(operation.without_result("auth_disable"))
 
     async def auth_status(self) -> dict[str, Any]:
         """Return the authentication status of the etcd port. Requires a quorum.
@@ -457,6 +459,6 @@ class AsyncAdministration(AsyncRequests):
             A dict with `enabled`, and with `revision`, which counts changes to passwords and roles.
         """
         # A node reports its own state. The read makes it catch up, and the store stays with a node that has responded.
-        await self._send(operation.present(), LINEARIZABLE)
+        await self._send(operation.empty_read(), LINEARIZABLE)
         status = await self.status()
         return {"enabled": status.get("auth_enabled", False), "revision": status.get("auth_revision", 1)}

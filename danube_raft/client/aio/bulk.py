@@ -10,22 +10,22 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, SupportsIndex
 
-from danube_raft.client.aio.channel import AsyncItems, notify, pause
-from danube_raft.client.aio.reader import AsyncReader
-from danube_raft.client.aio.requests import AsyncRequests, Consistency
+from danube_raft.client.aio.channel import AsyncItems, run_callback, sleep_ms
+from danube_raft.client.aio.reader import AsyncInputReader
+from danube_raft.client.aio.requests import AsyncStoreBase, Consistency
 from danube_raft.client.core import operation, pipeline
 from danube_raft.client.core.backlog import Backlog, IncompleteReporter
 from danube_raft.client.core.call import Call
-from danube_raft.client.core.link import AT_ONCE
+from danube_raft.client.core.link import ITEMS_PER_YIELD
 from danube_raft.client.core.operation import Request
 from danube_raft.client.core.pipeline import Job, Pipeline
-from danube_raft.client.record import Record, Written, lease_id
+from danube_raft.client.record import PutResult, Record, lease_id
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument
 from danube_raft.wire.client import LINEARIZABLE, SESSION
 
 
-class AsyncBulk(AsyncRequests):
+class AsyncBulk(AsyncStoreBase):
     """Pipelined reads and writes."""
 
     async def put_many(
@@ -33,7 +33,7 @@ class AsyncBulk(AsyncRequests):
         items: Mapping[Any, Any] | AsyncItems[tuple[str | bytes, Any]],
         *,
         lease: SupportsIndex = 0,
-        on_result: Callable[[Any, Written], object] | None = None,
+        on_result: Callable[[Any, PutResult], object] | None = None,
         on_error: Callable[[Any, DanubeRaftError], object] | None = None,
         on_incomplete: Callable[[Incomplete], object] | None = None,
     ) -> int:
@@ -108,7 +108,7 @@ class AsyncBulk(AsyncRequests):
         backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
         reader = self._create_reader(keys, backlog)
-        async with reader, aclosing(self._pipelined(reader, consistency, stops_at_error=True)) as results:
+        async with reader, aclosing(self._run_pipelined(reader, consistency, stops_at_error=True)) as results:
             async for jobs in results:
                 if isinstance(jobs, DanubeRaftError):
                     raise jobs
@@ -128,27 +128,27 @@ class AsyncBulk(AsyncRequests):
     ) -> int:
         with IncompleteReporter(backlog, on_incomplete) as reporter:
             reader = self._create_reader(items, backlog)
-            async with reader, aclosing(self._pipelined(reader, SESSION, on_error is None)) as results:
+            async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None)) as results:
                 cause = await _report_writes(results, backlog, on_result, on_error)
             if cause is not None:
                 raise reporter.build_error(cause)
-            return backlog.succeeded
+            return backlog.success_count
 
-    def _create_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncReader:
+    def _create_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncInputReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
-        return AsyncReader(items, backlog)
+        return AsyncInputReader(items, backlog)
 
-    async def _pipelined(
-        self, reader: AsyncReader, consistency: str, stops_at_error: bool
+    async def _run_pipelined(
+        self, reader: AsyncInputReader, consistency: str, stops_at_error: bool
     ) -> AsyncGenerator[list[Job] | DanubeRaftError, None]:
         """Yield the finished jobs in input order.
 
         If the cluster is unavailable, yield that error last; errors of the input are raised.
         """
         pool, cluster_id = self._pool, 0
-        session, serials = pool.session, pool.serials
+        session, serials = pool.session, pool.serial_permits
 
         def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
             if pool.owner.closed:
@@ -163,33 +163,33 @@ class AsyncBulk(AsyncRequests):
                 timeout_ms,
                 consistency,
                 cluster_id=cluster_id,
-                claim=line.claim,
+                claim=bulk_pipeline.claim,
             )
 
-        line = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
-        while not line.has_stopped:
-            if not line.waiting:
-                line.waiting.extend(await reader.read_batch())
-            if not line.waiting:
+        bulk_pipeline = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
+        while not bulk_pipeline.has_stopped:
+            if not bulk_pipeline.queued_jobs:
+                bulk_pipeline.queued_jobs.extend(await reader.read_batch())
+            if not bulk_pipeline.queued_jobs:
                 return
             try:
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
-                level = LINEARIZABLE if line.has_timed_out else consistency
-                probe = await self._call(operation.present(), level, cluster_id=cluster_id)
-                cluster_id, line.has_timed_out = probe.cluster_id, False
-                await pool.run_pipeline(line)
+                probe_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
+                probe = await self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
+                cluster_id, bulk_pipeline.has_timed_out = probe.cluster_id, False
+                await pool.run_pipeline(bulk_pipeline)
             except DanubeRaftError as error:
-                if line.has_started:
+                if bulk_pipeline.has_started:
                     # A signal handler raised this error, so it does not describe the items.
                     raise
                 yield error
                 return
-            finished = line.take_finished()
-            for start in range(0, len(finished), AT_ONCE):
+            finished = bulk_pipeline.pop_finished()
+            for start in range(0, len(finished), ITEMS_PER_YIELD):
                 if start:
-                    await pause(0)
-                yield finished[start : start + AT_ONCE]
+                    await sleep_ms(0)
+                yield finished[start : start + ITEMS_PER_YIELD]
 
 
 async def _report_writes(
@@ -204,12 +204,12 @@ async def _report_writes(
             return jobs
         for job in jobs:
             if job.error is None:
-                backlog.succeeded += bool(job.result)
+                backlog.success_count += bool(job.result)
                 if on_result is not None:
-                    await notify(on_result, job.item, job.result)
+                    await run_callback(on_result, job.item, job.result)
             elif on_error is None:
-                backlog.failures[backlog.reported] = (job.item, job.error)
+                backlog.failures[backlog.reported_count] = (job.item, job.error)
             else:
-                await notify(on_error, job.item, job.error)
+                await run_callback(on_error, job.item, job.error)
             backlog.remove_first()
     return backlog.failures[min(backlog.failures)][1] if backlog.failures else None

@@ -4,7 +4,7 @@ Requests that are made in the same event-loop iteration leave in one frame. `mul
 callbacks of the loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the
 queue, and a late reply is dropped.
 
-The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`).
+The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_LinkDriver.poll`).
 
 The event loop refers to the channel for as long as a connection is open. The channel must not refer to its pool
 (`pool.py`), or an unclosed client would never be garbage-collected.
@@ -24,43 +24,43 @@ import zmq
 
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
-from danube_raft.client.core.multiplexer import Flight, Multiplexer
+from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
 
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
-SEND_AT = 128
+EARLY_FLUSH_REQUESTS = 128
 """This many queued requests are sent without waiting for the end of the event-loop iteration, so that the node and the client work in
 parallel."""
 
 
-async def in_thread(function: Callable[..., T], *args: Any) -> T:
+async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
     """Call a function that needs much CPU time, without blocking the event loop."""
     return await asyncio.to_thread(function, *args)
 
 
-async def pause(ms: float) -> None:
+async def sleep_ms(ms: float) -> None:
     """Sleep for `ms` milliseconds. A negative duration does not wait."""
     await asyncio.sleep(ms / 1000)
 
 
-def set_once(future: asyncio.Future[None]) -> None:
+def resolve_future(future: asyncio.Future[None]) -> None:
     """Set the result of a future that several timers and descriptors may set."""
     if not future.done():
         future.set_result(None)
 
 
-async def notify(callback: Callable[..., object], *args: Any) -> None:
+async def run_callback(callback: Callable[..., object], *args: Any) -> None:
     """Call a function or a coroutine function of the application."""
     result = callback(*args)
     if result is not None and inspect.isawaitable(result):
         await result
 
 
-class _Line:
+class _LinkDriver:
     """Connects the link to one endpoint with the event loop.
 
-    Calls `served` after each turn, and `ended` when the link is refused or lost.
+    Calls `on_polled` after each turn, and `on_lost` when the link is refused or lost.
     """
 
     def __init__(
@@ -68,18 +68,18 @@ class _Line:
         link: Link,
         loop: asyncio.AbstractEventLoop,
         multiplexer: Multiplexer,
-        served: Callable[[], None],
-        ended: Callable[[Link], None],
+        on_polled: Callable[[], None],
+        on_lost: Callable[[Link], None],
     ) -> None:
         self._link = link
         self._loop = loop
         self._multiplexer = multiplexer
-        self._served = served
-        self._ended = ended
-        self._scheduled = self._closed = False
+        self._on_polled = on_polled
+        self._on_lost = on_lost
+        self._is_scheduled = self._closed = False
         self._descriptors = link.descriptors()
         for descriptor in self._descriptors:
-            loop.add_reader(descriptor, self.turn)
+            loop.add_reader(descriptor, self.poll)
 
     def close(self) -> None:
         """Close the connection. There are no callbacks after this."""
@@ -88,34 +88,34 @@ class _Line:
             self._loop.remove_reader(descriptor)
         self._link.close()
 
-    def soon(self) -> None:
-        """Schedule `turn` to run after the tasks that are ready."""
-        if not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self.turn)
+    def schedule_poll(self) -> None:
+        """Schedule `poll` to run after the tasks that are ready."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self.poll)
 
     def flush(self) -> None:
         """Send the queued requests.
 
         A turn must be scheduled, because sending may consume an event of the descriptor.
         """
-        assert self._scheduled
+        assert self._is_scheduled
         self._multiplexer.flush(self._link)
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Send and receive."""
-        self._scheduled = False
+        self._is_scheduled = False
         if self._closed:
             return
         link, multiplexer = self._link, self._multiplexer
-        lost = link.lost
+        is_lost = link.is_lost
         multiplexer.flush(link)
-        if multiplexer.receive(link) and lost:
+        if multiplexer.receive(link) and is_lost:
             # Everything that had arrived was received.
-            self._ended(link)
-        elif link.ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.queues.get(link.endpoint) else zmq.POLLIN):
-            self.soon()
-        self._served()
+            self._on_lost(link)
+        elif link.is_ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.queues.get(link.endpoint) else zmq.POLLIN):
+            self.schedule_poll()
+        self._on_polled()
 
 
 class AsyncChannel:
@@ -125,9 +125,9 @@ class AsyncChannel:
         self.keyring = keyring
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the client, or None before its first use."""
-        self.multiplexer = Multiplexer(self._prepare)
+        self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
-        self._lines: dict[str, _Line] = {}
+        self._drivers: dict[str, _LinkDriver] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._termination: asyncio.Future[None] | None = None
@@ -136,21 +136,23 @@ class AsyncChannel:
         """Open a link, which the caller must close."""
         return Link(self.context, endpoint, self.keyring)
 
-    def start(self, flight: Flight) -> None:
+    def start(self, pending: PendingCall) -> None:
         """Queue the first attempt of a call."""
-        self.multiplexer.start(flight, now_ms())
-        if flight.queue is None:
+        self.multiplexer.start(pending, now_ms())
+        if pending.queue is None:
             self.set_timer()
-        elif len(flight.queue) == SEND_AT:
-            self._lines[flight.endpoint].flush()
+        elif len(pending.queue) == EARLY_FLUSH_REQUESTS:
+            self._drivers[pending.endpoint].flush()
 
-    def _prepare(self, endpoint: str) -> None:
-        line = self._lines.get(endpoint)
-        if line is None:
+    def _ensure_link(self, endpoint: str) -> None:
+        driver = self._drivers.get(endpoint)
+        if driver is None:
             assert self.loop is not None
-            line = _Line(self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._ended)
-            self._lines[endpoint] = line
-        line.soon()
+            driver = _LinkDriver(
+                self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost
+            )
+            self._drivers[endpoint] = driver
+        driver.schedule_poll()
 
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
@@ -164,30 +166,30 @@ class AsyncChannel:
 
     def _expire(self) -> None:
         now = now_ms()
-        for line in list(self._lines.values()):
-            line.turn()
+        for driver in list(self._drivers.values()):
+            driver.poll()
         self.multiplexer.expire(now)
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_at = None, math.inf
         self.set_timer()
 
-    def _ended(self, link: Link) -> None:
+    def _on_link_lost(self, link: Link) -> None:
         assert self.loop is not None
-        inquiry = link.inquiry()
-        self._lines.pop(link.endpoint).close()
-        parked = self.multiplexer.park(link.endpoint)
-        if inquiry is None or not parked:
-            self.multiplexer.resume(parked)
+        diagnose = link.prepare_diagnosis()
+        self._drivers.pop(link.endpoint).close()
+        parked_calls = self.multiplexer.park(link.endpoint)
+        if diagnose is None or not parked_calls:
+            self.multiplexer.resume(parked_calls)
         else:
-            self.loop.run_in_executor(None, inquiry).add_done_callback(partial(self._inquired, parked))
+            self.loop.run_in_executor(None, diagnose).add_done_callback(partial(self._on_diagnosed, parked_calls))
 
-    def _inquired(self, parked: list[Flight], refusal: asyncio.Future[str]) -> None:
-        cause = ""
+    def _on_diagnosed(self, parked_calls: list[PendingCall], diagnosis: asyncio.Future[str]) -> None:
+        auth_failure = ""
         try:
-            cause = refusal.result()
+            auth_failure = diagnosis.result()
         finally:
-            self.multiplexer.resume(parked, cause)
+            self.multiplexer.resume(parked_calls, auth_failure)
             self.set_timer()
 
     def close(self) -> asyncio.Future[None]:
@@ -195,8 +197,8 @@ class AsyncChannel:
         self.multiplexer.abort("the store is closed")
         if self._timer is not None:
             self._timer.cancel()
-        while self._lines:
-            self._lines.popitem()[1].close()
+        while self._drivers:
+            self._drivers.popitem()[1].close()
         if self._termination is None:
             self._termination = self._terminate_context()
         return self._termination

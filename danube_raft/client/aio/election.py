@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from danube_raft.client.aio.lease import AsyncLock
-from danube_raft.client.aio.requests import AsyncRequests
+from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.core.operation import Range
-from danube_raft.client.record import Record, queue_of
+from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.wire.client import LINEARIZABLE
 
 
 class AsyncElection:
     """A leader election among clients, created by `AsyncMetadataStore.election`. The oldest live candidate leads."""
 
-    def __init__(self, store: AsyncRequests, name: str) -> None:
+    def __init__(self, store: AsyncStoreBase, name: str) -> None:
         self.name = name
         """Name of the election, which is the prefix of its keys."""
         self._store = store
@@ -31,5 +31,5 @@ class AsyncElection:
 
     async def leader(self) -> Record | None:
         """Return the current leader's record, or None if there is no leader. The read is linearizable."""
-        records = await self._store._listed(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
-        return next(iter(queue_of(self.name, records)), None)
+        records = await self._store._list_records(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
+        return next(iter(sort_lock_queue(self.name, records)), None)

@@ -24,13 +24,13 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from danube_raft.client.aio.kept import AGAIN, AGAIN_MAX_MS, AGAIN_MIN_MS, AsyncKept
-from danube_raft.client.aio.requests import AsyncRequests
+from danube_raft.client.aio.managed import RETRY_MAX_MS, RETRY_MIN_MS, TRANSIENT_ERRORS, AsyncManagedResource
+from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.watch import AsyncWatch
-from danube_raft.client.core.callback import callbacks
-from danube_raft.client.core.link import BEFORE_A_FORK, now_ms
-from danube_raft.client.core.operation import Request, encode_lock_value, lease_keep_alive, lock, number
-from danube_raft.client.state import State, reports_loss
+from danube_raft.client.core.callback import get_callback_timer
+from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
+from danube_raft.client.core.operation import Request, decode_number, encode_lock_value, lease_keep_alive, lock
+from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
     DanubeRaftError,
@@ -45,23 +45,23 @@ from danube_raft.errors import (
 T = TypeVar("T")
 
 TTL_MIN_MS = 100
-RENEWALS = 5
+RENEWALS_PER_TTL = 5
 """Number of renewals per TTL."""
-SUSPENDED_SHARE = 2 / 5
-LOST_SHARE = 2 / 3
+SUSPENDED_TTL_FRACTION = 2 / 5
+LOST_TTL_FRACTION = 2 / 3
 """Fractions of the TTL without a renewal after which a lease is SUSPENDED or LOST."""
-REVOKE_AGAIN_MS = 500
+REVOKE_RETRY_MS = 500
 """The pause before a failed revocation is retried."""
 CLOSE_MIN_MS = 500
 """How long `aclose` waits for the revocation of a lease whose TTL has passed.
 
 The store may be closed right afterwards.
 """
-QUEUE_MS = 20_000
+LOCK_POLL_MS = 20_000
 """How long a single lock request waits before the next request is sent."""
 
 
-class AsyncLease(AsyncKept):
+class AsyncLease(AsyncManagedResource):
     """A lease that is renewed in the background. Created by `AsyncMetadataStore.lease`.
 
     ```python
@@ -74,7 +74,7 @@ class AsyncLease(AsyncKept):
     the lease is lost, the block is cancelled and raises `LeaseNotFound`.
     """
 
-    def __init__(self, store: AsyncRequests, ttl_ms: int) -> None:
+    def __init__(self, store: AsyncStoreBase, ttl_ms: int) -> None:
         super().__init__(store)
         if type(ttl_ms) is not int or ttl_ms < TTL_MIN_MS:
             raise InvalidArgument(
@@ -88,22 +88,22 @@ class AsyncLease(AsyncKept):
         self._exists = False
         """Whether the nodes may still have the lease."""
         self._closed = False
-        self._renewed = -math.inf
+        self._renewed_at = -math.inf
         """When the last successful renewal was started."""
-        self._reason = "it is not open"
+        self._loss_reason = "it is not open"
         """Why the lease is LOST. Empty while it is not."""
-        self._cause: Exception | None = None
+        self._last_error: Exception | None = None
         """The error that caused the loss, if any."""
         self._tasks: list[asyncio.Task[None]] = []
         """The background tasks of the lease."""
-        self._revoking: asyncio.Task[None] | None = None
+        self._revoke_task: asyncio.Task[None] | None = None
         """Revokes the lease after it was lost."""
         self._timer: asyncio.TimerHandle | None = None
-        self._look_at = math.inf
+        self._timer_at = math.inf
         """When the timer is due."""
-        self._late_ms = 0.0
+        self._timer_lag_ms = 0.0
         """The timer's largest delay since the last renewal, which measures how long the event loop was blocked."""
-        self._block: asyncio.Timeout | None = None
+        self._cancel_scope: asyncio.Timeout | None = None
         """Cancels the block."""
 
     # ---------------------------------------------------------------- for the owner
@@ -119,10 +119,10 @@ class AsyncLease(AsyncKept):
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        passed = (now_ms() - self._renewed) / self._ttl_ms
-        if self._reason or passed >= LOST_SHARE or self._forked:
+        elapsed_fraction = (now_ms() - self._renewed_at) / self._ttl_ms
+        if self._loss_reason or elapsed_fraction >= LOST_TTL_FRACTION or self._is_forked:
             return State.LOST
-        return State.SUSPENDED if passed >= SUSPENDED_SHARE else State.CONNECTED
+        return State.SUSPENDED if elapsed_fraction >= SUSPENDED_TTL_FRACTION else State.CONNECTED
 
     @property
     def ttl_ms(self) -> int:
@@ -132,12 +132,14 @@ class AsyncLease(AsyncKept):
     @property
     def left_ms(self) -> int:
         """A lower bound on the time until the lease expires, in milliseconds, unless it is revoked."""
-        return int(max(0.0, self._renewed + self._ttl_ms - now_ms()))
+        return int(max(0.0, self._renewed_at + self._ttl_ms - now_ms()))
 
     def check(self) -> None:
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         if self.state is State.LOST:
-            raise LeaseNotFound(f"lost {self._name}: {self._reason or self._silence()}") from self._cause
+            raise LeaseNotFound(
+                f"lost {self._name}: {self._loss_reason or self._explain_missed_renewals()}"
+            ) from self._last_error
 
     async def open(self) -> Self:
         """Grant the lease without an `async with` block, and return it. Call `aclose` after use.
@@ -146,7 +148,7 @@ class AsyncLease(AsyncKept):
         """
         if self._id:
             raise Rejected(f"{self._name} was opened before: create a new lease or lock")
-        await self._begin()
+        await self._grant()
         return self
 
     async def aclose(self) -> None:
@@ -154,23 +156,23 @@ class AsyncLease(AsyncKept):
 
         If no node responds, a background task retries until the client is closed.
         """
-        if not self._may_close():
+        if not self._can_close():
             return
         self._closed = True
-        self._reason = self._reason or "it was closed"
-        self._told = State.LOST  # listeners are not notified of an explicit close
-        self._stop()
-        if self._revoking is not None:
-            self._revoking.cancel()
-            self._tasks.append(self._revoking)
-            self._revoking = None
+        self._loss_reason = self._loss_reason or "it was closed"
+        self._notified_state = State.LOST  # listeners are not notified of an explicit close
+        self._stop_renewing()
+        if self._revoke_task is not None:
+            self._revoke_task.cancel()
+            self._tasks.append(self._revoke_task)
+            self._revoke_task = None
         try:
             if self._exists:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(self.left_ms, CLOSE_MIN_MS) / 1_000):
                         self._exists = not await self._revoke(self._id, self._cluster_id)
         finally:
-            if self._revoking is None:
+            if self._revoke_task is None:
                 self._revoke_after(0)
         if self._tasks:
             await asyncio.wait(self._tasks)
@@ -179,103 +181,103 @@ class AsyncLease(AsyncKept):
 
     async def __aenter__(self) -> Self:
         await self.open()
-        self._block = await asyncio.timeout(None).__aenter__()
-        if self._reason:
-            self._block.reschedule(0)
+        self._cancel_scope = await asyncio.timeout(None).__aenter__()
+        if self._loss_reason:
+            self._cancel_scope.reschedule(0)
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        block, self._block = self._block, None
-        assert block is not None, "__aenter__ has set it"
+        cancel_scope, self._cancel_scope = self._cancel_scope, None
+        assert cancel_scope is not None, "__aenter__ has set it"
         try:
             try:
-                await block.__aexit__(kind, error, trace)
+                await cancel_scope.__aexit__(exc_type, error, traceback)
             except TimeoutError:
-                kind = None  # the block was cancelled because the lease was lost
-            if reports_loss(kind):
+                exc_type = None  # the block was cancelled because the lease was lost
+            if should_report_loss(exc_type):
                 self.check()
         finally:
             await self.aclose()
 
     # ---------------------------------------------------------------- renewal
 
-    async def _begin(self) -> None:
+    async def _grant(self) -> None:
         """Grant a new lease and start renewing it."""
-        begun = now_ms()
-        granted = await self._store._call(Request("lease_grant", (self._ttl_ms,), number))  # noqa: SLF001
-        assert granted.result is not None
-        self._id, self._cluster_id = number(granted.result), granted.cluster_id
-        self._exists, self._revoking = True, None
-        self._renewed, self._reason, self._cause = begun, "", None
-        self._late_ms, self._look_at = 0.0, math.inf
+        started_at = now_ms()
+        call = await self._store._call(Request("lease_grant", (self._ttl_ms,), decode_number))  # noqa: SLF001
+        assert call.result is not None
+        self._id, self._cluster_id = decode_number(call.result), call.cluster_id
+        self._exists, self._revoke_task = True, None
+        self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
+        self._timer_lag_ms, self._timer_at = 0.0, math.inf
         if self._closed:
             await self.aclose()
             raise Rejected(f"{self._name} was closed while it was opening")
         self._loop = asyncio.get_running_loop()
-        self._tasks = [asyncio.create_task(self._guard(self._keep_alive), name="danube-raft-lease")]
-        self._look()
+        self._tasks = [asyncio.create_task(self._run_guarded(self._keep_alive), name="danube-raft-lease")]
+        self._update_state()
 
-    def _stop(self) -> None:
+    def _stop_renewing(self) -> None:
         """Stop renewing the lease, and cancel its block."""
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks:
             task.cancel()
-        if self._block is not None and not self._block.expired():
-            self._block.reschedule(0)
+        if self._cancel_scope is not None and not self._cancel_scope.expired():
+            self._cancel_scope.reschedule(0)
 
-    async def _guard(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_guarded(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run a background task of the lease. An unexpected exception marks the lease as lost."""
         try:
             await work()
         except Exception as error:  # noqa: BLE001 -- reported to the application
-            self._cause = error
-            self._lose(self._failed(error).message)
+            self._last_error = error
+            self._mark_lost(self._report_bug(error).message)
 
     async def _keep_alive(self) -> None:
-        pause_ms = self._ttl_ms / RENEWALS
+        delay_ms = self._ttl_ms / RENEWALS_PER_TTL
         while True:
-            await asyncio.sleep(pause_ms / 1_000)
-            begun = now_ms()
+            await asyncio.sleep(delay_ms / 1_000)
+            started_at = now_ms()
             try:
                 await self._renew()
             except DanubeRaftError as error:
-                self._cause = error
-                if isinstance(error, LeaseNotFound) or self._was_replaced(self._cluster_id):
-                    self._ended()
+                self._last_error = error
+                if isinstance(error, LeaseNotFound) or self._is_cluster_replaced(self._cluster_id):
+                    self._mark_expired()
                     return
                 # Retry quickly, because little time remains.
-                pause_ms = min(AGAIN_MIN_MS, self._ttl_ms / RENEWALS)
+                delay_ms = min(RETRY_MIN_MS, self._ttl_ms / RENEWALS_PER_TTL)
                 continue
             if self.state is State.LOST:
-                self._look()
+                self._update_state()
                 return
-            self._cause, self._late_ms, self._look_at = None, 0.0, math.inf
-            self._renewed = begun
-            self._look()
-            pause_ms = max(0.0, begun + self._ttl_ms / RENEWALS - now_ms())
+            self._last_error, self._timer_lag_ms, self._timer_at = None, 0.0, math.inf
+            self._renewed_at = started_at
+            self._update_state()
+            delay_ms = max(0.0, started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms())
 
     async def _renew(self) -> None:
         # A later response would be useless. This timeout also leaves time to fail over from a frozen node.
-        timeout_ms = min(self._store._timeout_ms, round(LOST_SHARE * self._ttl_ms))  # noqa: SLF001 -- internal to the client
+        timeout_ms = min(self._store._timeout_ms, round(LOST_TTL_FRACTION * self._ttl_ms))  # noqa: SLF001 -- internal to the client
         await self._send(lease_keep_alive((self._id,)), timeout_ms)
 
     async def _send(self, request: Request[T], timeout_ms: int | None = None) -> T:
         """Send a request about this lease, pinned to the cluster that granted it."""
         return await self._store._send(request, timeout_ms=timeout_ms, cluster_id=self._cluster_id)  # noqa: SLF001
 
-    def _was_replaced(self, cluster_id: int) -> bool:
+    def _is_cluster_replaced(self, cluster_id: int) -> bool:
         """Whether the store has moved from this cluster to another, where the lease does not exist."""
         return self._store._pool.session.cluster_id not in (0, cluster_id)  # noqa: SLF001 -- internal to the client
 
     async def _revoke(self, lease_id: int, cluster_id: int) -> bool:
         """Try to revoke a lease. Returns False if a retry may succeed."""
         try:
-            await self._store._send(Request("lease_revoke", (lease_id,), number), cluster_id=cluster_id)  # noqa: SLF001
+            await self._store._send(Request("lease_revoke", (lease_id,), decode_number), cluster_id=cluster_id)  # noqa: SLF001
         except DanubeRaftError as error:
-            return not isinstance(error, AGAIN) or self._was_replaced(cluster_id)
+            return not isinstance(error, TRANSIENT_ERRORS) or self._is_cluster_replaced(cluster_id)
         return True
 
     def _revoke_after(self, delay_ms: int) -> None:
@@ -287,56 +289,56 @@ class AsyncLease(AsyncKept):
         async def revoke() -> None:
             await asyncio.sleep(delay_ms / 1_000)
             while not await self._revoke(*lease):  # noqa: ASYNC110 -- no event announces that the nodes are back
-                await asyncio.sleep(REVOKE_AGAIN_MS / 1_000)
+                await asyncio.sleep(REVOKE_RETRY_MS / 1_000)
             if lease == (self._id, self._cluster_id):
                 self._exists = False
 
-        self._revoking = asyncio.create_task(revoke(), name="danube-raft-revoke")
-        pool.revoking[self._revoking] = None
-        self._revoking.add_done_callback(pool.revoking.pop)
+        self._revoke_task = asyncio.create_task(revoke(), name="danube-raft-revoke")
+        pool.revoke_tasks[self._revoke_task] = None
+        self._revoke_task.add_done_callback(pool.revoke_tasks.pop)
 
-    def _look(self) -> None:
+    def _update_state(self) -> None:
         """Report any state change, and set a timer for the next transition."""
         if self._timer is not None:
             self._timer.cancel()
-            self._late_ms = max(self._late_ms, now_ms() - self._look_at)
+            self._timer_lag_ms = max(self._timer_lag_ms, now_ms() - self._timer_at)
         state = self.state
         if state is State.LOST:
-            self._lose(self._silence())
+            self._mark_lost(self._explain_missed_renewals())
             return
-        self._tell(state)
-        share = SUSPENDED_SHARE if state is State.CONNECTED else LOST_SHARE
-        self._look_at = self._renewed + share * self._ttl_ms
-        left_ms = self._look_at - now_ms()
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, left_ms) / 1_000, self._look)
+        self._notify_listeners(state)
+        ttl_fraction = SUSPENDED_TTL_FRACTION if state is State.CONNECTED else LOST_TTL_FRACTION
+        self._timer_at = self._renewed_at + ttl_fraction * self._ttl_ms
+        remaining_ms = self._timer_at - now_ms()
+        self._timer = asyncio.get_running_loop().call_later(max(0.0, remaining_ms) / 1_000, self._update_state)
 
-    def _silence(self) -> str:
-        if self._forked:
-            return BEFORE_A_FORK
-        text = f"it was not renewed for {LOST_SHARE * self._ttl_ms / 1_000:.3g} s"
-        if isinstance(self._cause, PermissionDenied | Unauthenticated):
-            return f"{text}, because the cluster rejected the renewal: {self._cause.message}"
-        callback, ran_ms = callbacks(self._loop).slowest(self._renewed)
-        if ran_ms >= self._ttl_ms / RENEWALS:
-            return f"{text}, because {callback} ran for {ran_ms / 1_000:.3g} s: listeners and on_change block lease renewals"
-        late_ms = max(self._late_ms, now_ms() - self._look_at)
-        if late_ms >= self._ttl_ms / RENEWALS:
-            return f"{text}, because the event loop stalled for {late_ms / 1_000:.3g} s: a task blocked it, or the process was paused"
-        return f"{text}, because no node confirmed a renewal"
+    def _explain_missed_renewals(self) -> str:
+        if self._is_forked:
+            return FORKED_MESSAGE
+        reason = f"it was not renewed for {LOST_TTL_FRACTION * self._ttl_ms / 1_000:.3g} s"
+        if isinstance(self._last_error, PermissionDenied | Unauthenticated):
+            return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
+        callback, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
+        if duration_ms >= self._ttl_ms / RENEWALS_PER_TTL:
+            return f"{reason}, because {callback} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block lease renewals"
+        lag_ms = max(self._timer_lag_ms, now_ms() - self._timer_at)
+        if lag_ms >= self._ttl_ms / RENEWALS_PER_TTL:
+            return f"{reason}, because the event loop stalled for {lag_ms / 1_000:.3g} s: a task blocked it, or the process was paused"
+        return f"{reason}, because no node confirmed a renewal"
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         """Record the loss: call the listeners, and cancel the block."""
-        if self._reason:
+        if self._loss_reason:
             return
-        self._reason = reason
-        self._stop()
-        self._tell(State.LOST)
+        self._loss_reason = reason
+        self._stop_renewing()
+        self._notify_listeners(State.LOST)
         self._revoke_after(self._grace_ms())
 
-    def _ended(self) -> None:
+    def _mark_expired(self) -> None:
         """Record that the nodes no longer have the lease."""
         self._exists = False
-        self._lose("it expired or was revoked")
+        self._mark_lost("it expired or was revoked")
 
     def _grace_ms(self) -> int:
         """The time that the application has to stop its work after losing the lease."""
@@ -356,13 +358,13 @@ class AsyncLock(AsyncLease):
     no effect after the lock is lost.
     """
 
-    def __init__(self, store: AsyncRequests, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
+    def __init__(self, store: AsyncStoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
         super().__init__(store, ttl_ms)
         self._token = 0
         self._name = name
         self._wait_ms = wait_ms
         self._encoded_value = encode_lock_value(store._codec, value)  # noqa: SLF001 -- internal to the client
-        self._wait: asyncio.Timeout | None = None
+        self._acquire_scope: asyncio.Timeout | None = None
         """Interrupts the wait for the lock when the lock is closed."""
 
     @property
@@ -406,81 +408,81 @@ class AsyncLock(AsyncLease):
         Raises:
             Timeout: The lock was not acquired within `wait_ms`.
         """
-        until = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
+        deadline = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
         await super().open()
-        queued = self._store._pool.queued  # noqa: SLF001 -- closing the client closes its waiting locks
-        queued.add(self.aclose)
+        waiting_locks = self._store._pool.waiting_locks  # noqa: SLF001 -- closing the client closes its waiting locks
+        waiting_locks.add(self.aclose)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self.aclose)
             try:
-                async with asyncio.timeout(None) as self._wait:
-                    await self._acquire(until)
+                async with asyncio.timeout(None) as self._acquire_scope:
+                    await self._acquire(deadline)
             except TimeoutError:
                 raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
             finally:
-                queued.discard(self.aclose)
-                self._wait = None
+                waiting_locks.discard(self.aclose)
+                self._acquire_scope = None
             stack.pop_all()
-        self._look()
-        self._tasks.append(asyncio.create_task(self._guard(self._watch), name="danube-raft-lock"))
+        self._update_state()
+        self._tasks.append(asyncio.create_task(self._run_guarded(self._watch_key), name="danube-raft-lock"))
         return self
 
     async def aclose(self) -> None:
         """Release the lock. If a task is still waiting to acquire this lock object, it gets `Rejected`."""
-        if self._may_close() and self._wait is not None:
+        if self._can_close() and self._acquire_scope is not None:
             with suppress(RuntimeError):  # the wait is over
-                self._wait.reschedule(0)
+                self._acquire_scope.reschedule(0)
         await super().aclose()
 
     def _check_held(self) -> None:
         if not self._token:
             raise LeaseNotFound(f"{self._name} is not held yet")
 
-    def _tell(self, state: State) -> None:
+    def _notify_listeners(self, state: State) -> None:
         # Listeners are notified only after the lock is acquired.
         if self._token:
-            super()._tell(state)
+            super()._notify_listeners(state)
 
     def _grace_ms(self) -> int:
         return super()._grace_ms() if self._token else 0
 
-    async def _acquire(self, until: float) -> None:
-        while not await self._queue(until):
-            if now_ms() >= until:
-                if self._cause is not None:
+    async def _acquire(self, deadline: float) -> None:
+        while not await self._wait_in_queue(deadline):
+            if now_ms() >= deadline:
+                if self._last_error is not None:
                     raise Timeout(
-                        f"could not determine within {self._wait_ms} ms whether {self._name} is free: {self._cause}"
-                    ) from self._cause
+                        f"could not determine within {self._wait_ms} ms whether {self._name} is free: {self._last_error}"
+                    ) from self._last_error
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
-            self._lose(self._silence())
-            await asyncio.sleep(AGAIN_MIN_MS / 1_000)
-            with suppress(*AGAIN):
-                await self._begin()
+            self._mark_lost(self._explain_missed_renewals())
+            await asyncio.sleep(RETRY_MIN_MS / 1_000)
+            with suppress(*TRANSIENT_ERRORS):
+                await self._grant()
 
-    async def _queue(self, until: float) -> bool:
+    async def _wait_in_queue(self, deadline: float) -> bool:
         """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""
-        pause_ms = AGAIN_MIN_MS
+        delay_ms = RETRY_MIN_MS
         while self.state is not State.LOST:
-            wait_ms = int(max(0, min(QUEUE_MS, until - now_ms())))
+            wait_ms = int(max(0, min(LOCK_POLL_MS, deadline - now_ms())))
             try:
-                place = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
+                position = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
             except LeaseNotFound:
-                self._ended()
-            except AGAIN as error:
-                self._cause = error
-                await asyncio.sleep(pause_ms / 1_000)
-                pause_ms = min(2 * pause_ms, AGAIN_MAX_MS)
+                self._mark_expired()
+            except TRANSIENT_ERRORS as error:
+                self._last_error = error
+                await asyncio.sleep(delay_ms / 1_000)
+                delay_ms = min(2 * delay_ms, RETRY_MAX_MS)
             else:
-                self._cause = None
-                if place and not self._reason:
-                    self._token = place.token
+                self._last_error = None
+                if position and not self._loss_reason:
+                    self._token = position.token
                     return True
-            if now_ms() >= until:
+            if now_ms() >= deadline:
                 break
         return False
 
-    async def _watch(self) -> None:
+    async def _watch_key(self) -> None:
         """Mark the lock as lost when its key is deleted or modified."""
         while True:
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
@@ -488,13 +490,13 @@ class AsyncLock(AsyncLease):
                 records, _, watch = await self._store.list_and_watch(self.key, keys_only=True)
                 async with watch:
                     # A key that was deleted and recreated no longer represents this lock.
-                    held = [(record.key, record.create_revision) for record in records]
-                    if (self.key, self._token) not in held or await self._changes(watch):
-                        self._lose("its key was deleted or modified")
+                    existing_keys = [(record.key, record.create_revision) for record in records]
+                    if (self.key, self._token) not in existing_keys or await self._wait_for_key_change(watch):
+                        self._mark_lost("its key was deleted or modified")
                         return
-            await asyncio.sleep(AGAIN_MAX_MS / 1_000)
+            await asyncio.sleep(RETRY_MAX_MS / 1_000)
 
-    async def _changes(self, watch: AsyncWatch) -> bool:
+    async def _wait_for_key_change(self, watch: AsyncWatch) -> bool:
         """Wait for a change of the lock's key, ignoring longer keys. Returns False if the watch is closed."""
         async for event in watch:
             if event.key == self.key:

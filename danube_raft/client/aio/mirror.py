@@ -16,15 +16,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Self, TypeAlias
 
-from danube_raft.client.aio.channel import set_once
-from danube_raft.client.aio.kept import AGAIN, AGAIN_MAX_MS, AGAIN_MIN_MS, AsyncKept
-from danube_raft.client.aio.requests import AsyncRequests
+from danube_raft.client.aio.channel import resolve_future
+from danube_raft.client.aio.managed import RETRY_MAX_MS, RETRY_MIN_MS, TRANSIENT_ERRORS, AsyncManagedResource
+from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.watch import AsyncWatch
-from danube_raft.client.core.callback import call_soon, callbacks
-from danube_raft.client.core.endpoints import MEMBERS_MS
+from danube_raft.client.core.callback import call_soon, get_callback_timer
+from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.mirror_state import Contents, Mirrored
-from danube_raft.client.core.operation import present
+from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
+from danube_raft.client.core.operation import empty_read
 from danube_raft.client.record import Event
 from danube_raft.client.state import State
 from danube_raft.errors import (
@@ -39,172 +39,178 @@ from danube_raft.errors import (
 OnChange: TypeAlias = Callable[[list[Event]], object]
 """A callback that receives the events of one revision, each with the previous record."""
 
-LOOK_MS = 1_000
+STATE_CHECK_INTERVAL_MS = 1_000
 """Interval at which the state of an idle watch is checked."""
-PATIENCE_MS = 2 * LOOK_MS
+FAILOVER_GRACE_MS = 2 * STATE_CHECK_INTERVAL_MS
 """If the watch fails over to another node within this time, the state stays CONNECTED."""
-REVISIONS_AT_ONCE = 16
+REVISIONS_PER_YIELD = 16
 """Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
 
 
-class AsyncConnection(AsyncKept):
+class AsyncConnection(AsyncManagedResource):
     """Monitors whether the client can reach a node that has a leader. Created by `AsyncMetadataStore.connection`."""
 
-    def __init__(self, store: AsyncRequests) -> None:
+    def __init__(self, store: AsyncStoreBase) -> None:
         super().__init__(store)
         self._watch: AsyncWatch | None = None
         self._task: asyncio.Task[None] | None = None
-        self._over = False
-        self._served_at = -math.inf
+        self._is_stopped = False
+        self._last_connected_at = -math.inf
         """When the watch was last seen connected."""
-        self._waiting: dict[asyncio.Future[None], int] = {}
+        self._revision_waiters: dict[asyncio.Future[None], int] = {}
         """The revision that each caller waits for. If the caller has left, as with a timeout of 0, its entry still
         applies to the next wait for events."""
-        self._patience: asyncio.Timeout | None = None
+        self._poll_scope: asyncio.Timeout | None = None
         """Interrupts the current wait for events, so that the next wait can target an earlier revision."""
 
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        if self._over or self._task is None or self._forked:
+        if self._is_stopped or self._task is None or self._is_forked:
             return State.LOST
-        connected = self._watch is not None and self._watch.connected
-        return State.CONNECTED if connected or now_ms() < self._served_at + PATIENCE_MS else State.SUSPENDED
+        is_connected = self._watch is not None and self._watch.connected
+        return (
+            State.CONNECTED
+            if is_connected or now_ms() < self._last_connected_at + FAILOVER_GRACE_MS
+            else State.SUSPENDED
+        )
 
     async def open(self) -> Self:
         """Open the connection or mirror without an `async with` block, and return it. Call `aclose` after use."""
-        if self._task is not None or self._over:
+        if self._task is not None or self._is_stopped:
             raise Rejected("the mirror or connection was opened or closed before: create a new one")
-        self._use(await self._begin_first())
-        if self._over:
+        self._set_watch(await self._open_first_watch())
+        if self._is_stopped:
             if self._watch is not None:
                 await self._watch.aclose()
             raise Rejected("the mirror or connection was closed while it was opening")
         self._loop = asyncio.get_running_loop()
-        self._task = self._loop.create_task(self._attend(), name="danube-raft-mirror")
-        self._tell(self.state)
+        self._task = self._loop.create_task(self._run(), name="danube-raft-mirror")
+        self._notify_listeners(self.state)
         return self
 
     async def aclose(self) -> None:
         """Close the connection or mirror, and stop its background task. In a forked process, this does nothing."""
-        if not self._may_close():
+        if not self._can_close():
             return
         # Listeners are not notified of an explicit close.
-        self._told = State.LOST
-        self._end(Rejected("the mirror or connection is closed"))
+        self._notified_state = State.LOST
+        self._stop(Rejected("the mirror or connection is closed"))
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
 
     # ---------------------------------------------------------------- what a mirror overrides
 
-    async def _begin_first(self) -> AsyncWatch | None:
+    async def _open_first_watch(self) -> AsyncWatch | None:
         """Open the first watch. Returns None if no node is available yet."""
-        with suppress(*AGAIN):
-            return await self._begin()
+        with suppress(*TRANSIENT_ERRORS):
+            return await self._open_watch()
         return None
 
-    async def _begin(self) -> AsyncWatch:
+    async def _open_watch(self) -> AsyncWatch:
         """Open the next watch."""
         return await self._store.watch(())
 
-    def _use(self, watch: AsyncWatch | None) -> None:
+    def _set_watch(self, watch: AsyncWatch | None) -> None:
         self._watch = watch
         if watch is not None:
-            self._served_at = now_ms()
+            self._last_connected_at = now_ms()
 
-    async def _take(self, events: Sequence[Event], revision: int) -> None:
+    async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
         """Process all changes up to this revision. A connection has no contents, so it does nothing."""
 
     # ---------------------------------------------------------------- the task
 
-    async def _attend(self) -> None:
+    async def _run(self) -> None:
         try:
             while True:
                 if self._watch is not None:
                     async with self._watch as watch:
                         # Another node may already have a new permission. If none has it, the next listing fails.
-                        with suppress(*AGAIN, PermissionDenied, Unauthenticated):
-                            await self._follow(watch)
-                self._use(await self._begin_again())
+                        with suppress(*TRANSIENT_ERRORS, PermissionDenied, Unauthenticated):
+                            await self._consume_watch(watch)
+                self._set_watch(await self._reopen_watch())
         except DanubeRaftError as error:
-            self._end(error)
+            self._stop(error)
         except Exception as error:  # noqa: BLE001 -- reported to the application
-            self._end(self._failed(error))
+            self._stop(self._report_bug(error))
         finally:
             # Shutting down an event loop cancels all its tasks.
             is_closed = self._store._pool.owner.closed  # noqa: SLF001 -- internal to the client
-            self._end(Rejected("the store is closed" if is_closed else "the background task was cancelled"))
+            self._stop(Rejected("the store is closed" if is_closed else "the background task was cancelled"))
 
-    async def _begin_again(self) -> AsyncWatch:
+    async def _reopen_watch(self) -> AsyncWatch:
         """Open the next watch, retrying until a node is available."""
-        pause_ms = AGAIN_MIN_MS
+        backoff_ms = RETRY_MIN_MS
         while True:
-            with suppress(*AGAIN):
-                return await self._begin()
-            self._tell(self.state)
-            await asyncio.sleep(pause_ms / 1_000)
-            pause_ms = min(2 * pause_ms, AGAIN_MAX_MS)
+            with suppress(*TRANSIENT_ERRORS):
+                return await self._open_watch()
+            self._notify_listeners(self.state)
+            await asyncio.sleep(backoff_ms / 1_000)
+            backoff_ms = min(2 * backoff_ms, RETRY_MAX_MS)
 
-    async def _follow(self, watch: AsyncWatch) -> None:
+    async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""
-        turns, ask_at = 0, now_ms() + MEMBERS_MS
+        iterations, next_discovery_at = 0, now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
         while not watch.closed:
             events: list[Event] = []
             with suppress(TimeoutError):
-                async with asyncio.timeout(None) as self._patience:
-                    wanted = min(self._waiting.values(), default=None)
-                    self._waiting = {each: self._waiting[each] for each in self._waiting if not each.done()}
-                    events = await watch.changes(LOOK_MS, wanted)
-            self._patience = None
-            await self._take(events, watch.revision)
-            for waiter, revision in list(self._waiting.items()):
+                async with asyncio.timeout(None) as self._poll_scope:
+                    awaited_revision = min(self._revision_waiters.values(), default=None)
+                    self._revision_waiters = {
+                        future: self._revision_waiters[future] for future in self._revision_waiters if not future.done()
+                    }
+                    events = await watch.changes(STATE_CHECK_INTERVAL_MS, awaited_revision)
+            self._poll_scope = None
+            await self._apply_events(events, watch.revision)
+            for waiter, revision in list(self._revision_waiters.items()):
                 if revision <= watch.revision:
-                    del self._waiting[waiter]
-                    set_once(waiter)
+                    del self._revision_waiters[waiter]
+                    resolve_future(waiter)
             if watch.connected:
-                self._served_at = now_ms()
-            self._tell(self.state)
-            turns += 1
-            if turns % REVISIONS_AT_ONCE == 0:
+                self._last_connected_at = now_ms()
+            self._notify_listeners(self.state)
+            iterations += 1
+            if iterations % REVISIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
-            if now_ms() >= ask_at:
-                ask_at = now_ms() + MEMBERS_MS
-                await self._ask()
+            if now_ms() >= next_discovery_at:
+                next_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
+                await self._trigger_discovery()
         raise Rejected("the store is closed")
 
-    async def _ask(self) -> None:
+    async def _trigger_discovery(self) -> None:
         """Send an empty read, which triggers member discovery in an otherwise idle client."""
-        with suppress(TimeoutError, *AGAIN):
-            async with asyncio.timeout(LOOK_MS / 1_000):
-                await self._store._call(present())  # noqa: SLF001 -- internal to the client
+        with suppress(TimeoutError, *TRANSIENT_ERRORS):
+            async with asyncio.timeout(STATE_CHECK_INTERVAL_MS / 1_000):
+                await self._store._call(empty_read())  # noqa: SLF001 -- internal to the client
 
-    async def _reach(self, revision: int, timeout_ms: int) -> None:
+    async def _wait_for_revision(self, revision: int, timeout_ms: int) -> None:
         """Wait until all events up to a revision have been applied. Raises Timeout."""
         loop = self._store._pool.check_loop()  # noqa: SLF001 -- internal to the client
         waiter = loop.create_future()
-        self._waiting[waiter] = revision
+        self._revision_waiters[waiter] = revision
         # If the task is not waiting for events, its next wait includes this revision.
-        if self._patience is not None:
+        if self._poll_scope is not None:
             with suppress(RuntimeError):  # the timeout has already expired
-                self._patience.reschedule(loop.time())
+                self._poll_scope.reschedule(loop.time())
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
                 await waiter
         except TimeoutError:
             raise Timeout(f"revision {revision} was not reached within {timeout_ms} ms") from None
 
-    def _end(self, error: DanubeRaftError) -> None:
-        if self._over:
+    def _stop(self, error: DanubeRaftError) -> None:
+        if self._is_stopped:
             return
-        self._over = True
-        for waiter in self._waiting:
+        self._is_stopped = True
+        for waiter in self._revision_waiters:
             if not waiter.done():
                 waiter.set_exception(error)
-        self._tell(State.LOST)
+        self._notify_listeners(State.LOST)
 
 
-class AsyncMirror(AsyncConnection, Mirrored):
+class AsyncMirror(AsyncConnection, MirrorMapping):
     """A live, read-only mapping from the keys under a prefix to their records. Created by `AsyncMetadataStore.mirror`.
 
     ```python
@@ -217,12 +223,12 @@ class AsyncMirror(AsyncConnection, Mirrored):
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
     """
 
-    def __init__(self, store: AsyncRequests, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
+    def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
         if inspect.iscoroutinefunction(on_change):
             raise InvalidArgument("on_change must not be async: use a regular function, which may create a task")
-        self.contents = Contents(prefix, max_bytes, reports=on_change is not None)
+        self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
-        Mirrored.__init__(self, self.contents)
+        MirrorMapping.__init__(self, self.contents)
         self._on_change = on_change
 
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
@@ -231,35 +237,35 @@ class AsyncMirror(AsyncConnection, Mirrored):
         Raises:
             Timeout: The revision was not reached within `timeout_ms` milliseconds.
         """
-        self._contents.check()
+        self._contents.raise_if_failed()
         if self._contents.revision < revision:
-            await self._reach(revision, timeout_ms)
+            await self._wait_for_revision(revision, timeout_ms)
 
-    async def _begin_first(self) -> AsyncWatch:
+    async def _open_first_watch(self) -> AsyncWatch:
         # A mirror is unusable without its first listing, so `open` raises the error.
-        return await self._begin()
+        return await self._open_watch()
 
-    async def _begin(self) -> AsyncWatch:
+    async def _open_watch(self) -> AsyncWatch:
         contents = self._contents
         records, revision, watch = await self._store.list_and_watch(contents.prefix, max_bytes=contents.max_bytes)
         async with AsyncExitStack() as stack:
             stack.push_async_exit(watch)
-            self._report(await contents.replace(records, revision))
+            self._notify_on_change(await contents.replace(records, revision))
             stack.pop_all()
         return watch
 
-    async def _take(self, events: Sequence[Event], revision: int) -> None:
-        self._report(await self._contents.apply((event.record for event in events), revision))
+    async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
+        self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
-    def _report(self, changes: list[Event]) -> None:
+    def _notify_on_change(self, changes: list[Event]) -> None:
         if self._on_change is None:
             return
         if self._task is None:
             # If the first call fails, `open` raises its error. Later errors are logged by the event loop.
-            callbacks().run(self._on_change, changes)
+            get_callback_timer().run(self._on_change, changes)
         elif changes:
             call_soon(self._on_change, changes)
 
-    def _end(self, error: DanubeRaftError) -> None:
-        self._contents.end(error)
-        super()._end(error)
+    def _stop(self, error: DanubeRaftError) -> None:
+        self._contents.fail(error)
+        super()._stop(error)

@@ -22,9 +22,9 @@ from contextlib import suppress
 from itertools import chain, count
 from typing import Any, Self
 
-from danube_raft.client.aio.channel import AsyncItems, pause, set_once
+from danube_raft.client.aio.channel import AsyncItems, resolve_future, sleep_ms
 from danube_raft.client.core.backlog import Backlog
-from danube_raft.client.core.link import AT_ONCE, now_ms
+from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
 from danube_raft.client.core.pipeline import Job
 
 IDLE_MS = 5
@@ -37,7 +37,7 @@ _TASKS: set[asyncio.Task[None]] = set()
 """Keeps the task of an abandoned `get_many` alive until the event loop closes that generator."""
 
 
-class AsyncReader:
+class AsyncInputReader:
     """Moves the items of an iterable or an async iterable into a backlog. Leaving its block stops the reading."""
 
     def __init__(self, items: AsyncItems[Any], backlog: Backlog) -> None:
@@ -53,7 +53,7 @@ class AsyncReader:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, _kind: object, cause: BaseException | None, _trace: object) -> None:
+    async def __aexit__(self, _exc_type: object, cause: BaseException | None, _traceback: object) -> None:
         # The traceback of a failed job may keep this reader alive, so release the iterable.
         self._is_closing, self._items = True, chain()
         interrupt: BaseException | None = None
@@ -77,12 +77,12 @@ class AsyncReader:
         backlog = self._backlog
         if not isinstance(self._items, AsyncIterable):
             while backlog.needs_items:
-                backlog.read(self._items, AT_ONCE)
+                backlog.read(self._items, ITEMS_PER_YIELD)
                 if backlog.needs_items:
-                    await pause(0)
+                    await sleep_ms(0)
         elif backlog.needs_items:
             await self._wait_for_batch(self._items)
-        return backlog.take_batch()
+        return backlog.pop_batch()
 
     async def _wait_for_batch(self, items: AsyncIterable[Any]) -> None:
         backlog = self._backlog
@@ -105,7 +105,7 @@ class AsyncReader:
         loop = asyncio.get_running_loop()
         self._wakeup = loop.create_future()
         if limit_ms is not None:
-            loop.call_later(limit_ms / 1000, set_once, self._wakeup)
+            loop.call_later(limit_ms / 1000, resolve_future, self._wakeup)
         await self._wakeup
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
@@ -114,9 +114,9 @@ class AsyncReader:
         if self._is_closing and isinstance(error, Exception):
             message = "the input of a bulk call raised an exception after the call had stopped"
             task.get_loop().call_exception_handler({"message": message, "exception": error})
-        elif not self._backlog.has_ended:
+        elif not self._backlog.is_input_exhausted:
             self._backlog.end_input(error)
-        set_once(self._wakeup)
+        resolve_future(self._wakeup)
 
     async def _run(self, items: AsyncIterable[Any]) -> None:
         try:
@@ -128,10 +128,10 @@ class AsyncReader:
 
     async def _read_items(self, items: AsyncIterator[Any]) -> None:
         backlog, demand = self._backlog, self._demand
-        for number in count(1):
+        for item_count in count(1):
             try:
-                if not number % AT_ONCE:
-                    await pause(0)
+                if not item_count % ITEMS_PER_YIELD:
+                    await sleep_ms(0)
                 while not demand.is_set():
                     await demand.wait()
             except asyncio.CancelledError as error:
@@ -148,6 +148,6 @@ class AsyncReader:
                 return
             if backlog.add_job(item):
                 demand.clear()
-                set_once(self._wakeup)
+                resolve_future(self._wakeup)
             elif len(backlog.items) == 1:
-                set_once(self._wakeup)
+                resolve_future(self._wakeup)

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from danube_raft.client.aio.channel import pause
+from danube_raft.client.aio.channel import sleep_ms
 from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core import cluster, operation
@@ -20,7 +20,7 @@ from danube_raft.client.core.call import TIMEOUT_MAX_MS, TIMEOUT_MS, Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
-from danube_raft.client.core.mirror_state import too_large
+from danube_raft.client.core.mirror_state import memory_limit_error
 from danube_raft.client.core.operation import Range, Request, ResultPage
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
@@ -39,7 +39,7 @@ Consistency = str | None
 T = TypeVar("T")
 
 
-class AsyncRequests:
+class AsyncStoreBase:
     """Base class of the client, which holds its connections, session and settings."""
 
     def __init__(
@@ -61,9 +61,9 @@ class AsyncRequests:
         self._consistency = consistency
         self._codec: Codec = RAW if raw else codec
         self._pool = AsyncPool(Keyring(key, key_file))
-        self._searched_at = -math.inf
+        self._discovered_at = -math.inf
         """When the last cluster discovery finished, with or without a result."""
-        self._two_clusters: str | None = None
+        self._cluster_conflict: str | None = None
         """The error message of that discovery, if it found two clusters with a leader."""
 
     async def aclose(self) -> None:
@@ -74,7 +74,7 @@ class AsyncRequests:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
 
@@ -90,15 +90,15 @@ class AsyncRequests:
         endpoints = self._endpoints if endpoint is None else Endpoints((endpoint,))
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         consistency = self._consistency if consistency is None else consistency
-        started = now_ms()
-        deadline = started + timeout_ms
-        if endpoints is self._endpoints and endpoints.checked and endpoints.is_time_to_look(started):
+        started_at = now_ms()
+        deadline = started_at + timeout_ms
+        if endpoints is self._endpoints and endpoints.is_cluster_selected and endpoints.is_discovery_due(started_at):
             # Refresh before the request, because the node that would serve it may be partitioned.
-            await self._find_members(timeout_ms / 2)
+            await self._discover_members(timeout_ms / 2)
             timeout_ms = max(1, round(deadline - now_ms()))
         while True:
-            if not endpoints.checked:
-                await self._find_cluster(deadline - now_ms())
+            if not endpoints.is_cluster_selected:
+                await self._discover_cluster(deadline - now_ms())
                 timeout_ms = max(1, round(deadline - now_ms()))
             try:
                 call = await self._pool.run(
@@ -107,80 +107,82 @@ class AsyncRequests:
                 break
             except ClusterIdMismatch:
                 # The request was not applied. The client may now switch to another cluster or endpoint.
-                has_changed = cluster_id not in (0, self._pool.session.cluster_id)
+                has_switched_cluster = cluster_id not in (0, self._pool.session.cluster_id)
                 # Retry only if there is time for a response, because a write would otherwise be Uncertain.
-                if has_changed or endpoint is not None or now_ms() + 2 * cluster.AGAIN_MS >= deadline:
+                if has_switched_cluster or endpoint is not None or now_ms() + 2 * cluster.RETRY_DELAY_MS >= deadline:
                     raise
-            await pause(cluster.AGAIN_MS)
+            await sleep_ms(cluster.RETRY_DELAY_MS)
         return call
 
-    async def _find_members(self, left_ms: float) -> None:
+    async def _discover_members(self, remaining_ms: float) -> None:
         """Discover the endpoints of all members, and fail over if the current node has no leader.
 
         Discovery is necessary because all configured endpoints may eventually be replaced.
         """
         with suppress(DanubeRaftError):
-            poll = await self._pool.run(self._endpoints, "members", (), max(1, min(cluster.POLL_MS, round(left_ms))))
+            poll = await self._pool.run(
+                self._endpoints, "members", (), max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
+            )
             assert poll.result is not None
-            members, are_the_leaders = poll.result
+            members, is_leader_view = poll.result
             self._endpoints.add_members([member["client_addr"] for member in members])
-            leaders = [member["node_id"] for member in members if member["is_leader"]]
-            self._endpoints.leader = self._endpoints.nodes.get(leaders[0]) if leaders else None
-            if not are_the_leaders:
-                self._endpoints.silent(self._endpoints.place)
+            leader_ids = [member["node_id"] for member in members if member["is_leader"]]
+            self._endpoints.leader_index = self._endpoints.index_by_node_id.get(leader_ids[0]) if leader_ids else None
+            if not is_leader_view:
+                self._endpoints.deprioritize(self._endpoints.preferred_index)
 
-    async def _find_cluster(self, left_ms: float) -> None:
+    async def _discover_cluster(self, remaining_ms: float) -> None:
         """Determine which cluster to use. Raises ClusterIdMismatch if two clusters have a leader."""
         self._pool.check_usable()
-        asked = now_ms()
+        requested_at = now_ms()
 
         async def discover() -> None:
             # All waiting requests share one discovery, because consecutive discoveries would take too long.
-            if not self._endpoints.checked and self._searched_at < asked:
-                self._two_clusters = None
+            if not self._endpoints.is_cluster_selected and self._discovered_at < requested_at:
+                self._cluster_conflict = None
                 try:
-                    await self._search(asked + left_ms)
+                    await self._poll_and_select_cluster(requested_at + remaining_ms)
                 except ClusterIdMismatch as error:
-                    self._two_clusters = error.message
-                self._searched_at = now_ms()
-            if not self._endpoints.checked and self._two_clusters is not None:
-                raise ClusterIdMismatch(self._two_clusters)
+                    self._cluster_conflict = error.message
+                self._discovered_at = now_ms()
+            if not self._endpoints.is_cluster_selected and self._cluster_conflict is not None:
+                raise ClusterIdMismatch(self._cluster_conflict)
 
-        if not await self._pool.run_discovery(discover, left_ms):
+        if not await self._pool.run_discovery(discover, remaining_ms):
             raise NoConnection("timed out fetching the cluster ID; the request was not sent")
 
-    async def _search(self, deadline: float) -> None:
-        until = (now_ms() + deadline) / 2
-        connect_ms = self._endpoints.connect_ms
-        answers = await self._poll(connect_ms, until)
-        longer_ms = (until - now_ms()) / len(self._endpoints.names)
-        if not answers and longer_ms > connect_ms:
+    async def _poll_and_select_cluster(self, deadline: float) -> None:
+        poll_deadline = (now_ms() + deadline) / 2
+        connect_timeout_ms = self._endpoints.connect_timeout_ms
+        replies = await self._poll_endpoints(connect_timeout_ms, poll_deadline)
+        longer_timeout_ms = (poll_deadline - now_ms()) / len(self._endpoints.addresses)
+        if not replies and longer_timeout_ms > connect_timeout_ms:
             # The nodes or their DNS servers may have high latency.
-            answers = await self._poll(longer_ms, until)
-        cluster.decide(self._pool.session, self._endpoints, answers)
+            replies = await self._poll_endpoints(longer_timeout_ms, poll_deadline)
+        cluster.select_cluster(self._pool.session, self._endpoints, replies)
 
-    async def _poll(self, connect_ms: float, until: float) -> list[cluster.PollReply]:
-        """Query the cluster ID of every endpoint, with a connect timeout of `connect_ms` each."""
-        answers: list[cluster.PollReply] = []
-        names = self._endpoints.names
-        for place, name in enumerate(names):
-            is_given = place < self._endpoints.given
-            if answers and not is_given:
+    async def _poll_endpoints(self, connect_timeout_ms: float, poll_deadline: float) -> list[cluster.PollReply]:
+        """Query the cluster ID of every endpoint, with a connect timeout of `connect_timeout_ms` each."""
+        replies: list[cluster.PollReply] = []
+        addresses = self._endpoints.addresses
+        for endpoint_index, address in enumerate(addresses):
+            is_configured = endpoint_index < self._endpoints.configured_count
+            if replies and not is_configured:
                 break
-            polled = Endpoints((name,))
-            polled.connect_ms = connect_ms
+            single_endpoint = Endpoints((address,))
+            single_endpoint.connect_timeout_ms = connect_timeout_ms
             # Share the remaining time, so that an unresponsive endpoint cannot use all of it.
-            share_ms = round((until - now_ms()) / (len(names) - place))
+            budget_ms = round((poll_deadline - now_ms()) / (len(addresses) - endpoint_index))
             with suppress(DanubeRaftError):
-                timeout_ms = max(1, min(cluster.POLL_MS, share_ms))
-                poll = await self._pool.run(polled, "leadership_poll", (), timeout_ms, once=True)
+                timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, budget_ms))
+                poll = await self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
                 assert poll.result is not None
                 # On this host, a discovered member address may lead to a node of another cluster.
-                if is_given or poll.cluster_id == self._pool.session.cluster_id:
-                    answers.append(
-                        cluster.PollReply(place, poll.cluster_id, poll.revision, poll.node_id, poll.result[0])
+                if is_configured or poll.cluster_id == self._pool.session.cluster_id:
+                    replies.append(
+                        cluster.PollReply(endpoint_index, poll.cluster_id, poll.revision, poll.node_id, poll.result[0])
                     )
-        return answers
+        return replies
 
     async def _send(
         self,
@@ -192,26 +194,26 @@ class AsyncRequests:
     ) -> T:
         call = await self._call(request, consistency, endpoint, timeout_ms, cluster_id)
         assert call.result is not None
-        return request.read(call.result)
+        return request.decode(call.result)
 
-    async def _pages(
+    async def _iter_pages(
         self, request: Request[ResultPage[T]], consistency: Consistency = None
     ) -> AsyncGenerator[ResultPage[T], None]:
-        following: Request[ResultPage[T]] | None = request
+        next_request: Request[ResultPage[T]] | None = request
         cluster_id = 0
-        while following is not None:
-            call = await self._call(following, consistency, cluster_id=cluster_id)
+        while next_request is not None:
+            call = await self._call(next_request, consistency, cluster_id=cluster_id)
             assert call.result is not None
             cluster_id = call.cluster_id
-            page = following.read(call.result)._replace(cluster_id=cluster_id)
+            page = next_request.decode(call.result)._replace(cluster_id=cluster_id)
             yield page
-            following = page.following
+            next_request = page.next_request
             # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
             consistency = SESSION
 
-    async def _listed(self, what: Range, consistency: Consistency) -> list[Record]:
-        request = operation.records(self._codec, what, what.limit)
-        return [record async for page in self._pages(request, consistency) for record in page.items]
+    async def _list_records(self, query: Range, consistency: Consistency) -> list[Record]:
+        request = operation.list_records(self._codec, query, query.limit)
+        return [record async for page in self._iter_pages(request, consistency) for record in page.items]
 
     # ---------------------------------------------------------------- watches
 
@@ -243,26 +245,34 @@ class AsyncRequests:
         Returns:
             An iterator of events in revision order.
         """
-        options = WatchOptions.of(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
-        return self._watch(options, from_revision, 0)
+        options = WatchOptions.create(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
+        return self._open_watch(options, from_revision, 0)
 
-    def _watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
+    def _open_watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
         """Open a watch. `cluster_id` is the cluster that the revision belongs to, or 0 for the current cluster."""
 
-        async def begin(connect: Connect, first: int | None) -> WatchConnection:
-            of = cluster_id
-            if first is None:
+        async def open_connection(connect: Connect, start_revision: int | None) -> WatchConnection:
+            watch_cluster_id = cluster_id
+            if start_revision is None:
                 # Fix the start revision, or a disconnect before the first event could skip events.
-                call = await self._call(operation.present())
-                first, of = call.revision + 1, call.cluster_id
-            elif not self._endpoints.checked:
-                await self._find_cluster(self._timeout_ms)
+                call = await self._call(operation.empty_read())
+                start_revision, watch_cluster_id = call.revision + 1, call.cluster_id
+            elif not self._endpoints.is_cluster_selected:
+                await self._discover_cluster(self._timeout_ms)
             session = self._pool.session
-            places = len(self._endpoints.names)
-            protocol = WatchProtocol(session, self._codec, options, first, of or session.cluster_id, now_ms(), places)
+            endpoint_count = len(self._endpoints.addresses)
+            protocol = WatchProtocol(
+                session,
+                self._codec,
+                options,
+                start_revision,
+                watch_cluster_id or session.cluster_id,
+                now_ms(),
+                endpoint_count,
+            )
             return WatchConnection(connect, protocol, self._endpoints)
 
-        return AsyncWatch(self._pool, begin, from_revision)
+        return AsyncWatch(self._pool, open_connection, from_revision)
 
     async def list_and_watch(
         self,
@@ -294,16 +304,16 @@ class AsyncRequests:
     async def _list_and_watch(
         self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None
     ) -> Listing[AsyncWatch]:
-        request = operation.records(self._codec, Range(prefix, keys_only=keys_only))
+        request = operation.list_records(self._codec, Range(prefix, keys_only=keys_only))
         records: list[Record] = []
         revision = cluster_id = size = 0
         # A watch consumer must never go back in time, so the listing cannot be a stale read.
         consistency = SESSION if self._consistency == STALE else None
-        async for page in self._pages(request, consistency):
+        async for page in self._iter_pages(request, consistency):
             records += page.items
             size += sum([record.memory_bytes for record in page.items])
             if max_bytes is not None and size > max_bytes:
-                raise too_large(prefix, max_bytes)
+                raise memory_limit_error(prefix, max_bytes)
             revision, cluster_id = page.revision, page.cluster_id
-        options = WatchOptions.of(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)
-        return Listing(records, revision, await self._watch(options, revision + 1, cluster_id))
+        options = WatchOptions.create(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)
+        return Listing(records, revision, await self._open_watch(options, revision + 1, cluster_id))

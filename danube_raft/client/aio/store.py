@@ -25,16 +25,16 @@ from danube_raft.client.aio.requests import Consistency
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.operation import Range, Request, number
+from danube_raft.client.core.operation import Range, Request, decode_number
 from danube_raft.client.record import (
     Event,
     LeaseInfo,
     MetaOptions,
-    Place,
+    PutResult,
+    QueuePosition,
     Record,
-    Swapped,
-    Versioned,
-    Written,
+    SwapResult,
+    VersionedValue,
     lease_id,
 )
 from danube_raft.client.transaction import Outcome, Txn
@@ -42,7 +42,7 @@ from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
-MIRROR_BYTES = 256 << 20
+MIRROR_MAX_BYTES = 256 << 20
 """Default memory limit of a mirror."""
 
 
@@ -142,8 +142,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        what = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
-        return await self._listed(what, consistency)
+        query = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
+        return await self._list_records(query, consistency)
 
     async def range(
         self,
@@ -167,8 +167,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        what = Range("", limit, None, revision, keys_only, False, reverse, start, end)
-        return await self._listed(what, consistency)
+        query = Range("", limit, None, revision, keys_only, False, reverse, start, end)
+        return await self._list_records(query, consistency)
 
     async def pages(
         self,
@@ -195,8 +195,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Raises:
             Compacted: The revision was compacted before the last page was read.
         """
-        what = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
-        async with aclosing(self._pages(operation.records(self._codec, what), consistency)) as pages:
+        query = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
+        async with aclosing(self._iter_pages(operation.list_records(self._codec, query), consistency)) as pages:
             async for page in pages:
                 yield page.items
 
@@ -204,15 +204,15 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> list[str]:
         """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
-        found = await self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
-        return [record.key for record in found]
+        records = await self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
+        return [record.key for record in records]
 
     async def count(
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
-        request = operation.count(Range(prefix, revision=revision))
-        return sum([number async for page in self._pages(request, consistency) for number in page.items])
+        request = operation.count_keys(Range(prefix, revision=revision))
+        return sum([page_count async for page in self._iter_pages(request, consistency) for page_count in page.items])
 
     async def get_children(
         self, path: str | bytes, *, revision: int | None = None, consistency: Consistency = None
@@ -222,8 +222,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         For example, `/a` matches `/a/b` and `/a/b/c`, but not `/ab`. `revision` and `consistency` work as in `get`.
         """
         args = (path, None, None, revision)
-        request = operation.page("get_children", args, lambda result: list(result[0]))
-        return [key async for page in self._pages(request, consistency) for key in page.items]
+        request = operation.list_page("get_children", args, lambda result: list(result[0]))
+        return [key async for page in self._iter_pages(request, consistency) for key in page.items]
 
     async def get_childrens(self, path: str | bytes) -> list[str]:
         """Call `get_children`. This alias matches the method name in Danube's Rust `MetadataStore` trait."""
@@ -231,20 +231,20 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def get_bulk(
         self, prefix: str | bytes, *, revision: int | None = None, consistency: Consistency = None
-    ) -> list[Versioned]:
+    ) -> list[VersionedValue]:
         """Return the key, undecoded value and version of every key that starts with `prefix`.
 
         `revision` and `consistency` work as in `get`.
         """
-        request = operation.bulk(prefix, revision)
-        return [match async for page in self._pages(request, consistency) for match in page.items]
+        request = operation.get_bulk(prefix, revision)
+        return [entry async for page in self._iter_pages(request, consistency) for entry in page.items]
 
     async def revision(self, *, consistency: Consistency = None) -> int:
         """Return the current revision of the store.
 
         With `consistency="linearizable"`, the revision includes every write that was acknowledged before the call.
         """
-        call = await self._call(operation.present(), consistency)
+        call = await self._call(operation.empty_read(), consistency)
         return call.revision
 
     # ---------------------------------------------------------------- writes
@@ -257,14 +257,14 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         *,
         prev: bool = False,
         lease: SupportsIndex = 0,
-    ) -> Written:
+    ) -> PutResult:
         """Set the value of a key.
 
         Args:
             key: The key to write.
             value: The value, which the client's codec encodes.
             option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
-            prev: Return the previous record in `Written.previous`.
+            prev: Return the previous record in `PutResult.previous`.
             lease: A lease or lease ID. The key is deleted when the lease expires or is revoked. Without a lease, the
                 key becomes permanent, even if it had a lease or TTL before.
 
@@ -276,7 +276,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         """
         return await self._send(operation.put(self._codec, key, value, option, prev, lease))
 
-    async def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> Written:
+    async def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> PutResult:
         """Set the value of a key that expires unless it is written again.
 
         Writing the same value again only renews the TTL: it creates no new version and no watch event.
@@ -285,7 +285,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             key: The key to write.
             value: The value, which the client's codec encodes.
             ttl_ms: Time to live in milliseconds.
-            prev: Return the previous record in `Written.previous`.
+            prev: Return the previous record in `PutResult.previous`.
 
         Returns:
             The revision and version of the key, and whether the write only renewed the TTL.
@@ -294,7 +294,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def delete(self, key: str | bytes) -> int:
         """Delete a key, and return the number of deleted keys (0 or 1)."""
-        return await self._send(Request("delete", (key,), number))
+        return await self._send(Request("delete", (key,), decode_number))
 
     async def delete_prefix(self, prefix: str | bytes) -> int:
         """Delete all keys that start with `prefix`, and return the number of deleted keys.
@@ -305,11 +305,11 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Raises:
             KeyEmpty: The prefix is empty.
         """
-        return await self._send(Request("delete_prefix", (prefix,), number))
+        return await self._send(Request("delete_prefix", (prefix,), decode_number))
 
     async def compare_and_swap(
         self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None
-    ) -> Swapped:
+    ) -> SwapResult:
         """Atomically set the value of a key if its current state matches `expected`.
 
         JSON values are compared after decoding: `1` equals `1.0` but not `true`, and the order of object members is
@@ -325,11 +325,11 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
         """
-        return await self._follow(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
+        return await self._run_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
 
     async def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
-        return await self._send(Request("allocate_id", (counter, count), number))
+        return await self._send(Request("allocate_id", (counter, count), decode_number))
 
     async def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
@@ -342,37 +342,37 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             An outcome that is true if all conditions held, with the result of each step of the branch that ran.
         """
-        return await self._follow(comparison.transact(self._codec, what))
+        return await self._run_sequence(comparison.transact(self._codec, what))
 
     async def compact(self, revision: int) -> int:
         """Discard the history before `revision`, and return the resulting compaction revision.
 
         Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
         """
-        return await self._send(Request("compact", (revision,), number))
+        return await self._send(Request("compact", (revision,), decode_number))
 
-    async def _follow(self, plan: RequestSequence[T]) -> T:
+    async def _run_sequence(self, sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
-        proceed: Callable[[], Request[Any]] = partial(next, plan)
+        next_request: Callable[[], Request[Any]] = partial(next, sequence)
         cluster_id = 0
         while True:
             try:
-                request = proceed()
-            except StopIteration as end:
-                result: T = end.value
+                request = next_request()
+            except StopIteration as stop:
+                result: T = stop.value
                 return result
-            left_ms = round(deadline - now_ms())
-            if left_ms < 1:
-                raise comparison.contended(self._timeout_ms)
+            remaining_ms = round(deadline - now_ms())
+            if remaining_ms < 1:
+                raise comparison.contention_error(self._timeout_ms)
             try:
-                call = await self._call(request, SESSION, None, left_ms, cluster_id)
+                call = await self._call(request, SESSION, None, remaining_ms, cluster_id)
             except Compacted as error:
-                proceed = partial(plan.throw, error)
+                next_request = partial(sequence.throw, error)
                 continue
             assert call.result is not None
             cluster_id = call.cluster_id
-            proceed = partial(plan.send, (request.read(call.result), call.revision))
+            next_request = partial(sequence.send, (request.decode(call.result), call.revision))
 
     # ---------------------------------------------------------------- leases and locks
 
@@ -404,7 +404,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def lease_revoke(self, lease: SupportsIndex) -> int:
         """Revoke a lease and delete its keys in a single revision. Return the number of deleted keys."""
-        return await self._send(Request("lease_revoke", (lease_id(lease),), number))
+        return await self._send(Request("lease_revoke", (lease_id(lease),), decode_number))
 
     async def lease_time_to_live(self, lease: SupportsIndex) -> LeaseInfo:
         """Return the TTL, remaining time and key count of a lease."""
@@ -416,20 +416,20 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def lease_list(self) -> list[LeaseInfo]:
         """Return the leases of the current user. Admins get the leases of all users, and those of keys with a TTL."""
-        found: list[LeaseInfo] = []
-        first: int | None = 0
-        while first is not None:
+        leases: list[LeaseInfo] = []
+        first_id: int | None = 0
+        while first_id is not None:
             try:
-                more = await self._send(operation.leases(first))
+                page = await self._send(operation.lease_list(first_id))
             except Rejected as error:
-                if operation.is_end_of_leases(first, error):
+                if operation.is_end_of_leases(first_id, error):
                     break
                 raise
-            found += more
-            first = operation.next_lease(first, more)
-        return found
+            leases += page
+            first_id = operation.next_lease_page_start(first_id, page)
+        return leases
 
-    async def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:
+    async def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> QueuePosition:
         """Try to acquire a lock with a lease that the caller manages. Most applications should use `lock` instead.
 
         If the lock is not acquired, the lease keeps its queue position: call this method again with the same `value`.
@@ -464,7 +464,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         prefix: str | bytes,
         *,
         on_change: Callable[[list[Event]], object] | None = None,
-        max_bytes: int = MIRROR_BYTES,
+        max_bytes: int = MIRROR_MAX_BYTES,
     ) -> AsyncMirror:
         """Create a mirror: a live, in-memory copy of the records under a prefix.
 
@@ -515,4 +515,4 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Args:
             endpoint: Client address of the node, as `host:port`. Defaults to the client's first endpoint.
         """
-        return AsyncLeadershipHandle(self._endpoints.names[0] if endpoint is None else endpoint, self._pool)
+        return AsyncLeadershipHandle(self._endpoints.addresses[0] if endpoint is None else endpoint, self._pool)

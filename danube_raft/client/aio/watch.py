@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Self, TypeVar
 from weakref import finalize
 
-from danube_raft.client.aio.channel import set_once
+from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.pool import AsyncPool
-from danube_raft.client.core.link import PAUSE, Connect, Owner, Steps, Wait, now_ms, turn
+from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, OwnerProcess, Steps, Wait, now_ms, yield_control
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 
@@ -36,18 +36,18 @@ class AsyncWatch:
     def __init__(
         self,
         pool: AsyncPool,
-        begin: Callable[[Connect, int | None], Awaitable[WatchConnection]],
+        open_connection: Callable[[Connect, int | None], Awaitable[WatchConnection]],
         from_revision: int | None,
     ) -> None:
         pool.owner.check_usable()
         self._pool = pool
-        self._begin = begin
+        self._open_connection = open_connection
         self._from_revision = from_revision
         self._connection: WatchConnection | None = None
         self._closed = False
         self._waiter = _LoopWaiter()
         self._lock = asyncio.Lock()
-        pool.opened(self)
+        pool.register(self)
 
     # ---------------------------------------------------------------- for the caller
 
@@ -57,14 +57,14 @@ class AsyncWatch:
     async def __aenter__(self) -> Self:
         self._pool.check_loop()
         async with self._lock:
-            await self._begun()
+            await self._ensure_connection()
         return self
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._run(WatchConnection.next_event, None)
+        event = await self._run_steps(WatchConnection.next_event, None)
         if event is None:
             raise StopAsyncIteration
         return event
@@ -79,7 +79,7 @@ class AsyncWatch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        return await self._run(lambda connection: connection.changes(timeout_ms, up_to), [])
+        return await self._run_steps(lambda connection: connection.changes(timeout_ms, up_to), [])
 
     @property
     def revision(self) -> int:
@@ -100,14 +100,14 @@ class AsyncWatch:
 
     async def aclose(self) -> None:
         """Close the watch. An iteration that is waiting in another task stops."""
-        if self._closed or self._pool.owner.forked:
+        if self._closed or self._pool.owner.is_forked:
             return
         self._pool.check_loop()
         self._closed = True
         if self._connection is not None:
             self._connection.closed = True
         self._waiter.wake()
-        self._pool.ended(self)
+        self._pool.unregister(self)
         # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
             self._release()
@@ -117,12 +117,12 @@ class AsyncWatch:
 
     # ---------------------------------------------------------------- internals
 
-    async def _run(self, steps: Callable[[WatchConnection], Steps[T]], if_closed: T) -> T:
+    async def _run_steps(self, steps: Callable[[WatchConnection], Steps[T]], if_closed: T) -> T:
         """Run steps of the connection to completion, and return their result, or `if_closed` for a closed watch."""
         self._pool.check_loop()
         async with self._lock:
             try:
-                connection = await self._begun()
+                connection = await self._ensure_connection()
                 return if_closed if connection is None else await self._waiter.run(steps(connection))
             finally:
                 if self._closed:
@@ -132,20 +132,20 @@ class AsyncWatch:
         if self._connection is not None:
             self._connection.release()
 
-    async def _begun(self) -> WatchConnection | None:
+    async def _ensure_connection(self) -> WatchConnection | None:
         """Return the connection, starting it if necessary, or None if the watch is closed."""
         if self._connection is None and not self._closed:
             self._pool.check_usable()
-            self._connection = await self._begin(self._pool.connect, self._from_revision)
+            self._connection = await self._open_connection(self._pool.connect, self._from_revision)
             finalize(self, _release, self._pool.owner, self._connection).atexit = False
             # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed
         return None if self._closed else self._connection
 
 
-def _release(owner: Owner, connection: WatchConnection) -> None:
+def _release(owner: OwnerProcess, connection: WatchConnection) -> None:
     """Close the sockets of a garbage-collected watch, unless they belong to the parent process."""
-    if not owner.forked:
+    if not owner.is_forked:
         connection.release()
 
 
@@ -157,14 +157,14 @@ class _LoopWaiter:
     """
 
     def __init__(self) -> None:
-        self._woken = False
+        self._is_woken = False
         self._future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
         """Interrupt the current wait and all later waits."""
-        self._woken = True
+        self._is_woken = True
         if self._future is not None:
-            set_once(self._future)
+            resolve_future(self._future)
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the steps to completion, and return their result or raise their error."""
@@ -176,30 +176,30 @@ class _LoopWaiter:
                     step = next(steps)
                 else:
                     step = steps.send(await asyncio.to_thread(step))
-        except StopIteration as end:
-            result: T = end.value
+        except StopIteration as stop:
+            result: T = stop.value
             return result
         finally:
             steps.close()
 
     async def _wait(self, wait: Wait) -> None:
-        if wait is PAUSE:
-            await turn()
+        if wait is YIELD_TO_LOOP:
+            await yield_control()
             return
         loop = asyncio.get_running_loop()
-        while not self._woken:
-            if wait.link is not None and wait.link.ready(wait.flags):
+        while not self._is_woken:
+            if wait.link is not None and wait.link.is_ready(wait.flags):
                 return
-            left = (wait.until - now_ms()) / 1000
-            if left <= 0:
+            remaining_s = (wait.deadline - now_ms()) / 1000
+            if remaining_s <= 0:
                 # Yield, because the application may poll `changes` in a loop with a timeout of 0.
                 await asyncio.sleep(0)
                 return
             future = self._future = loop.create_future()
-            timer = loop.call_later(left, set_once, future)
+            timer = loop.call_later(remaining_s, resolve_future, future)
             descriptors = () if wait.link is None else wait.link.descriptors()
             for descriptor in descriptors:
-                loop.add_reader(descriptor, set_once, future)
+                loop.add_reader(descriptor, resolve_future, future)
             try:
                 await future
             finally:

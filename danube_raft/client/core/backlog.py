@@ -22,7 +22,7 @@ from danube_raft.client.core import pipeline
 from danube_raft.client.core.pipeline import Job
 from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument, Uncertain
 
-INTERRUPTED = "the call was interrupted while the write was in flight; it may have been applied"
+INTERRUPTED_MESSAGE = "the call was interrupted while the write was in flight; it may have been applied"
 
 
 class Backlog:
@@ -31,13 +31,13 @@ class Backlog:
     def __init__(self, prepare: Callable[[Job], None]) -> None:
         self.items: deque[Any] = deque()
         """The unreported items, in input order."""
-        self.reported = 0
+        self.reported_count = 0
         """The number of removed items, which is the input index of `items[0]`."""
-        self.succeeded = 0
+        self.success_count = 0
         """The number of reported items whose result is true."""
         self.failures: dict[int, tuple[Any, DanubeRaftError]] = {}
         """By input index: the failed items for which the call has no callback."""
-        self.has_ended = False
+        self.is_input_exhausted = False
         """Whether the input is exhausted or has raised `input_error`."""
         self.input_error: BaseException | None = None
         self._prepare = prepare
@@ -51,21 +51,21 @@ class Backlog:
     @property
     def needs_items(self) -> bool:
         """Whether the input may have more items, and no batch is full."""
-        return not self._full_batches and not self.has_ended
+        return not self._full_batches and not self.is_input_exhausted
 
     def read(self, items: Iterator[Any], limit: int) -> None:
         """Take up to `limit` items, until a batch is full or the input ends."""
-        expected = len(self.items) + limit
+        expected_length = len(self.items) + limit
         try:
             for item in islice(items, limit):
                 # Python runs signal handlers only at a call or a loop, so none runs before the item is stored.
                 self.items.append(item)
                 if self.add_job(item):
                     return
-        except Exception as error:  # noqa: BLE001 -- `take_batch` raises it
+        except Exception as error:  # noqa: BLE001 -- `pop_batch` raises it
             self.end_input(error)
-        if len(self.items) < expected:
-            self.has_ended = True
+        if len(self.items) < expected_length:
+            self.is_input_exhausted = True
 
     def add_job(self, item: Any) -> bool:
         """Encode the item that was just appended to `items`. Returns whether a batch is full."""
@@ -83,9 +83,9 @@ class Backlog:
 
     def end_input(self, error: BaseException | None) -> None:
         """Record that the input is exhausted, or that it has raised an exception."""
-        self.input_error, self.has_ended = error, True
+        self.input_error, self.is_input_exhausted = error, True
 
-    def take_batch(self) -> list[Job]:
+    def pop_batch(self) -> list[Job]:
         """Return the oldest batch, even if it is not full.
 
         After the last batch, return no jobs or raise `input_error`.
@@ -101,23 +101,23 @@ class Backlog:
         """Remove the oldest item, which has been reported."""
         # These statements contain no call, so a signal handler cannot separate them.
         del self.items[0], self._jobs[0]
-        self.reported += 1
+        self.reported_count += 1
 
     def build_incomplete(self, cause: BaseException) -> Incomplete:
         """Return the outcome of every unreported item, after `cause` has stopped the call."""
         failures, results, unsent = dict(self.failures), [], []
-        for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported):
+        for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported_count):
             if job is None or not job.has_started:
                 unsent.append(item)
             elif job.has_succeeded:
                 results.append((index, item, job.result))
             else:
-                failures[index] = (item, job.error or Uncertain(INTERRUPTED))
-        attempted = self.reported + len(self.items) - len(unsent)
-        text = f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}"
+                failures[index] = (item, job.error or Uncertain(INTERRUPTED_MESSAGE))
+        attempted = self.reported_count + len(self.items) - len(unsent)
+        message = f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}"
         if failures:
-            text += f", of which {len(failures)} failed (the first at index {min(failures)})"
-        error = Incomplete(f"{text}: {cause.message if isinstance(cause, DanubeRaftError) else repr(cause)}")
+            message += f", of which {len(failures)} failed (the first at index {min(failures)})"
+        error = Incomplete(f"{message}: {cause.message if isinstance(cause, DanubeRaftError) else repr(cause)}")
         error.attempted, error.results, error.unsent = attempted, results, unsent
         error.failures = [(index, *failure) for index, failure in failures.items()]
         error.__cause__ = cause
@@ -140,23 +140,23 @@ class IncompleteReporter:
             raise InvalidArgument("on_incomplete must not be async, because it also runs during cancellation")
         self._backlog = backlog
         self._on_incomplete = on_incomplete
-        self._own_error: Incomplete | None = None
+        self._built_error: Incomplete | None = None
         """The error from `build_error`. A callback may raise the `Incomplete` of another call."""
 
     def build_error(self, cause: DanubeRaftError) -> DanubeRaftError:
         """Return the error to raise after a failed item or an outage: `cause` itself if no item was attempted."""
-        if not self._backlog.reported:
+        if not self._backlog.reported_count:
             return cause
-        self._own_error = self._backlog.build_incomplete(cause)
-        return self._own_error
+        self._built_error = self._backlog.build_incomplete(cause)
+        return self._built_error
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+    def __exit__(self, _exc_type: object, error: BaseException | None, _traceback: object) -> None:
         if error is None:
             return
-        incomplete = self._own_error if error is self._own_error else self._backlog.build_incomplete(error)
+        incomplete = self._built_error if error is self._built_error else self._backlog.build_incomplete(error)
         if self._on_incomplete is not None:
             self._on_incomplete(incomplete)
         elif error is not incomplete and (incomplete.failures or incomplete.unsent):

@@ -33,75 +33,104 @@ TIMEOUT_MS = 5_000
 """Default timeout of a request."""
 TIMEOUT_MAX_MS = 2**31 - 1
 """The maximum timeout: 24 days, the longest that all relevant system calls accept."""
-ATTEMPT_MS = 1_000
+ATTEMPT_TIMEOUT_MS = 1_000
 """A request fails over if its endpoint does not respond within this time, or within half of the timeout."""
-ANSWER_MS = 50
+RESPONSE_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
 BACKOFF_MAX_MS = 500
 """Bounds of the exponential backoff, with jitter, after a retryable rejection."""
 
-REFUSALS_MAX = 3
+AUTH_FAILURES_MAX = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
 causes: the key file may contain two keys, or the node may have restarted during a handshake."""
 
-TOO_FAR_AHEAD = (
+SERIAL_WINDOW_FULL = (
     "the write was not sent: too many writes have started since the oldest one still in flight; try again shortly"
 )
 """The error message for a write whose session has no free serial (see `ClientSession`)."""
 
-RETRYABLE = (errors.NotLeader, errors.NoLeader, errors.Overloaded, errors.Timeout, errors.Uncertain)
+RETRYABLE_ERRORS = (errors.NotLeader, errors.NoLeader, errors.Overloaded, errors.Timeout, errors.Uncertain)
 """Errors for which a retry may succeed, on another node or later on the same node."""
 
-OF_ONE_NODE = (
+NODE_SPECIFIC_ERRORS = (
     errors.Fatal, errors.NoSpace, errors.ProtocolVersion, errors.PermissionDenied, errors.Unauthenticated,
 )  # fmt: skip
 # Rejections that may be specific to one node, because they depend on its disk, data or version, or on a new permission
 # that it has not applied yet. The request tries every endpoint once, and fails only if all of them reject it.
 
-_LAGGING = (errors.ProtocolVersion, errors.NoLeader)
+_LAGGING_NODE_ERRORS = (errors.ProtocolVersion, errors.NoLeader)
 """Rejections from a node that has missed a rise of the feature level."""
 
-_SETTLES_ALL = (
+_DETERMINISTIC_ERRORS = (
     errors.InvalidArgument, errors.KeyEmpty, errors.RequestTooLarge, errors.TooManyOperations,
     errors.DuplicateKey, errors.Compacted, errors.FutureRevision, errors.LeaseNotFound, errors.LeaseExists,
 )  # fmt: skip
 # Rejections that depend on the command, not on the node. Any earlier attempt with the same serial was therefore either
 # never applied or rejected in the same way.
 
-_WAIT_PLACE = 2
+_WAIT_MS_INDEX = 2
 """Index of `wait_ms` in the arguments of `lock`, which is how long the node may delay its response."""
 
-DELETE_MS = 2_000
+DELETE_PROGRESS_MS = 2_000
 """After this time, a node that is still deleting a large prefix reports how many keys it has deleted. The deadline is
 extended while that number grows."""
 
-_OF_ANY_CLUSTER = ("status", "leadership_poll")
+_CLUSTER_AGNOSTIC_OPS = ("status", "leadership_poll")
 """Operations that describe a node, regardless of which cluster it belongs to."""
 
 
 class Attempt(NamedTuple):
-    """Send `body` to `endpoint`. If there is no connection until `connect_until`, the endpoint is unreachable."""
+    """Send `body` to `endpoint`. If there is no connection until `connect_deadline`, the endpoint is unreachable."""
 
     endpoint: str
     body: bytes
-    connect_until: float
+    connect_deadline: float
     request_id: int
 
 
 class Call:
     """One request and its attempts.
 
-    With `once`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the request
-    to that cluster. For `is_quiet`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved serial,
+    With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the request
+    to that cluster. For `is_idle`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved serial,
     and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
-        "_args", "_attempt_ms", "_attempts", "_backoff_ms", "_begun", "_claim", "_consistency", "_current", "_deadline",
-        "_endpoints", "_error", "_has_effect", "_leader", "_once", "_op", "_passed_over", "_patient_until", "_place", "_progress_at",
-        "_refusal", "_refusals", "_removed", "_serial", "_session", "_started", "_timeout_ms", "_unsettled", "cluster_id",
-        "is_write", "node_id", "result", "revision", "wait_until",
+        "_args",
+        "_attempt_timeout_ms",
+        "_attempts",
+        "_auth_failure",
+        "_auth_failure_indexes",
+        "_backoff_ms",
+        "_claim",
+        "_consistency",
+        "_current_request_id",
+        "_deadline",
+        "_deleted_count",
+        "_endpoint_index",
+        "_endpoints",
+        "_has_side_effects",
+        "_has_started",
+        "_last_error",
+        "_leader_index",
+        "_lock_wait_deadline",
+        "_node_specific_failovers",
+        "_op",
+        "_progress_at",
+        "_serial",
+        "_session",
+        "_single_attempt",
+        "_started_at",
+        "_timeout_ms",
+        "_unsettled_ids",
+        "cluster_id",
+        "is_write",
+        "node_id",
+        "result",
+        "revision",
+        "wait_until",
     )  # fmt: skip
 
     def __init__(
@@ -113,9 +142,9 @@ class Call:
         now: float,
         timeout_ms: int = TIMEOUT_MS,
         consistency: str | None = None,
-        once: bool = False,
+        single_attempt: bool = False,
         cluster_id: int = 0,
-        is_quiet: bool = False,
+        is_idle: bool = False,
         claim: Claim | None = None,
     ) -> None:
         wire.check_call(op, args, timeout_ms, consistency)
@@ -129,7 +158,7 @@ class Call:
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
         self.is_write = wire.needs_serial(op)
-        self._has_effect = OPERATIONS[op].kind == WRITE or op == "change_members"
+        self._has_side_effects = OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session = session
         self._endpoints = endpoints
         self._op = op
@@ -137,259 +166,279 @@ class Call:
         self._consistency = consistency
         self._claim = claim
         self._serial = session.begin_write(claim) if self.is_write else None
-        self._started = self._progress_at = now
-        waits_ms = min(args[_WAIT_PLACE], limits.REQUEST_MS) if op == "lock" else 0
+        self._started_at = self._progress_at = now
+        lock_wait_ms = min(args[_WAIT_MS_INDEX], limits.REQUEST_MS) if op == "lock" else 0
         self._timeout_ms = timeout_ms
-        self._deadline = now + timeout_ms + waits_ms
-        self._removed = 0
+        self._deadline = now + timeout_ms + lock_wait_ms
+        self._deleted_count = 0
         """How many keys a `delete_prefix` has deleted so far."""
-        self._patient_until = now + waits_ms
+        self._lock_wait_deadline = now + lock_wait_ms
         """When the wait for a lock ends. Each attempt sends the remaining time, so its response is not late."""
-        self._once = once
-        self._attempt_ms = timeout_ms if once else ATTEMPT_MS
-        if timeout_ms < 2 * ATTEMPT_MS and not once and len(endpoints.names) > 1:
+        self._single_attempt = single_attempt
+        self._attempt_timeout_ms = timeout_ms if single_attempt else ATTEMPT_TIMEOUT_MS
+        if timeout_ms < 2 * ATTEMPT_TIMEOUT_MS and not single_attempt and len(endpoints.addresses) > 1:
             # Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
-            self._attempt_ms = max(1, timeout_ms // 2)
+            self._attempt_timeout_ms = max(1, timeout_ms // 2)
         # `members` goes to the node that serves reads, to detect whether that node is partitioned.
-        self._place = endpoints.place if op == "members" else endpoints.first(self.is_write, is_quiet, now)
-        self._leader = None if self._place == endpoints.place else self._place
+        self._endpoint_index = endpoints.preferred_index if op == "members" else endpoints.select_first(self.is_write, is_idle, now)
+        self._leader_index = None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
         """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
         self._attempts: dict[int, int] = {}
         """The endpoint index of every attempt that was sent, by request ID."""
-        self._unsettled: tuple[int, ...] = ()
+        self._unsettled_ids: tuple[int, ...] = ()
         """The request ids of the attempts that were sent and not rejected."""
-        self._current = 0
+        self._current_request_id = 0
         """Request ID of the current attempt, which may not have been sent yet. 0 during a backoff."""
-        self._begun = False
+        self._has_started = False
         self._backoff_ms = BACKOFF_MIN_MS
-        self._passed_over = 0
+        self._node_specific_failovers = 0
         """The number of failovers caused by rejections that may be specific to one node."""
-        self._refusals: tuple[int, ...] = ()
+        self._auth_failure_indexes: tuple[int, ...] = ()
         """The endpoint index of each rejection of the access key."""
-        self._refusal = ""
+        self._auth_failure = ""
         """The reason for the last rejection of the access key."""
-        self._error: errors.DanubeRaftError | None = None
+        self._last_error: errors.DanubeRaftError | None = None
 
     def close(self) -> int:
         """Release the call's serial, and return the number of freed write permits."""
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
-    def next(self, now: float) -> Attempt | None:
+    def next_attempt(self, now: float) -> Attempt | None:
         """Return the attempt to send now, or None to wait until `wait_until`. Raises the error of a failed request."""
-        if self._current in self._attempts and now >= min(self.wait_until, self._deadline):
-            self._endpoints.silent(self._place)
+        if self._current_request_id in self._attempts and now >= min(self.wait_until, self._deadline):
+            self._endpoints.deprioritize(self._endpoint_index)
         if now >= self._deadline:
-            raise self._failure()
+            raise self._build_final_error()
         if now < self.wait_until:
             return None
-        if (self._once and self._begun) or (self._claim is not None and not self._claim.is_active):
-            raise self._failure()
+        if (self._single_attempt and self._has_started) or (self._claim is not None and not self._claim.is_active):
+            raise self._build_final_error()
         self._check_cluster(self.cluster_id)
-        if self._current:
-            self._current = 0
-            self._rotate()
+        if self._current_request_id:
+            self._current_request_id = 0
+            self._rotate_endpoint()
         if self.is_write and self._attempts and now - self._progress_at > limits.WRITE_RETRY_MS:
-            raise self._failure()
-        self._begun = True
-        place = self._endpoints.choose(self._place, now)
-        if place is None:
+            raise self._build_final_error()
+        self._has_started = True
+        endpoint_index = self._endpoints.next_available(self._endpoint_index, now)
+        if endpoint_index is None:
             self.wait_until = min(self._endpoints.retry_at, self._deadline)
             return None
-        self._place = place
-        self._current = self._session.request_id()
-        until = min(now + self._endpoints.connect_ms, self._deadline)
-        return Attempt(self._endpoints.names[place], self._body(now), until, self._current)
+        self._endpoint_index = endpoint_index
+        self._current_request_id = self._session.next_request_id()
+        connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
+        return Attempt(
+            self._endpoints.addresses[endpoint_index], self._encode_request(now), connect_deadline, self._current_request_id
+        )
 
-    def sent(self, now: float) -> None:
+    def on_sent(self, now: float) -> None:
         """Record that the last `Attempt` was sent."""
-        self._attempts[self._current] = self._place
-        self._unsettled += (self._current,)
-        self.wait_until = min(max(now, self._patient_until) + self._attempt_ms, self._deadline)
+        self._attempts[self._current_request_id] = self._endpoint_index
+        self._unsettled_ids += (self._current_request_id,)
+        self.wait_until = min(max(now, self._lock_wait_deadline) + self._attempt_timeout_ms, self._deadline)
 
-    def unreachable(self, endpoint: str, now: float, refusal: str = "") -> None:
+    def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
 
-        `refusal` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to try.
+        `auth_failure` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to try.
         """
-        if not self._current or self._endpoints.names[self._place] != endpoint:
+        if not self._current_request_id or self._endpoints.addresses[self._endpoint_index] != endpoint:
             return
-        if not refusal or self._key_refused(refusal):
-            self._endpoints.unreachable(self._place, now)
-        self._rotate()
-        self._again(now, 0)
+        if not auth_failure or self._record_auth_failure(auth_failure):
+            self._endpoints.mark_down(self._endpoint_index, now)
+        self._rotate_endpoint()
+        self._schedule_retry(now, 0)
 
-    def _key_refused(self, refusal: str) -> bool:
+    def _record_auth_failure(self, auth_failure: str) -> bool:
         """Count a failed handshake, and return whether the endpoint rejects the access key.
 
         Raises Unauthenticated if no other endpoint can be expected to accept it.
         """
-        self._refusal = refusal
-        self._refusals += (self._place,)
-        if self._refusals.count(self._place) < REFUSALS_MAX:
+        self._auth_failure = auth_failure
+        self._auth_failure_indexes += (self._endpoint_index,)
+        if self._auth_failure_indexes.count(self._endpoint_index) < AUTH_FAILURES_MAX:
             return False
         # If the access key has worked before, keep trying, because an endpoint that is down may recover.
-        places = range(len(self._endpoints.names))
-        if not self._endpoints.answered or all(self._refusals.count(place) >= REFUSALS_MAX for place in places):
-            raise self.unable(errors.Unauthenticated(refusal))
+        endpoint_indexes = range(len(self._endpoints.addresses))
+        if not self._endpoints.has_responded or all(
+            self._auth_failure_indexes.count(endpoint_index) >= AUTH_FAILURES_MAX for endpoint_index in endpoint_indexes
+        ):
+            raise self.classify_local_error(errors.Unauthenticated(auth_failure))
         return True
 
-    def unable(self, error: errors.DanubeRaftError) -> errors.DanubeRaftError:
+    def classify_local_error(self, error: errors.DanubeRaftError) -> errors.DanubeRaftError:
         """Return the error for a local failure: `error`, or Uncertain if a write has an unsettled attempt."""
-        return self._failure() if self._has_effect and self._unsettled else error
+        return self._build_final_error() if self._has_side_effects and self._unsettled_ids else error
 
     def receive(self, reply: tuple[Any, ...], now: float) -> None:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.R_REQUEST_ID]
         if request_id not in self._attempts or self.result is not None:
             return
-        self._endpoints.reached(self._attempts[request_id])
+        self._endpoints.mark_up(self._attempts[request_id])
         if reply[wire.R_STATUS] == wire.STATUS_OK:
             self._check_cluster(reply[wire.R_CLUSTER_ID])
             self.cluster_id = reply[wire.R_CLUSTER_ID]
             self.result = reply[wire.R_RESULT :]
             self.revision = reply[wire.R_REVISION]
             self.node_id = reply[wire.R_NODE_ID]
-            place = self._attempts[request_id]
-            self._endpoints.served(place, place == self._leader, self.is_write, now - self._started, now)
-            if self._op not in _OF_ANY_CLUSTER:
-                self._session.seen.observe(self.cluster_id, self.revision)
+            endpoint_index = self._attempts[request_id]
+            self._endpoints.record_success(
+                endpoint_index, endpoint_index == self._leader_index, self.is_write, now - self._started_at, now
+            )
+            if self._op not in _CLUSTER_AGNOSTIC_OPS:
+                self._session.revisions.observe(self.cluster_id, self.revision)
             return
         if self._session.token is not None:
             # The next attempt of a `lock` reports the newest revision that the client has seen.
             self._session.observe(reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
-        self._refused(request_id, error_of(reply), now)
+        self._on_error_reply(request_id, decode_error(reply), now)
 
     def _check_cluster(self, cluster_id: int) -> None:
         """Raise an error if the client has switched from the given cluster to another."""
-        token = self._session.seen.token
-        used = 0 if token is None else token[0]
-        if cluster_id == used or not cluster_id or not used or self._op in _OF_ANY_CLUSTER:
+        token = self._session.revisions.token
+        current_cluster_id = 0 if token is None else token[0]
+        if (
+            cluster_id == current_cluster_id
+            or not cluster_id
+            or not current_cluster_id
+            or self._op in _CLUSTER_AGNOSTIC_OPS
+        ):
             return
-        text = f"{self._op} was for cluster {cluster_id}, but the client has switched to cluster {used}"
-        if self._has_effect and self._unsettled:
-            raise errors.Uncertain(f"{text}; it may have been applied in the old cluster")
-        raise errors.ClusterIdMismatch(text)
+        message = (
+            f"{self._op} was for cluster {cluster_id}, but the client has switched to cluster {current_cluster_id}"
+        )
+        if self._has_side_effects and self._unsettled_ids:
+            raise errors.Uncertain(f"{message}; it may have been applied in the old cluster")
+        raise errors.ClusterIdMismatch(message)
 
-    def _body(self, now: float) -> bytes:
-        left = self._deadline - now
+    def _encode_request(self, now: float) -> bytes:
+        remaining_ms = self._deadline - now
         # A response to a read is not needed after the attempt times out. A write may be acknowledged until shortly
         # before the deadline, because a late success completes the call.
-        args, waits_ms = self._args, 0
+        args, lock_wait_ms = self._args, 0
         if self._op == "lock":
-            waits_ms = max(0, round(self._patient_until - now))
-            args = (*args[:_WAIT_PLACE], waits_ms, *args[_WAIT_PLACE + 1 :])
+            lock_wait_ms = max(0, round(self._lock_wait_deadline - now))
+            args = (*args[:_WAIT_MS_INDEX], lock_wait_ms, *args[_WAIT_MS_INDEX + 1 :])
         if self.is_write:
-            left = min(left - min(ANSWER_MS, left / 10), limits.REQUEST_MS)
+            remaining_ms = min(remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.REQUEST_MS)
         else:
-            left = min(left, self._attempt_ms + waits_ms)
+            remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
         if self._op == "delete_prefix":
-            left = min(left / 2, DELETE_MS)
-        token = None if self._op in _OF_ANY_CLUSTER else self._session.seen.token
+            remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_MS)
+        token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
         if token is not None:
             self.cluster_id = token[0]
-        session: tuple[int | None, ...] = (None, None, None)
+        session_fields: tuple[int | None, ...] = (None, None, None)
         if self._serial is not None:
-            session = (self._session.client_id, self._serial, self._session.low_water)
-        head = (wire.VERSION, self._op, self._current, round(left) or 1, self._consistency, token)
-        body = codec.pack((*head, *session, *args))
+            session_fields = (self._session.client_id, self._serial, self._session.low_water)
+        header = (wire.VERSION, self._op, self._current_request_id, round(remaining_ms) or 1, self._consistency, token)
+        body = codec.pack((*header, *session_fields, *args))
         if len(body) > limits.REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
-            raise self.unable(
+            raise self.classify_local_error(
                 errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.REQUEST_BYTES}")
             )
         return body
 
-    def _refused(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
+    def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         if isinstance(error, errors.Rejected):
-            self._unsettled = tuple([each for each in self._unsettled if each != request_id])
-        elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._removed:
-            self._removed = error.details
+            self._unsettled_ids = tuple([other_id for other_id in self._unsettled_ids if other_id != request_id])
+        elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._deleted_count:
+            self._deleted_count = error.details
             # The delete was not complete before this reply, so every node still has its session.
             self._progress_at = now
             self._deadline = max(self._deadline, now + self._timeout_ms)
             self._backoff_ms = BACKOFF_MIN_MS
             # Wait for the next progress report instead of also sending the request to another node.
-            self._attempt_ms = DELETE_MS + ATTEMPT_MS
-        if self.is_write and self._unsettled and isinstance(error, _SETTLES_ALL):
-            self._unsettled = ()
-        if request_id != self._current:
+            self._attempt_timeout_ms = DELETE_PROGRESS_MS + ATTEMPT_TIMEOUT_MS
+        if self.is_write and self._unsettled_ids and isinstance(error, _DETERMINISTIC_ERRORS):
+            self._unsettled_ids = ()
+        if request_id != self._current_request_id:
             return
-        if self._error is not None and self._awaits_members() and isinstance(error, _LAGGING):
+        if self._last_error is not None and self._is_awaiting_members() and isinstance(error, _LAGGING_NODE_ERRORS):
             # This node is probably an awaited member, and its error would hide the cause.
-            error = self._error
-        self._error = error
+            error = self._last_error
+        self._last_error = error
         if isinstance(error, errors.StaleSerial):
             # All attempts have the same serial, and the nodes have forgotten its result.
             raise error
-        repeats = self.is_write
+        must_retry = self.is_write
         if isinstance(error, errors.ClusterIdMismatch):
-            self._endpoints.checked = False
-            repeats = self._has_effect
-        if self._may_differ(error) and self._passed_over + 1 < len(self._endpoints.names):
-            self._passed_over += 1
-            if self._place == self._endpoints.leader:
-                self._endpoints.leader = None
-            self._rotate()
-            self._again(now, 0)
-        elif isinstance(error, RETRYABLE) or (repeats and self._unsettled):
+            self._endpoints.is_cluster_selected = False
+            must_retry = self._has_side_effects
+        if self._is_node_specific(error) and self._node_specific_failovers + 1 < len(self._endpoints.addresses):
+            self._node_specific_failovers += 1
+            if self._endpoint_index == self._endpoints.leader_index:
+                self._endpoints.leader_index = None
+            self._rotate_endpoint()
+            self._schedule_retry(now, 0)
+        elif isinstance(error, RETRYABLE_ERRORS) or (must_retry and self._unsettled_ids):
             # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
-            self._endpoints.silent(self._place)
-            self._rotate()
-            self._again(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
+            self._endpoints.deprioritize(self._endpoint_index)
+            self._rotate_endpoint()
+            self._schedule_retry(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
             self._backoff_ms = min(2 * self._backoff_ms, BACKOFF_MAX_MS)
-        elif self._op == "change_members" and self._unsettled:
-            raise unknown_outcome(error)
+        elif self._op == "change_members" and self._unsettled_ids:
+            raise uncertain_change_error(error)
         else:
             raise error
 
     @property
     def has_lost_attempt(self) -> bool:
         """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
-        return len(self._unsettled) > 1
+        return len(self._unsettled_ids) > 1
 
-    def _awaits_members(self) -> bool:
+    def _is_awaiting_members(self) -> bool:
         """Whether the last error says that `auth_enable` waits for members to confirm the feature level."""
-        return self._error is not None and self._error.details == wire.UNCONFIRMED_LEVEL
+        return self._last_error is not None and self._last_error.details == wire.UNCONFIRMED_LEVEL
 
-    def _may_differ(self, error: errors.DanubeRaftError) -> bool:
+    def _is_node_specific(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
         # A revision that this node has not applied yet may exist on other nodes.
-        return isinstance(error, OF_ONE_NODE) or (isinstance(error, errors.FutureRevision) and not self._has_effect)
+        return isinstance(error, NODE_SPECIFIC_ERRORS) or (
+            isinstance(error, errors.FutureRevision) and not self._has_side_effects
+        )
 
-    def _again(self, now: float, pause_ms: float) -> None:
-        self._current = 0
-        self.wait_until = min(now + pause_ms, self._deadline)
+    def _schedule_retry(self, now: float, delay_ms: float) -> None:
+        self._current_request_id = 0
+        self.wait_until = min(now + delay_ms, self._deadline)
 
-    def _rotate(self) -> None:
-        self._place = (self._place + 1) % len(self._endpoints.names)
+    def _rotate_endpoint(self) -> None:
+        self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
 
-    def _failure(self) -> errors.DanubeRaftError:
-        waited = f"within {round(self._deadline - self._started)} ms"
-        names = ", ".join(self._endpoints.names)
-        if not self._begun:
-            return errors.Overloaded(f"{self._op} was not sent {waited}: this client has too many requests in flight")
-        if not self._attempts and self._refusal:
-            return errors.Unauthenticated(self._refusal)
+    def _build_final_error(self) -> errors.DanubeRaftError:
+        within_timeout = f"within {round(self._deadline - self._started_at)} ms"
+        endpoint_list = ", ".join(self._endpoints.addresses)
+        if not self._has_started:
+            return errors.Overloaded(
+                f"{self._op} was not sent {within_timeout}: this client has too many requests in flight"
+            )
+        if not self._attempts and self._auth_failure:
+            return errors.Unauthenticated(self._auth_failure)
         # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
-        hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"
+        hint = "" if self._endpoints.has_responded else "; check that the endpoints are client ports"
         if not self._attempts:
-            trouble = describe_dns_failures(self._endpoints.names)
-            hint = f": {trouble}" if trouble else hint and f"{hint} of running nodes"
-            return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
-        if self._has_effect and self._unsettled:
+            dns_failure = describe_dns_failures(self._endpoints.addresses)
+            hint = f": {dns_failure}" if dns_failure else hint and f"{hint} of running nodes"
+            return errors.NoConnection(
+                f"no connection to {endpoint_list} {within_timeout}; the request was not sent{hint}"
+            )
+        if self._has_side_effects and self._unsettled_ids:
             details = {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
             hint = hint and "; check that the cluster has a leader and that the endpoints are client ports"
-            if self._awaits_members():
-                hint = f". The last response was: {self._error}"
+            if self._is_awaiting_members():
+                hint = f". The last response was: {self._last_error}"
             return errors.Uncertain(
-                f"no response to {self._op} from {names} {waited}; it may have been applied{hint}", details
+                f"no response to {self._op} from {endpoint_list} {within_timeout}; it may have been applied{hint}",
+                details,
             )
-        if self._error is not None:
-            return self._error
-        return errors.Timeout(f"no response to {self._op} from {names} {waited}{hint}")
+        if self._last_error is not None:
+            return self._last_error
+        return errors.Timeout(f"no response to {self._op} from {endpoint_list} {within_timeout}{hint}")
 
 
-def unknown_outcome(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
+def uncertain_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
     """Return the error for a membership change that was rejected after an earlier request may have started it."""
     if isinstance(error, errors.MemberNotFound):
         # No request can change a member that does not exist.
@@ -399,7 +448,7 @@ def unknown_outcome(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
     )
 
 
-def error_of(reply: tuple[Any, ...]) -> errors.DanubeRaftError:
+def decode_error(reply: tuple[Any, ...]) -> errors.DanubeRaftError:
     """The error in a reply whose status is not 0."""
     result = reply[wire.R_RESULT :]
     message = str(result[0]) if result else ""

@@ -22,69 +22,74 @@ T = TypeVar("T")
 
 SLOW_MS = 50
 """Calls shorter than this are not recorded."""
-SLOW_MAX = 100
+SLOW_CALLS_MAX = 100
 """Maximum number of slow calls to record."""
 
 
-class _Call(NamedTuple):
+class _Invocation(NamedTuple):
     callback: Callable[..., object]
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
 
 
-class Callbacks:
+class CallbackTimer:
     """The callbacks of one event loop. Any thread may use `slowest`."""
 
     def __init__(self) -> None:
-        self._slow: tuple[_Call, ...] = ()
-        self._running: tuple[_Call, ...] = ()
+        self._slow_calls: tuple[_Invocation, ...] = ()
+        self._running: tuple[_Invocation, ...] = ()
         """The call in progress, if any."""
 
     def run(self, callback: Callable[[Any], object], argument: Any) -> None:
         """Call a callback, in the event loop."""
-        began = now_ms()
-        self._running = (_Call(callback, began, math.inf),)
+        started_at = now_ms()
+        self._running = (_Invocation(callback, started_at, math.inf),)
         try:
             callback(argument)
         finally:
-            ended = now_ms()
-            if ended - began >= SLOW_MS:
-                self._slow = (*self._slow[1 - SLOW_MAX :], _Call(callback, began, ended))
+            ended_at = now_ms()
+            if ended_at - started_at >= SLOW_MS:
+                self._slow_calls = (
+                    *self._slow_calls[1 - SLOW_CALLS_MAX :],
+                    _Invocation(callback, started_at, ended_at),
+                )
             self._running = ()
 
-    def slowest(self, since: float) -> tuple[str, float]:
+    def find_slowest(self, since: float) -> tuple[str, float]:
         """Return the name and total milliseconds of the slowest callback since a time, or 0 ms if none was slow."""
         now = now_ms()
-        times = {"": 0.0}
-        for call in (*self._slow, *self._running):
-            left = min(call.ended, now) - max(call.began, since)
-            if left >= SLOW_MS:
-                name = _name(call.callback)
-                times[name] = times.get(name, 0.0) + left
-        return max(times.items(), key=itemgetter(1))
+        total_ms_by_name = {"": 0.0}
+        for call in (*self._slow_calls, *self._running):
+            overlap_ms = min(call.ended_at, now) - max(call.started_at, since)
+            if overlap_ms >= SLOW_MS:
+                name = _describe_callback(call.callback)
+                total_ms_by_name[name] = total_ms_by_name.get(name, 0.0) + overlap_ms
+        return max(total_ms_by_name.items(), key=itemgetter(1))
 
-    def explain(self, error: DanubeRaftError, since: float) -> None:
+    def annotate_error(self, error: DanubeRaftError, since: float) -> None:
         """If a slow callback delayed the response to a request, name it in the error."""
-        callback, ran_ms = self.slowest(since)
-        if isinstance(error, (NoConnection, Timeout, Uncertain)) and ran_ms > (now_ms() - since) / 2:
-            error.message += f"; {callback} ran for {ran_ms / 1_000:.3g} s during the wait and blocked the event loop"
+        callback, duration_ms = self.find_slowest(since)
+        if isinstance(error, (NoConnection, Timeout, Uncertain)) and duration_ms > (now_ms() - since) / 2:
+            error.message += (
+                f"; {callback} ran for {duration_ms / 1_000:.3g} s during the wait and blocked the event loop"
+            )
             error.args = (error.message,)
 
 
-_OF_LOOPS: WeakKeyDictionary[asyncio.AbstractEventLoop, Callbacks] = WeakKeyDictionary()
+_TIMERS_BY_LOOP: WeakKeyDictionary[asyncio.AbstractEventLoop, CallbackTimer] = WeakKeyDictionary()
 
 
-def callbacks(loop: asyncio.AbstractEventLoop | None = None) -> Callbacks:
+def get_callback_timer(loop: asyncio.AbstractEventLoop | None = None) -> CallbackTimer:
     """Return the callback timings of an event loop (by default the running loop), which all its clients share."""
-    return _OF_LOOPS.setdefault(loop or asyncio.get_running_loop(), Callbacks())
+    return _TIMERS_BY_LOOP.setdefault(loop or asyncio.get_running_loop(), CallbackTimer())
 
 
 def call_soon(callback: Callable[[T], object], argument: T) -> None:
     """Schedule a timed callback on the running event loop."""
-    asyncio.get_running_loop().call_soon(callbacks().run, callback, argument)
+    asyncio.get_running_loop().call_soon(get_callback_timer().run, callback, argument)
 
 
-def _name(callback: Callable[..., object]) -> str:
+def _describe_callback(callback: Callable[..., object]) -> str:
     """Return the qualified name and source location of a callback."""
     while isinstance(callback, partial):
         callback = callback.func

@@ -45,12 +45,12 @@ class Claim:
 def run_claimed(function: Callable[..., T], *args: Any) -> T:
     """Return `function(claim, *args)`, with a new claim that is active during the call."""
     claim = Claim()
-    claim.generator = generator = _call(function, claim, args)
+    claim.generator = generator = _call_in_generator(function, claim, args)
     (result,) = generator
     return result
 
 
-def _call(function: Callable[..., T], claim: Claim, args: tuple[Any, ...]) -> Iterator[T]:
+def _call_in_generator(function: Callable[..., T], claim: Claim, args: tuple[Any, ...]) -> Iterator[T]:
     yield function(claim, *args)
 
 

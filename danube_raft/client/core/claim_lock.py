@@ -32,18 +32,18 @@ class WaitQueue:
 
     def wait(self, claim: Claim, condition: Callable[[], bool], timeout_ms: float) -> bool:
         """Wait until `condition` returns True. Returns False on timeout."""
-        until = now_ms() + timeout_ms
+        deadline = now_ms() + timeout_ms
         try:
             while True:
-                sleeping = threading.Lock()
-                sleeping.acquire()
-                self._wakers[claim] = iter([sleeping])
+                wakeup_lock = threading.Lock()
+                wakeup_lock.acquire()
+                self._wakers[claim] = iter([wakeup_lock])
                 if condition():
                     return True
-                left_ms = until - now_ms()
-                if left_ms <= 0:
+                remaining_ms = deadline - now_ms()
+                if remaining_ms <= 0:
                     return False
-                sleeping.acquire(timeout=min(left_ms, RECHECK_MS + len(self._wakers)) / 1000)
+                wakeup_lock.acquire(timeout=min(remaining_ms, RECHECK_MS + len(self._wakers)) / 1000)
         finally:
             self._wakers.pop(claim, None)
             self.wake_first()
@@ -53,8 +53,8 @@ class WaitQueue:
         while self._wakers and (first := list_first(self._wakers, 1)):
             claim = first[0]
             if claim.is_active:
-                for sleeping in self._wakers.get(claim, ()):
-                    sleeping.release()
+                for wakeup_lock in self._wakers.get(claim, ()):
+                    wakeup_lock.release()
                 return
             self._wakers.pop(claim, None)
 
@@ -65,7 +65,7 @@ class ClaimLock:
     def __init__(self) -> None:
         self._holder: Claim | None = None
         self._atomic = new_atomic_section()
-        self._waiting = WaitQueue()
+        self._waiters = WaitQueue()
 
     @property
     def is_held(self) -> bool:
@@ -90,13 +90,13 @@ class ClaimLock:
 
     def acquire(self, claim: Claim, timeout_ms: float) -> bool:
         """Acquire the lock. Returns False on timeout."""
-        return self.try_acquire(claim) or self._waiting.wait(claim, partial(self.try_acquire, claim), timeout_ms)
+        return self.try_acquire(claim) or self._waiters.wait(claim, partial(self.try_acquire, claim), timeout_ms)
 
     def release(self, claim: Claim) -> None:
         """Release the lock, if the claim holds it."""
         if self._holder is claim:
             self._holder = None
-            self._waiting.wake_first()
+            self._waiters.wake_first()
 
     def run(self, function: Callable[[], T]) -> T:
         """Call a function while holding the lock.

@@ -20,16 +20,16 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import ClusterIdMismatch
 
-POLL_MS = 1_000
+POLL_TIMEOUT_MS = 1_000
 """If an endpoint does not reply to the poll within this time, its cluster is unknown."""
-AGAIN_MS = 100
+RETRY_DELAY_MS = 100
 """Delay before retrying a request that a node of another cluster rejected."""
 
 
 class PollReply(NamedTuple):
     """The reply of one endpoint to the poll."""
 
-    place: int
+    endpoint_index: int
     cluster_id: int
     revision: int
     node_id: int
@@ -42,37 +42,42 @@ class PollReply(NamedTuple):
         return self.leader_id != 0
 
 
-def decide(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollReply]) -> None:
+def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]) -> None:
     """Select the cluster and one of its endpoints. Raises ClusterIdMismatch if two clusters have a leader."""
-    led = sorted({answer.cluster_id for answer in answers if answer.has_leader})
-    if len(led) > 1:
-        parts = [f"cluster {cluster_id} at {_names(endpoints, answers, cluster_id)}" for cluster_id in led]
+    clusters_with_leader = sorted({reply.cluster_id for reply in replies if reply.has_leader})
+    if len(clusters_with_leader) > 1:
+        parts = [
+            f"cluster {cluster_id} at {_format_endpoints(endpoints, replies, cluster_id)}"
+            for cluster_id in clusters_with_leader
+        ]
         raise ClusterIdMismatch(
             f"the endpoints belong to different clusters, and each has a leader: {'; '.join(parts)}. Use the endpoints of one "
             "cluster only"
         )
-    if answers:
-        session.use(led[0] if led else session.cluster_id or answers[0].cluster_id)
-        _select_endpoint(session, endpoints, answers)
+    if replies:
+        session.select_cluster(
+            clusters_with_leader[0] if clusters_with_leader else session.cluster_id or replies[0].cluster_id
+        )
+        _select_endpoint(session, endpoints, replies)
     # This comes last, so that the next request repeats a selection that was interrupted.
-    endpoints.checked = bool(answers)
+    endpoints.is_cluster_selected = bool(replies)
 
 
-def _select_endpoint(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollReply]) -> None:
-    own = [answer for answer in answers if answer.cluster_id == session.cluster_id]
-    if not own:
+def _select_endpoint(session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]) -> None:
+    cluster_replies = [reply for reply in replies if reply.cluster_id == session.cluster_id]
+    if not cluster_replies:
         return
-    endpoints.nodes = {answer.node_id: answer.place for answer in own}
-    endpoints.leader = next((answer.place for answer in own if answer.leader_id == answer.node_id), None)
-    newest = max(answer.revision for answer in own)
-    session.observe(session.cluster_id, newest)
-    places = [answer.place for answer in own if answer.has_leader]
-    if not places:
+    endpoints.index_by_node_id = {reply.node_id: reply.endpoint_index for reply in cluster_replies}
+    endpoints.leader_index = next((reply.endpoint_index for reply in cluster_replies if reply.leader_id == reply.node_id), None)
+    newest_revision = max(reply.revision for reply in cluster_replies)
+    session.observe(session.cluster_id, newest_revision)
+    candidate_indexes = [reply.endpoint_index for reply in cluster_replies if reply.has_leader]
+    if not candidate_indexes:
         # Without a leader, a lagging node cannot catch up.
-        places = [answer.place for answer in own if answer.revision == newest]
-    if endpoints.place not in places:
-        endpoints.place = places[0]
+        candidate_indexes = [reply.endpoint_index for reply in cluster_replies if reply.revision == newest_revision]
+    if endpoints.preferred_index not in candidate_indexes:
+        endpoints.preferred_index = candidate_indexes[0]
 
 
-def _names(endpoints: Endpoints, answers: Sequence[PollReply], cluster_id: int) -> str:
-    return ", ".join([endpoints.names[each.place] for each in answers if each.cluster_id == cluster_id])
+def _format_endpoints(endpoints: Endpoints, replies: Sequence[PollReply], cluster_id: int) -> str:
+    return ", ".join([endpoints.addresses[reply.endpoint_index] for reply in replies if reply.cluster_id == cluster_id])

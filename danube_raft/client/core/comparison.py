@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import Range, Request
-from danube_raft.client.record import Swapped
+from danube_raft.client.record import SwapResult
 from danube_raft.client.transaction import Condition, Nested, Outcome, Txn
 from danube_raft.client.value import Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
@@ -28,159 +28,168 @@ from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS
 T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
-ROUNDS = 10
-"""Maximum number of optimistic attempts that `_in_rounds` makes under contention."""
+OPTIMISTIC_ATTEMPTS_MAX = 10
+"""Maximum number of optimistic attempts that `_run_optimistically` makes under contention."""
 
 
-def contended(timeout_ms: int) -> Timeout:
+def contention_error(timeout_ms: int) -> Timeout:
     """Return the error for a request sequence that did not finish before its deadline."""
     return Timeout(f"concurrent writes kept changing the same keys for {timeout_ms} ms; nothing was written")
 
 
 def compare_and_swap(
     codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
-) -> RequestSequence[Swapped]:
+) -> RequestSequence[SwapResult]:
     """Store `new` if the key is as expected."""
     request = operation.compare_and_swap(codec, key, expected, new, ttl_ms)
     while True:
-        swapped: Swapped
-        swapped, revision = yield request
-        if not swapped and swapped.current is None and swapped.version:
+        result: SwapResult
+        result, revision = yield request
+        if not result and result.current is None and result.version:
             # The first response was lost, and the record was too large for the nodes to keep for the retry.
             try:
                 record, _ = yield operation.get(codec, key, revision)
             except Compacted:
                 continue
-            swapped = swapped._replace(current=record)
-        wanted = request.args[1]
-        if swapped or swapped.current is None or type(wanted) is not bytes:
-            return swapped
-        stored = swapped.current.raw
-        assert stored is not None, "only listings leave values out"
-        if not are_equal(codec, wanted, stored):
-            return swapped
-        request = request._replace(args=(key, stored, *request.args[2:]))
+            result = result._replace(current=record)
+        expected_bytes = request.args[1]
+        if result or result.current is None or type(expected_bytes) is not bytes:
+            return result
+        stored_bytes = result.current.raw
+        assert stored_bytes is not None, "only listings leave values out"
+        if not are_equal(codec, expected_bytes, stored_bytes):
+            return result
+        request = request._replace(args=(key, stored_bytes, *request.args[2:]))
 
 
-def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
+def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     """Run a transaction, comparing JSON values by their decoded form."""
-    request = operation.txn(codec, what)
+    request = operation.txn(codec, txn)
     if not stores_json(codec):
-        return (yield from _at_once(request))
-    _check_comparable(what)
+        return (yield from _run_once(request))
+    _check_comparable(txn)
     conditions = tuple(
-        [each._replace(expected=wire[-1]) for each, wire in zip(what.conditions, request.args[0], strict=True)]
+        [
+            condition._replace(expected=encoded[-1])
+            for condition, encoded in zip(txn.conditions, request.args[0], strict=True)
+        ]
     )
-    if all(each.field != "value" for each in conditions):
-        return (yield from _at_once(request))
-    if any(step.name not in ("get", "range") for step in what.others):
+    if all(condition.field != "value" for condition in conditions):
+        return (yield from _run_once(request))
+    if any(step.name not in ("get", "range") for step in txn.else_steps):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         check_call(request.op, request.args)
-        return (yield from _in_rounds(codec, request, conditions))
+        return (yield from _run_optimistically(codec, request, conditions))
     while True:
-        outcome = yield from _at_once(request)
+        outcome = yield from _run_once(request)
         if outcome:
             return outcome
         try:
-            held, conditions = yield from _look(codec, conditions, outcome.revision)
+            succeeded, conditions = yield from _evaluate_conditions(codec, conditions, outcome.revision)
         except Compacted:
             continue
-        if not held:
+        if not succeeded:
             return outcome
         request = request._replace(args=(_encode_conditions(codec, conditions), *request.args[1:]))
 
 
 def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple[Any, ...]:
-    return tuple([each.encoded(codec) for each in conditions])
+    return tuple([condition.to_wire(codec) for condition in conditions])
 
 
-def _check_comparable(what: Txn, *, is_nested: bool = False) -> None:
+def _check_comparable(txn: Txn, *, is_nested: bool = False) -> None:
     """Raise InvalidArgument for a JSON value condition that the nodes could only compare as bytes."""
-    for condition in what.conditions:
+    for condition in txn.conditions:
         if condition.field == "value" and (is_nested or not condition.is_simple):
             raise InvalidArgument(
                 "JSON values can be compared only with has(value=…) in a top-level transaction, because equal JSON can have "
                 "different bytes: to compare bytes, open the store with raw=True, or use `txn --compare-bytes`"
             )
-    for step in (*what.steps, *what.others):
+    for step in (*txn.steps, *txn.else_steps):
         if isinstance(step, Nested):
             _check_comparable(step.txn, is_nested=True)
 
 
-def _at_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
+def _run_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
     outcome: Outcome
     outcome, outcome.revision = yield request
     return outcome
 
 
-def _in_rounds(codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]) -> RequestSequence[Outcome]:
+def _run_optimistically(
+    codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]
+) -> RequestSequence[Outcome]:
     """Run a transaction optimistically.
 
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
     condition that they have not changed.
     """
-    _, steps, others = request.args
-    held, reasons = True, conditions
-    for _ in range(ROUNDS):
-        args = (_encode_conditions(codec, reasons), steps if held else others, ())
+    _, steps, else_steps = request.args
+    succeeded, guards = True, conditions
+    for _ in range(OPTIMISTIC_ATTEMPTS_MAX):
+        args = (_encode_conditions(codec, guards), steps if succeeded else else_steps, ())
         result, revision = yield Request("txn", args, tuple)
         if result[0]:
-            outcome = request.read((held, result[1]))
+            outcome = request.decode((succeeded, result[1]))
             outcome.revision = revision
             return outcome
-        held, reasons = yield from _look(codec, conditions, None)
+        succeeded, guards = yield from _evaluate_conditions(codec, conditions, None)
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
-    return (yield from _at_once(request))
+    return (yield from _run_once(request))
 
 
-def _look(
+def _evaluate_conditions(
     codec: Codec, conditions: tuple[Condition, ...], revision: int | None
 ) -> RequestSequence[tuple[bool, tuple[Condition, ...]]]:
     """Evaluate the conditions locally. Also return byte-level guards with which nodes can verify the result."""
-    reasons = []
+    guards = []
     for condition in conditions:
-        held, reason = yield from _look_at(codec, condition, revision)
-        if not held:
-            return False, (reason,)
-        reasons.append(reason)
-    return True, tuple(reasons)
+        succeeded, guard = yield from _evaluate_condition(codec, condition, revision)
+        if not succeeded:
+            return False, (guard,)
+        guards.append(guard)
+    return True, tuple(guards)
 
 
-def _look_at(codec: Codec, condition: Condition, revision: int | None) -> RequestSequence[tuple[bool, Condition]]:
+def _evaluate_condition(
+    codec: Codec, condition: Condition, revision: int | None
+) -> RequestSequence[tuple[bool, Condition]]:
     field, key, expected, *_ = condition
     if not condition.is_simple:
-        return (yield from _look_at_all(codec, condition, revision))
+        return (yield from _evaluate_relational_condition(codec, condition, revision))
     if field == EMPTY:
-        page, _ = yield operation.records(codec, Range(key, 1, revision=revision, keys_only=True))
+        page, _ = yield operation.list_records(codec, Range(key, 1, revision=revision, keys_only=True))
         is_empty = not page.items
         return is_empty == expected, Condition(EMPTY, key, is_empty)
     record, _ = yield operation.get(codec, key, revision)
     if field == EXISTS:
         return (record is not None) == expected, Condition(EXISTS, key, record is not None)
     if field != "value":
-        number = 0 if record is None else getattr(record, field)
-        return number == expected, Condition(field, key, number)
+        actual = 0 if record is None else getattr(record, field)
+        return actual == expected, Condition(field, key, actual)
     if record is not None and are_equal(codec, expected, record.raw):
         return True, Condition(field, key, record.raw)
     # The revision is shorter than the value.
     return False, Condition("mod_revision", key, 0 if record is None else record.mod_revision)
 
 
-def _look_at_all(codec: Codec, condition: Condition, revision: int | None) -> RequestSequence[tuple[bool, Condition]]:
-    """Evaluate a condition that has a relation or a range end, like `_look_at`."""
+def _evaluate_relational_condition(
+    codec: Codec, condition: Condition, revision: int | None
+) -> RequestSequence[tuple[bool, Condition]]:
+    """Evaluate a condition that has a relation or a range end, like `_evaluate_condition`."""
     field, key, expected, relation, end = condition
     if end is None:
         record, _ = yield operation.get(codec, key, revision)
         records = [] if record is None else [record]
     else:
-        page, _ = yield operation.records(
+        page, _ = yield operation.list_records(
             codec, Range("", start=key, end=end or None, revision=revision, keys_only=True)
         )
         records = page.items
     for record in records:
-        number = getattr(record, field)
-        if not RELATIONS[relation](number, expected):
-            return False, Condition(field, record.key, number)
+        actual = getattr(record, field)
+        if not RELATIONS[relation](actual, expected):
+            return False, Condition(field, record.key, actual)
     if not records and not RELATIONS[relation](0, expected):
         return False, Condition("create_revision", key, 0, end=end)
     return True, condition

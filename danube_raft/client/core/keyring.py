@@ -29,18 +29,18 @@ from typing import NamedTuple
 import zmq
 from zmq.utils import z85
 
-from danube_raft.client.core.endpoints import QUOTES
+from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 
-KEY_VARIABLE = "DANUBE_RAFT_KEY"
+KEY_ENV_VAR = "DANUBE_RAFT_KEY"
 """The environment variable that may contain the text of an access key."""
-FILE_VARIABLE = "DANUBE_RAFT_KEY_FILE"
-DEFAULT_FILE = os.path.expanduser("~/.config/danube-raft/key")  # noqa: PTH111 -- `Path` fails for a user without a home
+KEY_FILE_ENV_VAR = "DANUBE_RAFT_KEY_FILE"
+DEFAULT_KEY_FILE = os.path.expanduser("~/.config/danube-raft/key")  # noqa: PTH111 -- `Path` fails for a user without a home
 
-GREETING_MS = 200
+GREETING_TIMEOUT_MS = 200
 """How long to wait for a port's greeting. It can be short, because the port has just accepted a connection."""
 _GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
 """The start of a ZMTP 3.0 greeting. The peer's greeting contains its mechanism at the offsets in `_MECHANISM`."""
@@ -48,7 +48,7 @@ _MECHANISM = slice(12, 32)
 HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-_UNKNOWN_KEY = 400
+_ZAP_UNKNOWN_KEY = 400
 """The status with which a node rejects an unknown access key (ZAP, RFC 27)."""
 
 
@@ -65,55 +65,58 @@ class CurveKey(NamedTuple):
 
 
 class Keyring:
-    """The access keys of one client, as located by `find`. Thread-safe."""
+    """The access keys of one client, as located by `load_keys`. Thread-safe."""
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
-        self._given = key, key_file
-        held, self._source = run_shielded(find, key, key_file)
-        self._user = held[0].secret if held else b""
+        self._key_arguments = key, key_file
+        user_keys, self._source = run_shielded(load_keys, key, key_file)
+        self._user_secret = user_keys[0].secret if user_keys else b""
         """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
         another key could be applied twice."""
-        self._keys = self._usable(held) or [None]
+        self._keys = self._to_curve_keys(user_keys) or [None]
         """None stands for an unencrypted connection."""
-        self._next: dict[str, CurveKey | None] = {}
+        self._next_key_by_endpoint: dict[str, CurveKey | None] = {}
 
     def __reduce__(self) -> str:
         """Reject pickling with a clear error, for example when a client is passed to `multiprocessing`."""
         raise TypeError("a store cannot be pickled: open a new store in the other process")
 
-    def _usable(self, held: Sequence[UserKey]) -> list[CurveKey | None]:
-        public, secret = credentials.public_key(self._user).encode() if held else b"", z85.encode(self._user)
-        return [CurveKey(z85.encode(key.port), public, secret) for key in held if key.secret == self._user]
+    def _to_curve_keys(self, user_keys: Sequence[UserKey]) -> list[CurveKey | None]:
+        public, secret = (
+            credentials.public_key(self._user_secret).encode() if user_keys else b"",
+            z85.encode(self._user_secret),
+        )
+        return [CurveKey(z85.encode(key.port), public, secret) for key in user_keys if key.secret == self._user_secret]
 
     def key_for(self, endpoint: str) -> CurveKey | None:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
-        return self._next.get(endpoint, self._keys[0])
+        return self._next_key_by_endpoint.get(endpoint, self._keys[0])
 
-    def refusal(self, endpoint: str, address: str, key: CurveKey | None, status: int) -> str:
+    def diagnose_handshake(self, endpoint: str, address: str, key: CurveKey | None, status: int) -> str:
         """Return why the handshake with this key failed, or an empty string if a retry may succeed.
 
         `status` is the node's ZAP status. If it is 0, this method probes the literal `address` and may block briefly.
         """
-        if status == _UNKNOWN_KEY:
-            text = (
+        if status == _ZAP_UNKNOWN_KEY:
+            reason = (
                 f"rejected the access key ({self._source}): it was removed, or belongs to another cluster; an admin can generate "
                 "a new key: danube-raft user key add USER HOLDER"
             )
         else:
-            text = "" if status else self._mismatch(address, key)
-        if not text:
+            reason = "" if status else self._describe_mismatch(address, key)
+        if not reason:
             return ""
         with contextlib.suppress(ConfigInvalid):
-            self._keys = self._usable(find(*self._given)[0]) or self._keys
-        known = self._keys
-        self._next[endpoint] = known[(known.index(key) + 1) % len(known)] if key in known else known[0]
-        return f"{endpoint} {text}"
+            self._keys = self._to_curve_keys(load_keys(*self._key_arguments)[0]) or self._keys
+        keys = self._keys
+        self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]
+        return f"{endpoint} {reason}"
 
-    def _mismatch(self, address: str, key: CurveKey | None) -> str:
-        mechanism = _mechanism(address)
+    def _describe_mismatch(self, address: str, key: CurveKey | None) -> str:
+        mechanism = _probe_mechanism(address)
         if mechanism == b"CURVE" and key is None:
-            return f"requires an access key: set {FILE_VARIABLE} or --key-file"
-        if mechanism == b"CURVE" and key is not None and not _refuses_strangers(address, key.server):
+            return f"requires an access key: set {KEY_FILE_ENV_VAR} or --key-file"
+        if mechanism == b"CURVE" and key is not None and not _rejects_unknown_key(address, key.server):
             return (
                 f"failed to authenticate as a node of the cluster that {self._source} is for: check that this is a client port "
                 "(default 7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or the cluster "
@@ -122,39 +125,39 @@ class Keyring:
         if mechanism == b"NULL" and key is not None:
             return (
                 f"does not use access keys, but this client has one ({self._source}) and will not connect unencrypted; "
-                f"to use none, set {FILE_VARIABLE} or --key-file to ''"
+                f"to use none, set {KEY_FILE_ENV_VAR} or --key-file to ''"
             )
         return ""
 
 
-def _mechanism(address: str) -> bytes:
+def _probe_mechanism(address: str) -> bytes:
     """Return the ZMTP mechanism of a port (`CURVE` or `NULL`), or empty bytes if no node responds."""
     host, _, port = address.rpartition(":")
     greeting = b""
     with contextlib.suppress(OSError):
-        end = host.strip("[]"), int(port)
-        with socket.create_connection(end, GREETING_MS / 1000) as connection:
+        socket_address = host.strip("[]"), int(port)
+        with socket.create_connection(socket_address, GREETING_TIMEOUT_MS / 1000) as connection:
             connection.sendall(_GREETING)
             while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
                 greeting += part
     return greeting[_MECHANISM].rstrip(b"\0")
 
 
-def _refuses_strangers(address: str, server: bytes) -> bool:
-    """Whether the port rejects a random key as unknown, which only a port with the key `server` can do."""
-    with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
-        stranger.linger = 0
-        stranger.ipv6 = address.startswith("[")
-        stranger.curve_publickey, stranger.curve_secretkey = zmq.curve_keypair()
-        stranger.curve_serverkey = server
-        with stranger.get_monitor_socket(HANDSHAKE_FAILED) as monitor:
-            stranger.connect(f"tcp://{address}")
-            told = monitor.poll(GREETING_MS) and int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
-            stranger.disable_monitor()
-        return told == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+def _rejects_unknown_key(address: str, server_key: bytes) -> bool:
+    """Whether the port rejects a random key as unknown, which only a port with the key `server_key` can do."""
+    with zmq.Context() as context, context.socket(zmq.DEALER) as probe:
+        probe.linger = 0
+        probe.ipv6 = address.startswith("[")
+        probe.curve_publickey, probe.curve_secretkey = zmq.curve_keypair()
+        probe.curve_serverkey = server_key
+        with probe.get_monitor_socket(HANDSHAKE_FAILED) as monitor:
+            probe.connect(f"tcp://{address}")
+            event = monitor.poll(GREETING_TIMEOUT_MS) and int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
+            probe.disable_monitor()
+        return event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
 
 
-def find(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str]:
+def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str]:
     """Return the access keys and their source: the arguments, else the environment, else the user's default file.
 
     `key` is the text of an access key, and `key_file` is a path. An empty path, as an argument or in the environment,
@@ -164,18 +167,18 @@ def find(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey
         raise InvalidArgument("key and key_file are mutually exclusive")
     source = "the given key"
     if key is None and key_file is None:
-        source, key = KEY_VARIABLE, os.environ.get(KEY_VARIABLE, "").strip(QUOTES) or None
-        key_file = os.environ.get(FILE_VARIABLE)
+        source, key = KEY_ENV_VAR, os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
+        key_file = os.environ.get(KEY_FILE_ENV_VAR)
     if key is not None:
         return credentials.parse_keys(key, UserKey, source), source
     if key_file is None:
-        if not os.access(DEFAULT_FILE, os.F_OK):
+        if not os.access(DEFAULT_KEY_FILE, os.F_OK):
             return (), ""
-        key_file = DEFAULT_FILE
-    source = _path(str(key_file))
+        key_file = DEFAULT_KEY_FILE
+    source = _normalize_path(str(key_file))
     return credentials.read_file(source, UserKey) if source else (), source
 
 
-def _path(written: str) -> str:
+def _normalize_path(path: str) -> str:
     """Strip surrounding quotes from a path and expand `~`, unless the path exists as written."""
-    return written if os.access(written, os.F_OK) else os.path.expanduser(written.strip(QUOTES))  # noqa: PTH111 -- see above
+    return path if os.access(path, os.F_OK) else os.path.expanduser(path.strip(QUOTES_AND_WHITESPACE))  # noqa: PTH111 -- see above

@@ -2,7 +2,7 @@
 
 A handle long-polls one node with `leadership_poll`. The node responds as soon as its term or leader differs from the
 values in the request, so changes are reported immediately. If the connection is lost, or the last response is older
-than HOLD_MS, the leader is unknown. The last known term is kept.
+than VALIDITY_MS, the leader is unknown. The last known term is kept.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import Owner, now_ms
+from danube_raft.client.core.link import OwnerProcess, now_ms
 
-POLL_MS = 2_000
+LONG_POLL_MS = 2_000
 """A node replies to a poll after this time, even if nothing has changed."""
-HOLD_MS = 3_000
+VALIDITY_MS = 3_000
 """A reply is valid for this long. The reply to the next poll must come within this time."""
-PAUSE_MS = 100
+RETRY_DELAY_MS = 100
 """Pause after a poll that failed."""
 
 
@@ -34,22 +34,22 @@ class Leadership(NamedTuple):
     """The last known Raft term."""
 
 
-class Attachment:
+class LeaderView:
     """The state learned from polling one node. Reading the properties sends no request."""
 
-    def __init__(self, endpoint: str, owner: Owner) -> None:
-        (self._endpoint,) = Endpoints((endpoint,)).names
+    def __init__(self, endpoint: str, owner: OwnerProcess) -> None:
+        (self._endpoint,) = Endpoints((endpoint,)).addresses
         self._owner = owner
         self._closed = False
-        self._seen = Leadership(False, None, None, 0)
-        self._holds_until = 0.0
+        self._last_state = Leadership(False, None, None, 0)
+        self._valid_until = 0.0
 
     @property
     def state(self) -> Leadership:
         """A consistent snapshot of `is_leader`, `current_leader`, `node_id` and `term`."""
-        if now_ms() < self._holds_until and not self._ended:
-            return self._seen
-        return self._seen._replace(is_leader=False, current_leader=None)
+        if now_ms() < self._valid_until and not self._is_stopped:
+            return self._last_state
+        return self._last_state._replace(is_leader=False, current_leader=None)
 
     @property
     def is_leader(self) -> bool:
@@ -74,25 +74,25 @@ class Attachment:
     # ---------------------------------------------------------------- for the handles
 
     @property
-    def _ended(self) -> bool:
+    def _is_stopped(self) -> bool:
         """Whether polling has stopped, because the handle is closed or this process is a forked child."""
-        return self._closed or self._owner.forked
+        return self._closed or self._owner.is_forked
 
-    def _change_from(self, known: Leadership) -> Leadership | None:
+    def _state_if_changed(self, known: Leadership) -> Leadership | None:
         """The state, if it differs from `known`."""
         state = self.state
-        return None if self._ended or state == known else state
+        return None if self._is_stopped or state == known else state
 
-    def _request(self) -> tuple[Endpoints, str, tuple[Any, ...]]:
+    def _build_poll(self) -> tuple[Endpoints, str, tuple[Any, ...]]:
         """The next poll: its endpoint, operation and arguments."""
-        known = (self._seen.term, self._seen.current_leader or 0, POLL_MS if self._holds_until else 0)
-        return Endpoints((self._endpoint,)), "leadership_poll", known
+        args = (self._last_state.term, self._last_state.current_leader or 0, LONG_POLL_MS if self._valid_until else 0)
+        return Endpoints((self._endpoint,)), "leadership_poll", args
 
-    def _learn(self, poll: Call | None) -> None:
+    def _apply_poll(self, poll: Call | None) -> None:
         """Process the reply to a poll. Without a reply, the leader is unknown."""
         if poll is None or poll.result is None:
-            self._holds_until = 0.0
+            self._valid_until = 0.0
             return
         leader, term = poll.result[:2]
-        self._seen = Leadership(leader == poll.node_id, leader or None, poll.node_id, term)
-        self._holds_until = now_ms() + HOLD_MS
+        self._last_state = Leadership(leader == poll.node_id, leader or None, poll.node_id, term)
+        self._valid_until = now_ms() + VALIDITY_MS

@@ -8,10 +8,10 @@ delivered minutes late.
 Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
 blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
 loop (`aio/watch.py`). A wait may return early, so the generator rechecks its state. It may be abandoned at any yield,
-and a new generator then resumes the work. It may also yield an `Inquiry`, whose result the driver sends back.
+and a new generator then resumes the work. It may also yield an `HandshakeDiagnosis`, whose result the driver sends back.
 
 A revision or listing can have 100,000 keys, and the event loop must keep renewing leases while they are processed.
-Every loop over such keys therefore yields after AT_ONCE items.
+Every loop over such keys therefore yields after ITEMS_PER_YIELD items.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ T = TypeVar("T")
 
 SOCKETS_MAX = 16_384
 """Maximum number of sockets per client, including those of its watches."""
-VANISHED_MS = 4_000
+DEAD_PEER_TIMEOUT_MS = 4_000
 """A connection is considered lost when its peer has been unreachable for this long."""
 CONNECT_MAX_MS = 2_000
 """If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
 system would keep trying for minutes, at increasing intervals."""
-NEVER_MS = 2**31 - 1
+NEVER_RECONNECT_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 
-_LOST = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+_LOST_EVENTS = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
 _POLLIN = int(zmq.POLLIN)
 """A plain integer, because operations on pyzmq's flags are slow."""
 
-_numbers = itertools.count()
+_link_ids = itertools.count()
 """Each link has an inproc address for its events."""
 
 _EVENT = struct.Struct("=hi")
@@ -62,7 +62,7 @@ _EVENT = struct.Struct("=hi")
 
 Connect: TypeAlias = Callable[[str], "Link"]
 """Opens a link to an endpoint."""
-Inquiry: TypeAlias = Callable[[], str]
+HandshakeDiagnosis: TypeAlias = Callable[[], str]
 """Diagnoses a failed handshake (`Keyring.refusal`). It may block briefly."""
 
 
@@ -75,15 +75,15 @@ def now_ms() -> float:
     return (time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)) * 1000.0
 
 
-def whole_ms(left: float) -> int:
+def poll_timeout_ms(remaining_ms: float) -> int:
     """A timeout for a poller: never negative, and rounded up so that the poll never ends early."""
-    return max(0, math.ceil(left))
+    return max(0, math.ceil(remaining_ms))
 
 
-BEFORE_A_FORK = "the store was opened before a fork: open a new store in the child process"
+FORKED_MESSAGE = "the store was opened before a fork: open a new store in the child process"
 
 
-class Owner:
+class OwnerProcess:
     """The process that opened a store or handle.
 
     A ZeroMQ socket does not survive a fork, and two processes with one session would receive each other's replies. So
@@ -95,7 +95,7 @@ class Owner:
         self._pid = os.getpid()
 
     @property
-    def forked(self) -> bool:
+    def is_forked(self) -> bool:
         """Whether this process is a child of the owner."""
         return os.getpid() != self._pid
 
@@ -107,8 +107,8 @@ class Owner:
 
     def check_process(self) -> None:
         """Raise Rejected if the store belongs to the parent process."""
-        if self.forked:
-            raise Rejected(BEFORE_A_FORK)
+        if self.is_forked:
+            raise Rejected(FORKED_MESSAGE)
 
 
 def open_context() -> zmq.Context[Any]:
@@ -122,7 +122,7 @@ def open_context() -> zmq.Context[Any]:
     return context
 
 
-def _events(socket: zmq.Socket[bytes]) -> int:
+def _read_events(socket: zmq.Socket[bytes]) -> int:
     """Return the socket's readiness as POLLIN and POLLOUT flags. Reading it also re-arms the socket's descriptor."""
     return int(socket.getsockopt(zmq.EVENTS))
 
@@ -138,14 +138,14 @@ class _Socket(zmq.Socket[bytes]):
     def __init__(self) -> None:
         pass
 
-    def open(self, context: zmq.Context[Any], kind: int) -> None:
+    def open(self, context: zmq.Context[Any], socket_type: int) -> None:
         """Open the socket. Raises Overloaded if the process cannot open another socket."""
         context._add_socket(self)  # noqa: SLF001 -- `Context.destroy` must find the socket
         try:
-            zmq.backend.Socket.__init__(self, context, kind)
+            zmq.backend.Socket.__init__(self, context, socket_type)
         except zmq.ZMQError as error:
             self.close()
-            raise _no_socket(error) from None
+            raise _socket_limit_error(error) from None
 
     def close(self, linger: int | None = None) -> None:
         """Close the socket before the context forgets it, because `term` would wait forever for a forgotten socket."""
@@ -153,28 +153,28 @@ class _Socket(zmq.Socket[bytes]):
         super().close()
 
 
-def dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
+def open_dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
     """Create an unconnected DEALER with the standard client options. Without a key, it is unencrypted.
 
     Raises Overloaded if the process cannot open another socket.
     """
     socket = _Socket()
-    _open_dealer(socket, context, key)
+    _configure_dealer(socket, context, key)
     return socket
 
 
-def _open_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | None) -> None:
+def _configure_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | None) -> None:
     socket.open(context, zmq.DEALER)
     socket.linger = 0
     socket.setsockopt(zmq.IMMEDIATE, 1)
-    enable_keepalive(socket, VANISHED_MS)
+    enable_keepalive(socket, DEAD_PEER_TIMEOUT_MS)
     if key is not None:
         socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = key
 
 
-def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
-    why = getattr(error, "strerror", error)
-    return Overloaded(f"cannot create a socket or thread for a connection: {why} (see `ulimit -n` and `ulimit -u`)")
+def _socket_limit_error(error: zmq.ZMQError | RuntimeError) -> Overloaded:
+    reason = getattr(error, "strerror", error)
+    return Overloaded(f"cannot create a socket or thread for a connection: {reason} (see `ulimit -n` and `ulimit -u`)")
 
 
 class Link:
@@ -189,7 +189,7 @@ class Link:
         self.endpoint = endpoint
         self._keyring = keyring
         self._key = keyring.key_for(endpoint)
-        self._searching = not is_ip_address(endpoint)
+        self._is_resolving = not is_ip_address(endpoint)
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed."""
         self.socket = _Socket()
@@ -205,26 +205,26 @@ class Link:
             raise
 
     def _open(self, context: zmq.Context[Any]) -> None:
-        _open_dealer(self.socket, context, self._key)
-        self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)
+        _configure_dealer(self.socket, context, self._key)
+        self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_RECONNECT_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
         self.monitor.open(context, zmq.PULL)
-        events = f"inproc://link-{next(_numbers)}"
+        monitor_address = f"inproc://link-{next(_link_ids)}"
         try:
-            self.socket.monitor(events, _LOST)
-            self.monitor.connect(events)
+            self.socket.monitor(monitor_address, _LOST_EVENTS)
+            self.monitor.connect(monitor_address)
         except zmq.ZMQError as error:
-            raise _no_socket(error) from None
-        if self._searching:
-            run_shielded(self._start_search, context)
+            raise _socket_limit_error(error) from None
+        if self._is_resolving:
+            run_shielded(self._start_resolving, context)
         else:
             self._connect()
 
-    def _start_search(self, context: zmq.Context[Any]) -> None:
+    def _start_resolving(self, context: zmq.Context[Any]) -> None:
         try:
             resolve_in_background(context, self.endpoint, self.monitor)
         except (zmq.ZMQError, RuntimeError) as error:
-            raise _no_socket(error) from None
+            raise _socket_limit_error(error) from None
         except ValueError as error:
             raise InvalidArgument(f"endpoint {self.endpoint!r}: {error}") from None
 
@@ -237,46 +237,46 @@ class Link:
             raise InvalidArgument(f"endpoint {self.endpoint!r}: {error.strerror}") from None
 
     @property
-    def connected(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether a message can be sent now."""
-        return bool(_events(self.socket) & zmq.POLLOUT)
+        return bool(_read_events(self.socket) & zmq.POLLOUT)
 
     @property
-    def lost(self) -> bool:
+    def is_lost(self) -> bool:
         """Whether the connection was refused or lost, or name resolution failed. Earlier messages remain readable.
 
         The first read of this property after name resolution starts connecting.
         """
-        if self._searching and _events(self.monitor) & zmq.POLLIN:
-            self._searching = False
+        if self._is_resolving and _read_events(self.monitor) & zmq.POLLIN:
+            self._is_resolving = False
             self._address = self.monitor.recv_multipart()[-1].decode()
             if self._address:
                 self._connect()
-        return not self._address or (not self._searching and bool(_events(self.monitor) & zmq.POLLIN))
+        return not self._address or (not self._is_resolving and bool(_read_events(self.monitor) & zmq.POLLIN))
 
-    def inquiry(self) -> Inquiry | None:
+    def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
-        if self._searching or not _events(self.monitor) & _POLLIN:
+        if self._is_resolving or not _read_events(self.monitor) & _POLLIN:
             return None
         event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
         if not event & HANDSHAKE_FAILED:
             return None
         status = value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
-        return partial(self._keyring.refusal, self.endpoint, self._address, self._key, status)
+        return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._key, status)
 
-    def wait_connected(self, until: float) -> bool:
-        """Block until the connection is established, refused or lost, or until `until`. Returns `connected`."""
+    def wait_connected(self, deadline: float) -> bool:
+        """Block until the connection is established, refused or lost, or until `deadline`. Returns `connected`."""
         poller = new_poller()
         poller.register(self.socket, zmq.POLLOUT)
         poller.register(self.monitor, zmq.POLLIN)
-        while not (self.connected or self.lost) and now_ms() < until:
-            poller.poll(whole_ms(until - now_ms()))
-        return self.connected
+        while not (self.is_connected or self.is_lost) and now_ms() < deadline:
+            poller.poll(poll_timeout_ms(deadline - now_ms()))
+        return self.is_connected
 
-    def ready(self, flags: int) -> bool:
+    def is_ready(self, flags: int) -> bool:
         """Whether a wait for `flags` is over. Reads the state of both sockets, which re-arms both descriptors."""
-        lost = self.lost
-        return bool(_events(self.socket) & flags) or lost
+        is_lost = self.is_lost
+        return bool(_read_events(self.socket) & flags) or is_lost
 
     def descriptors(self) -> tuple[int, ...]:
         """The descriptors for an event loop.
@@ -302,7 +302,7 @@ class Link:
 
         This avoids `zmq.Again`, because pyzmq for Python 3.12 and later discards an interrupt while it raises an error.
         """
-        if not is_readable and not _events(self.socket) & _POLLIN:
+        if not is_readable and not _read_events(self.socket) & _POLLIN:
             return None
         try:
             return self.socket.recv(zmq.NOBLOCK)
@@ -339,29 +339,29 @@ class Connector:
 class Wait(NamedTuple):
     """Wait until a time, or until the link is lost or its socket is ready for `flags`."""
 
-    until: float
+    deadline: float
     link: Link | None = None
     flags: int = zmq.POLLIN
 
 
-PAUSE = Wait(0.0)
+YIELD_TO_LOOP = Wait(0.0)
 """A wait that only yields to the other tasks of the event loop."""
-AT_ONCE = 500
+ITEMS_PER_YIELD = 500
 """Events or records to process before yielding to other tasks. A batch takes a few milliseconds."""
 
-MOMENT_S = 0.000_01
+GIL_HANDOFF_S = 0.000_01
 
 
 @types.coroutine
-def turn() -> Generator[None, None, None]:
+def yield_control() -> Generator[None, None, None]:
     """Yield to the other tasks of the event loop, and to other threads.
 
     A thread that waits for the GIL requests it after 5 ms. The event loop releases the GIL more often, but reacquires
     it before the other thread wakes up, which restarts that thread's wait. A short sleep lets the other thread acquire
     it.
     """
-    sleep(MOMENT_S)
+    sleep(GIL_HANDOFF_S)
     yield
 
 
-Steps: TypeAlias = Generator[Wait | Inquiry, Any, T]
+Steps: TypeAlias = Generator[Wait | HandshakeDiagnosis, Any, T]

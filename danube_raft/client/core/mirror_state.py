@@ -40,20 +40,20 @@ from weakref import ref
 from sortedcontainers import SortedList
 
 from danube_raft.client.core.claim_lock import ClaimLock
-from danube_raft.client.core.link import AT_ONCE, BEFORE_A_FORK, turn
+from danube_raft.client.core.link import FORKED_MESSAGE, ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
 from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.permissions import children_prefix
 
 
-class Contents:
+class MirrorContents:
     """The records below a prefix, as of `revision`."""
 
-    def __init__(self, prefix: str | bytes, max_bytes: int, reports: bool = True) -> None:
+    def __init__(self, prefix: str | bytes, max_bytes: int, builds_events: bool = True) -> None:
         self.prefix = prefix
         self.max_bytes = max_bytes
-        self.reports = reports
+        self.builds_events = builds_events
         """Whether `replace` and `apply` build events. If false, they return an empty list."""
         self.records: dict[str | bytes, Record | None] = {}
         """The records by key. None marks a key that the revision being applied deletes."""
@@ -67,76 +67,76 @@ class Contents:
         """Approximate memory usage of the records."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
-        _ALL.add(ref(self, _ALL.discard))
+        _LIVE_CONTENTS.add(ref(self, _LIVE_CONTENTS.discard))
 
     async def replace(self, records: Sequence[Record], revision: int) -> list[Event]:
         """Replace the contents with a new listing, and return the differences as events."""
-        listed: set[str] = set()
-        changed: list[Record] = []
-        gone: list[Record] = []
-        for number, record in enumerate(records, 1):
-            listed.add(record.key)
+        listed_keys: set[str] = set()
+        changed_records: list[Record] = []
+        tombstones: list[Record] = []
+        for count, record in enumerate(records, 1):
+            listed_keys.add(record.key)
             if self.records.get(record.key) != record:
-                changed.append(record)
-            if number % AT_ONCE == 0:
-                await turn()
-        for number, key in enumerate(self.keys, 1):
-            old = self.records.get(key)
-            if old is not None and key not in listed:
-                gone.append(replace(old, raw=None, mod_revision=revision, lease=0))
-            if number % AT_ONCE == 0:
-                await turn()
-        return await self.apply(chain(gone, changed), revision)
+                changed_records.append(record)
+            if count % ITEMS_PER_YIELD == 0:
+                await yield_control()
+        for count, key in enumerate(self.keys, 1):
+            old_record = self.records.get(key)
+            if old_record is not None and key not in listed_keys:
+                tombstones.append(replace(old_record, raw=None, mod_revision=revision, lease=0))
+            if count % ITEMS_PER_YIELD == 0:
+                await yield_control()
+        return await self.apply(chain(tombstones, changed_records), revision)
 
-    async def apply(self, changed: Iterable[Record], revision: int) -> list[Event]:
+    async def apply(self, changed_records: Iterable[Record], revision: int) -> list[Event]:
         """Apply all changes up to a revision. A record without a value is a delete. Raises RequestTooLarge.
 
         Returns the changes with the records that they replace.
         """
         changes: dict[str | bytes, Record | None] = {}
         events: list[Event] = []
-        new: list[str] = []
-        gone: list[str] = []
+        added_keys: list[str] = []
+        deleted_keys: list[str] = []
         size = self.size_bytes
-        for number, record in enumerate(changed, 1):
+        for count, record in enumerate(changed_records, 1):
             key, raw = record.key, record.raw
-            before = self.records.get(key)
-            if before is not None:
-                size -= before.memory_bytes
+            previous = self.records.get(key)
+            if previous is not None:
+                size -= previous.memory_bytes
             if raw is not None:
                 changes[key] = record
                 size += record.memory_bytes
-                if before is None:
-                    new.append(key)
+                if previous is None:
+                    added_keys.append(key)
             else:
                 changes[key] = None
-                if before is not None:
-                    gone.append(key)
-            if self.reports:
-                events.append(Event(DELETE if raw is None else PUT, record, before))
-            if number % AT_ONCE == 0:
-                await turn()
+                if previous is not None:
+                    deleted_keys.append(key)
+            if self.builds_events:
+                events.append(Event(DELETE if raw is None else PUT, record, previous))
+            if count % ITEMS_PER_YIELD == 0:
+                await yield_control()
         if size > self.max_bytes:
-            raise too_large(self.prefix, self.max_bytes)
+            raise memory_limit_error(self.prefix, self.max_bytes)
 
         def commit() -> None:
             if self.error is None:
                 self.records.update(changes)
-                self.count += len(new) - len(gone)
+                self.count += len(added_keys) - len(deleted_keys)
                 self.size_bytes, self.revision = size, revision
 
-        async for some in _in_parts(new):
-            await self._change(partial(self._add_keys, some))
-        await self._change(commit)
+        async for batch in _iter_batches(added_keys):
+            await self._run_locked(partial(self._add_keys, batch))
+        await self._run_locked(commit)
         if self.error is not None:
             return []
-        async for some in _in_parts(gone):
-            await self._change(partial(self._remove_keys, some))
+        async for batch in _iter_batches(deleted_keys):
+            await self._run_locked(partial(self._remove_keys, batch))
         return events
 
-    async def _change(self, change: Callable[[], None]) -> None:
-        while not self.lock.try_run(change, 0):
-            await turn()
+    async def _run_locked(self, update: Callable[[], None]) -> None:
+        while not self.lock.try_run(update, 0):
+            await yield_control()
 
     def _add_keys(self, keys: list[str]) -> None:
         self.keys.update(keys)
@@ -146,42 +146,42 @@ class Contents:
             self.records.pop(key, None)
             self.keys.discard(key)
 
-    def end(self, error: DanubeRaftError) -> None:
+    def fail(self, error: DanubeRaftError) -> None:
         """Drop the contents. Every later read raises this error."""
         self.error = self.error or error
         # A reader may still be using the old containers. It checks for the error afterwards.
         self.records, self.keys = {}, SortedList()
 
-    def leave_to_parent(self) -> None:
+    def detach_after_fork(self) -> None:
         """Stop the mirror in a newly forked process. Another thread of the parent process may have held the lock."""
         self.lock = ClaimLock()
-        self.error = Rejected(BEFORE_A_FORK)
+        self.error = Rejected(FORKED_MESSAGE)
         # Keep the records, because freeing them would copy all the pages shared with the parent process.
         self._inherited = (self.records, self.keys)
         self.records, self.keys = {}, SortedList()
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise the error that stopped the mirror, if any."""
         if self.error is not None:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
 
-async def _in_parts(keys: list[str]) -> AsyncIterator[list[str]]:
+async def _iter_batches(keys: list[str]) -> AsyncIterator[list[str]]:
     """Yield the keys in batches, and let other tasks run between batches."""
-    for begin in range(0, len(keys), AT_ONCE):
-        if begin:
-            await turn()
-        yield keys[begin : begin + AT_ONCE]
+    for offset in range(0, len(keys), ITEMS_PER_YIELD):
+        if offset:
+            await yield_control()
+        yield keys[offset : offset + ITEMS_PER_YIELD]
 
 
-_ALL: set[ref[Contents]] = set()
+_LIVE_CONTENTS: set[ref[MirrorContents]] = set()
 """Not a WeakSet, whose callback is Python code in which an interrupt would be lost."""
 
 
 def _after_fork() -> None:
-    for reference in list(_ALL):
+    for reference in list(_LIVE_CONTENTS):
         if (contents := reference()) is not None:
-            contents.leave_to_parent()
+            contents.detach_after_fork()
 
 
 # Windows cannot fork.
@@ -189,29 +189,29 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)
 
 
-def too_large(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
+def memory_limit_error(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
     """Return the error for records that exceed the memory limit."""
     return RequestTooLarge(
         f"the records under {prefix!r} need more than {max_bytes} bytes of memory: use a longer prefix or a higher max_bytes"
     )
 
 
-class Mirrored(Mapping[str, Record]):
+class MirrorMapping(Mapping[str, Record]):
     """The read interface of both mirror classes: a read-only mapping in key order."""
 
-    def __init__(self, contents: Contents) -> None:
+    def __init__(self, contents: MirrorContents) -> None:
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
         record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
-            self._contents.check()
+            self._contents.raise_if_failed()
             raise KeyError(key)
         return record
 
     def __len__(self) -> int:
         count = self._contents.lock.run(lambda: self._contents.count)
-        self._contents.check()
+        self._contents.raise_if_failed()
         return count
 
     def __iter__(self) -> Iterator[str]:
@@ -231,16 +231,16 @@ class Mirrored(Mapping[str, Record]):
         contents = self._contents
 
         def snapshot() -> tuple[list[str], Mapping[Any, Record | None]]:
-            contents.check()
+            contents.raise_if_failed()
             if has_prefix(contents.prefix, prefix):
                 return list(contents.keys), contents.records.copy()
             keys = list(takewhile(lambda key: has_prefix(key, prefix), contents.keys.irange(prefix)))
             return keys, dict(zip(keys, map(contents.records.get, keys), strict=True))
 
-        ordered, records = contents.lock.run(snapshot)
-        contents.check()
+        sorted_keys, records = contents.lock.run(snapshot)
+        contents.raise_if_failed()
         # Finish a large copy outside the lock, because the lock blocks updates.
-        return {key: record for key in ordered if (record := records.get(key)) is not None}
+        return {key: record for key in sorted_keys if (record := records.get(key)) is not None}
 
     def children(self, path: str | bytes | None = None) -> list[str]:
         """Return the keys under `path`, like the client's `get_children`. `path` defaults to the mirror's prefix."""

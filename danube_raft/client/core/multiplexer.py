@@ -29,30 +29,30 @@ RECEIVES_MAX = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
 
-class Flight:
+class PendingCall:
     """One call in flight.
 
-    `landed` is called once, when the call has a result or `error` is set, unless the flight is cancelled.
+    `on_done` is called once, when the call has a result or `error` is set, unless the flight is cancelled.
     """
 
-    __slots__ = ("call", "due", "endpoint", "error", "ids", "landed", "number", "parked", "queue", "timer")
+    __slots__ = ("call", "due_at", "endpoint", "error", "request_ids", "is_parked", "call_id", "on_done", "queue", "timer_at")
 
-    def __init__(self, call: Call, landed: Callable[[Flight], object]) -> None:
+    def __init__(self, call: Call, on_done: Callable[[PendingCall], object]) -> None:
         self.call = call
-        self.landed = landed
+        self.on_done = on_done
         self.error: DanubeRaftError | None = None
-        self.number = 0
-        self.ids: list[int] = []
+        self.call_id = 0
+        self.request_ids: list[int] = []
         """The request ids of all attempts."""
         self.endpoint = ""
         """The endpoint of the last attempt."""
-        self.queue: dict[Flight, bytes] | None = None
+        self.queue: dict[PendingCall, bytes] | None = None
         """The queue in which that attempt waits to be sent."""
-        self.parked = False
+        self.is_parked = False
         """Whether the connection was lost, and the owner has yet to report the cause."""
-        self.due = math.inf
+        self.due_at = math.inf
         """When the call needs attention if no reply arrives."""
-        self.timer = math.inf
+        self.timer_at = math.inf
         """The time of its valid entry in the heap: timer ≤ due."""
 
 
@@ -63,53 +63,53 @@ class Multiplexer:
     """
 
     def __init__(self, prepare: Callable[[str], object]) -> None:
-        self.flights: dict[int, Flight] = {}
+        self.pending_calls: dict[int, PendingCall] = {}
         """By number, in starting order. The simulator needs a deterministic order."""
-        self.queues: dict[str, dict[Flight, bytes]] = {}
+        self.queues: dict[str, dict[PendingCall, bytes]] = {}
         """By endpoint: the requests that wait to be sent."""
         self._prepare = prepare
-        self._by_request: dict[int, Flight] = {}
+        self._by_request_id: dict[int, PendingCall] = {}
         self._timers: list[tuple[float, int]] = []
         """A heap of (time, flight number). Obsolete entries stay until they reach the top."""
-        self._numbers = itertools.count(1)
+        self._call_ids = itertools.count(1)
 
-    def start(self, flight: Flight, now: float) -> None:
+    def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
-        flight.number = next(self._numbers)
-        self.flights[flight.number] = flight
-        self._advance(flight, now)
+        pending.call_id = next(self._call_ids)
+        self.pending_calls[pending.call_id] = pending
+        self._advance(pending, now)
 
-    def cancel(self, flight: Flight) -> None:
+    def cancel(self, pending: PendingCall) -> None:
         """Forget a flight, unless it has landed. A queued request is not sent, and a late reply is dropped."""
-        if self.flights.pop(flight.number, None) is not None:
-            self._withdraw(flight)
-            for request_id in flight.ids:
-                del self._by_request[request_id]
+        if self.pending_calls.pop(pending.call_id, None) is not None:
+            self._dequeue(pending)
+            for request_id in pending.request_ids:
+                del self._by_request_id[request_id]
 
     def abort(self, message: str) -> None:
         """Fail all flights: as Uncertain if a write may be applied, otherwise as Rejected."""
-        for flight in list(self.flights.values()):
-            self._land(flight, flight.call.unable(Rejected(message)))
+        for pending in list(self.pending_calls.values()):
+            self._complete(pending, pending.call.classify_local_error(Rejected(message)))
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
         queue = self.queues.get(link.endpoint)
-        while queue and link.connected:
-            frame: dict[Flight, bytes] = {}
+        while queue and link.is_connected:
+            frame: dict[PendingCall, bytes] = {}
             size = 0
-            for flight, body in queue.items():
+            for pending, body in queue.items():
                 size += len(body)
                 if frame and (size > FRAME_BYTES_MAX or len(frame) == FRAME_REQUESTS_MAX):
                     break
-                frame[flight] = body
+                frame[pending] = body
             if not link.send(b"".join(frame.values())):
                 return
             now = now_ms()
-            for flight in frame:
-                del queue[flight]
-                flight.queue = None
-                flight.call.sent(now)
-                self._schedule(flight, flight.call.wait_until)
+            for pending in frame:
+                del queue[pending]
+                pending.queue = None
+                pending.call.on_sent(now)
+                self._schedule(pending, pending.call.wait_until)
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
@@ -124,107 +124,109 @@ class Multiplexer:
                 continue
         return False
 
-    def park(self, endpoint: str) -> list[Flight]:
+    def park(self, endpoint: str) -> list[PendingCall]:
         """Suspend the flights at an endpoint whose connection was refused or lost. Pass them to `resume`."""
-        parked = [each for each in self.flights.values() if each.endpoint == endpoint and not each.parked]
-        for flight in parked:
-            self._withdraw(flight)
-            flight.parked = True
-        return parked
+        parked_calls = [
+            pending for pending in self.pending_calls.values() if pending.endpoint == endpoint and not pending.is_parked
+        ]
+        for pending in parked_calls:
+            self._dequeue(pending)
+            pending.is_parked = True
+        return parked_calls
 
-    def resume(self, parked: list[Flight], refusal: str = "") -> None:
-        """Move flights on to their next attempt. `refusal`: why the handshake failed, if it did."""
+    def resume(self, parked_calls: list[PendingCall], auth_failure: str = "") -> None:
+        """Move flights on to their next attempt. `auth_failure`: why the handshake failed, if it did."""
         now = now_ms()
-        for flight in parked:
-            flight.parked = False
-            if flight.number in self.flights:
-                self._unreachable(flight, now, refusal)
+        for pending in parked_calls:
+            pending.is_parked = False
+            if pending.call_id in self.pending_calls:
+                self._on_unreachable(pending, now, auth_failure)
 
     @property
     def wake_at(self) -> float:
         """When to call `expire`; infinite if there is no timer."""
         timers = self._timers
-        while timers and timers[0][1] not in self.flights:
+        while timers and timers[0][1] not in self.pending_calls:
             heappop(timers)
         return timers[0][0] if timers else math.inf
 
     def expire(self, now: float) -> None:
         """Retry or fail the calls that are due."""
-        due = []
+        due_calls = []
         while self._timers and self._timers[0][0] <= now:
-            timer, number = heappop(self._timers)
-            flight = self.flights.get(number)
-            if flight is not None and flight.timer == timer:
-                flight.timer = math.inf
-                if not flight.parked:
-                    due.append(flight)
-        for flight in due:
-            if flight.due > now:
-                self._schedule(flight, flight.due)
-            elif flight.queue is not None:
-                self._withdraw(flight)
-                self._unreachable(flight, now, "")
+            timer_at, call_id = heappop(self._timers)
+            pending = self.pending_calls.get(call_id)
+            if pending is not None and pending.timer_at == timer_at:
+                pending.timer_at = math.inf
+                if not pending.is_parked:
+                    due_calls.append(pending)
+        for pending in due_calls:
+            if pending.due_at > now:
+                self._schedule(pending, pending.due_at)
+            elif pending.queue is not None:
+                self._dequeue(pending)
+                self._on_unreachable(pending, now, "")
             else:
-                self._advance(flight, now)
+                self._advance(pending, now)
 
     def _deliver(self, body: bytes, now: float) -> None:
         for reply in unpack_replies(body):
-            flight = self._by_request.get(reply[R_REQUEST_ID])
-            if flight is None:
+            pending = self._by_request_id.get(reply[R_REQUEST_ID])
+            if pending is None:
                 continue
             try:
-                flight.call.receive(reply, now)
+                pending.call.receive(reply, now)
             except DanubeRaftError as error:
-                self._land(flight, error)
+                self._complete(pending, error)
                 continue
-            if flight.call.result is not None:
-                self._land(flight, None)
-            elif flight.queue is None and not flight.parked:
-                self._advance(flight, now)
+            if pending.call.result is not None:
+                self._complete(pending, None)
+            elif pending.queue is None and not pending.is_parked:
+                self._advance(pending, now)
 
-    def _advance(self, flight: Flight, now: float) -> None:
-        call = flight.call
+    def _advance(self, pending: PendingCall, now: float) -> None:
+        call = pending.call
         try:
-            attempt = call.next(now)
+            attempt = call.next_attempt(now)
         except DanubeRaftError as error:
-            self._land(flight, error)
+            self._complete(pending, error)
             return
         if attempt is None:
-            self._schedule(flight, call.wait_until)
+            self._schedule(pending, call.wait_until)
             return
-        endpoint, body, connect_until, request_id = attempt
+        endpoint, body, connect_deadline, request_id = attempt
         try:
             self._prepare(endpoint)
         except Rejected as error:
-            self._land(flight, call.unable(error))
+            self._complete(pending, call.classify_local_error(error))
             return
-        flight.endpoint = endpoint
-        self._by_request[request_id] = flight
-        flight.ids.append(request_id)
-        flight.queue = self.queues.setdefault(endpoint, {})
-        flight.queue[flight] = body
-        self._schedule(flight, connect_until)
+        pending.endpoint = endpoint
+        self._by_request_id[request_id] = pending
+        pending.request_ids.append(request_id)
+        pending.queue = self.queues.setdefault(endpoint, {})
+        pending.queue[pending] = body
+        self._schedule(pending, connect_deadline)
 
-    def _unreachable(self, flight: Flight, now: float, refusal: str) -> None:
+    def _on_unreachable(self, pending: PendingCall, now: float, auth_failure: str) -> None:
         try:
-            flight.call.unreachable(flight.endpoint, now, refusal)
+            pending.call.on_unreachable(pending.endpoint, now, auth_failure)
         except DanubeRaftError as error:
-            self._land(flight, error)
+            self._complete(pending, error)
         else:
-            self._advance(flight, now)
+            self._advance(pending, now)
 
-    def _schedule(self, flight: Flight, due: float) -> None:
-        flight.due = due
-        if due < flight.timer:
-            flight.timer = due
-            heappush(self._timers, (due, flight.number))
+    def _schedule(self, pending: PendingCall, due_at: float) -> None:
+        pending.due_at = due_at
+        if due_at < pending.timer_at:
+            pending.timer_at = due_at
+            heappush(self._timers, (due_at, pending.call_id))
 
-    def _withdraw(self, flight: Flight) -> None:
-        if flight.queue is not None:
-            flight.queue.pop(flight, None)
-            flight.queue = None
+    def _dequeue(self, pending: PendingCall) -> None:
+        if pending.queue is not None:
+            pending.queue.pop(pending, None)
+            pending.queue = None
 
-    def _land(self, flight: Flight, error: DanubeRaftError | None) -> None:
-        self.cancel(flight)
-        flight.error = error
-        flight.landed(flight)
+    def _complete(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
+        self.cancel(pending)
+        pending.error = error
+        pending.on_done(pending)

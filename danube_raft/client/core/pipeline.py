@@ -21,12 +21,12 @@ from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from danube_raft.client.core import comparison, operation
-from danube_raft.client.core.call import RETRYABLE, TOO_FAR_AHEAD, Call
+from danube_raft.client.core.call import RETRYABLE_ERRORS, SERIAL_WINDOW_FULL, Call
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.multiplexer import Flight, Multiplexer
-from danube_raft.client.core.operation import Request, size_of
+from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.core.operation import Request, estimate_size
 from danube_raft.client.record import MetaOptions
 from danube_raft.client.value import Codec
 from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
@@ -35,16 +35,16 @@ from danube_raft.wire.client import needs_serial
 BATCH_ITEMS = 10_000
 BATCH_BYTES = 16 << 20
 """Limits of the input that is read ahead. The byte limit also applies to the results that wait to be reported."""
-WINDOW_FIRST = 64
+WINDOW_MIN = 64
 WINDOW_REQUESTS = 2_048
 WINDOW_BYTES = 4 << 20
 """Limits of what is in flight. The window leaves half of the session's serials to other writers."""
-SLOW_MS = 400
-"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_FIRST. Otherwise requests
+SLOW_RESPONSE_MS = 400
+"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_MIN. Otherwise requests
 would queue in a slow cluster until they are retried, which adds to its load."""
-STARTS_MAX = 256
+STARTS_PER_ADVANCE = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
-FORGETTING = 0.99
+SIZE_DECAY = 0.99
 """With each response, the expected size of responses shrinks by this factor, unless the response is larger."""
 
 
@@ -58,7 +58,7 @@ class Job:
         "has_succeeded",
         "item",
         "key",
-        "plan",
+        "sequence",
         "request",
         "result",
         "size",
@@ -71,7 +71,7 @@ class Job:
         self.item = item
         self.key: bytes | None = None
         """Jobs with the same key run sequentially."""
-        self.plan: RequestSequence[Any] | None = None
+        self.sequence: RequestSequence[Any] | None = None
         """The source of further requests."""
         self.deadline = 0.0
         self.size = 0
@@ -86,25 +86,25 @@ class Job:
         self.error: DanubeRaftError | None = None
         try:
             prepare(self)
-            self.size = size_of(self.request.args)
+            self.size = estimate_size(self.request.args)
         except DanubeRaftError as error:
             self.error = error
 
-    def proceed(self, call: Call, error: DanubeRaftError | None) -> bool:
+    def handle_outcome(self, call: Call, error: DanubeRaftError | None) -> bool:
         """Process the outcome of the request. Returns whether there is another request. Raises the error of the job."""
         try:
-            if self.plan is not None and isinstance(error, Compacted):
-                self.request = self.plan.throw(error)
+            if self.sequence is not None and isinstance(error, Compacted):
+                self.request = self.sequence.throw(error)
                 return True
             if error is not None:
                 raise error
             assert call.result is not None
-            self.result = self.request.read(call.result)
-            if self.plan is None:
+            self.result = self.request.decode(call.result)
+            if self.sequence is None:
                 return False
-            self.request = self.plan.send((self.result, call.revision))
-        except StopIteration as end:
-            self.result = end.value
+            self.request = self.sequence.send((self.result, call.revision))
+        except StopIteration as stop:
+            self.result = stop.value
             return False
         return True
 
@@ -128,17 +128,17 @@ def prepare_get(codec: Codec, revision: int | None, job: Job) -> None:
 
 def prepare_txn(codec: Codec, job: Job) -> None:
     """Prepare a job whose item is a transaction."""
-    job.plan = comparison.transact(codec, job.item)
-    job.request = next(job.plan)
+    job.sequence = comparison.transact(codec, job.item)
+    job.request = next(job.sequence)
 
 
 class SerialPermits(Protocol):
     """The permits for the serials of a session (see `ClientSession`)."""
 
-    def try_take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Take a permit if one is free."""
 
-    def give(self, number: int = 1) -> None:
+    def release(self, count: int = 1) -> None:
         """Return permits."""
 
 
@@ -163,7 +163,7 @@ class Pipeline(Generic[P]):
         self.permits = permits
         self.claim: Claim | None = None
         """Owns the serials while a thread drives the pipeline."""
-        self.waiting: deque[Job] = deque()
+        self.queued_jobs: deque[Job] = deque()
         """The jobs of the batch that have not started."""
         self.is_starved = False
         """Whether the next write lacks a permit, and no flight of this pipeline can free one."""
@@ -176,128 +176,131 @@ class Pipeline(Generic[P]):
         self._new_call = new_call
         self._stops_at_error = stops_at_error
         self._can_start = False
-        self._started: list[Job] = []
-        self._continuing: deque[Job] = deque()
+        self._started_jobs: list[Job] = []
+        self._continuing_jobs: deque[Job] = deque()
         """Started jobs whose next request waits for the window."""
-        self._flying: dict[Flight, Job] = {}
-        self._landed: list[Flight] = []
-        self._window = WINDOW_FIRST
+        self._in_flight: dict[PendingCall, Job] = {}
+        self._completed: list[PendingCall] = []
+        self._window = WINDOW_MIN
         self._request_bytes = self._result_bytes = 0
         self._expected_bytes = 0.0
 
     @property
     def is_running(self) -> bool:
         """Whether there is work to do before the results are reported."""
-        return bool(self._flying or self._next())
+        return bool(self._in_flight or self._next_queue())
 
     @property
     def must_wait(self) -> bool:
         """Whether `advance` has nothing to do until a flight lands."""
-        return bool(self._flying) and not self._landed and not self._can_start
+        return bool(self._in_flight) and not self._completed and not self._can_start
 
     @property
     def has_started(self) -> bool:
-        """Whether any job has started since `take_finished`."""
-        return bool(self._started)
+        """Whether any job has started since `pop_finished`."""
+        return bool(self._started_jobs)
 
-    def take_finished(self) -> list[Job]:
+    def pop_finished(self) -> list[Job]:
         """Remove and return the finished jobs, in input order."""
-        assert not self._flying
-        finished, self._started, self._result_bytes = self._started, [], 0
+        assert not self._in_flight
+        finished, self._started_jobs, self._result_bytes = self._started_jobs, [], 0
         return finished
 
     def advance(self, multiplexer: Multiplexer) -> None:
         """Process the flights that have landed, and refill the window."""
         now = now_ms()
-        self._collect(now)
+        self._process_completed(now)
         self.is_starved = self._can_start = False
-        for _ in range(STARTS_MAX):
-            queue = self._next()
+        for _ in range(STARTS_PER_ADVANCE):
+            queue = self._next_queue()
             if not queue or self._is_full():
                 return
             job = queue[0]
-            if job.error is None and needs_serial(job.request.op) and not self.permits.try_take():
-                self.is_starved = not self._flying
+            if job.error is None and needs_serial(job.request.op) and not self.permits.try_acquire():
+                self.is_starved = not self._in_flight
                 return
             self._start(multiplexer, self._pop(queue), now)
         self._can_start = True
 
-    def waited(self, multiplexer: Multiplexer, has_permit: bool) -> None:
+    def resume_after_wait(self, multiplexer: Multiplexer, has_permit: bool) -> None:
         """Continue after `is_starved`: start the next write with the driver's permit, or fail it."""
-        job = self._pop(self._next())
+        job = self._pop(self._next_queue())
         if has_permit:
             self._start(multiplexer, job, now_ms())
         else:
-            self._fail(job, Overloaded(TOO_FAR_AHEAD))
+            self._fail(job, Overloaded(SERIAL_WINDOW_FULL))
 
     def cancel(self, multiplexer: Multiplexer) -> None:
         """Abandon the requests in flight, and release their serials."""
-        while self._flying:
-            flight, _ = self._flying.popitem()
-            self.permits.give(flight.call.close())
-            multiplexer.cancel(flight)
+        while self._in_flight:
+            pending, _ = self._in_flight.popitem()
+            self.permits.release(pending.call.close())
+            multiplexer.cancel(pending)
 
-    def _next(self) -> deque[Job]:
+    def _next_queue(self) -> deque[Job]:
         """The queue from which the next request starts."""
-        if self._continuing or self.has_stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
-            return self._continuing
-        return self.waiting
+        if self._continuing_jobs or self.has_stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
+            return self._continuing_jobs
+        return self.queued_jobs
 
     def _pop(self, queue: deque[Job]) -> Job:
         job = queue.popleft()
-        if queue is self.waiting:
+        if queue is self.queued_jobs:
             job.has_started = True
-            self._started.append(job)
+            self._started_jobs.append(job)
         return job
 
     def _is_full(self) -> bool:
-        flying = len(self._flying)
-        return flying >= self._window or self._request_bytes + flying * self._expected_bytes >= WINDOW_BYTES
+        in_flight_count = len(self._in_flight)
+        return (
+            in_flight_count >= self._window
+            or self._request_bytes + in_flight_count * self._expected_bytes >= WINDOW_BYTES
+        )
 
     def _start(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
         if job.error is not None:
             self._fail(job, job.error)
             return
         job.deadline = job.deadline or now + self.timeout_ms
-        left_ms = round(job.deadline - now)
+        remaining_ms = round(job.deadline - now)
         try:
-            if left_ms < 1:
-                raise comparison.contended(self.timeout_ms)
-            flight = Flight(self._new_call(job.request, now, left_ms), self._land)
+            if remaining_ms < 1:
+                raise comparison.contention_error(self.timeout_ms)
+            pending = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
         except DanubeRaftError as error:
-            self.permits.give(needs_serial(job.request.op))
+            self.permits.release(needs_serial(job.request.op))
             self._fail(job, error)
             return
-        self._flying[flight] = job
+        self._in_flight[pending] = job
         self._request_bytes += job.size
-        multiplexer.start(flight, now)
+        multiplexer.start(pending, now)
 
-    def _land(self, flight: Flight) -> None:
-        if not self._landed:
+    def _on_call_done(self, pending: PendingCall) -> None:
+        if not self._completed:
             self.wake()
-        self._landed.append(flight)
+        self._completed.append(pending)
 
-    def _collect(self, now: float) -> None:
-        landed, self._landed = self._landed, []
-        slow_before = now - min(SLOW_MS, self.timeout_ms / 4)
-        for flight in landed:
-            job, call = self._flying.pop(flight), flight.call
-            self.permits.give(call.close())
+    def _process_completed(self, now: float) -> None:
+        completed, self._completed = self._completed, []
+        slow_if_started_before = now - min(SLOW_RESPONSE_MS, self.timeout_ms / 4)
+        for pending in completed:
+            job, call = self._in_flight.pop(pending), pending.call
+            self.permits.release(call.close())
             self._request_bytes -= job.size
-            self._window += -1 if job.deadline - self.timeout_ms < slow_before else 1
-            size = size_of(call.result or ())
+            self._window += -1 if job.deadline - self.timeout_ms < slow_if_started_before else 1
+            size = estimate_size(call.result or ())
             self._result_bytes += size
-            self._expected_bytes = max(size, self._expected_bytes * FORGETTING)
+            self._expected_bytes = max(size, self._expected_bytes * SIZE_DECAY)
             try:
-                if job.proceed(call, flight.error):
-                    self._continuing.append(job)
+                if job.handle_outcome(call, pending.error):
+                    self._continuing_jobs.append(job)
                 else:
                     job.has_succeeded = True
             except DanubeRaftError as error:
                 self._fail(job, error)
-        self._window = min(max(self._window, WINDOW_FIRST), WINDOW_REQUESTS)
+        self._window = min(max(self._window, WINDOW_MIN), WINDOW_REQUESTS)
 
     def _fail(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
         self.has_stopped = self._stops_at_error
-        self.has_timed_out |= isinstance(error, (*RETRYABLE, NoConnection))
+        self.has_timed_out |= isinstance(error, (*RETRYABLE_ERRORS, NoConnection))

@@ -9,7 +9,7 @@ from danube_raft.client.core.claim import Claim, new_atomic_section
 from danube_raft.wire import limits
 
 
-class Seen:
+class RevisionTracker:
     """The cluster that a client uses, and the newest revision that it has seen there.
 
     Thread-safe and signal-safe.
@@ -25,25 +25,25 @@ class Seen:
         token = self.token
         if token is not None and (token[0] != cluster_id or token[1] >= revision):
             return
-        newer = (cluster_id, revision)
+        new_token = (cluster_id, revision)
         with self._atomic:
             token = self.token
             if token is None or (token[0] == cluster_id and token[1] < revision):
-                self.token = newer
+                self.token = new_token
 
-    def use(self, cluster_id: int) -> None:
+    def select_cluster(self, cluster_id: int) -> None:
         """Select a cluster. Switching to a different cluster resets the revision."""
-        begun = (cluster_id, 0)
+        initial_token = (cluster_id, 0)
         with self._atomic:
             token = self.token
             if token is None or token[0] != cluster_id:
-                self.token = begun
+                self.token = initial_token
 
 
 class ClientSession:
     """The client ID, write serials and newest seen revision that all requests of a client share.
 
-    Thread-safe and signal-safe, like `Seen`. The *low-water mark* is the lowest serial in flight. Nodes discard the
+    Thread-safe and signal-safe, like `RevisionTracker`. The *low-water mark* is the lowest serial in flight. Nodes discard the
     results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS` write
     permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
     otherwise frees the permits of all writes that the low-water mark passes.
@@ -54,10 +54,10 @@ class ClientSession:
     """
 
     def __init__(
-        self, client_id: int | None = None, source: random.Random | None = None, seen: Seen | None = None
+        self, client_id: int | None = None, rng: random.Random | None = None, revisions: RevisionTracker | None = None
     ) -> None:
-        self.seen = Seen() if seen is None else seen
-        self.random = random.SystemRandom() if source is None else source
+        self.revisions = RevisionTracker() if revisions is None else revisions
+        self.random = random.SystemRandom() if rng is None else rng
         """Source of the client id and of the jitter of pauses."""
         self.client_id = self.random.randrange(1, limits.MAX_INTEGER) if client_id is None else client_id
         self.low_water = 1
@@ -74,7 +74,7 @@ class ClientSession:
     @property
     def token(self) -> tuple[int, int] | None:
         """(cluster id, newest revision seen)"""
-        return self.seen.token
+        return self.revisions.token
 
     @property
     def cluster_id(self) -> int:
@@ -83,19 +83,19 @@ class ClientSession:
         return 0 if token is None else token[0]
 
     def observe(self, cluster_id: int, revision: int) -> None:
-        """See `Seen`."""
-        self.seen.observe(cluster_id, revision)
+        """See `RevisionTracker`."""
+        self.revisions.observe(cluster_id, revision)
 
-    def use(self, cluster_id: int) -> None:
-        """See `Seen`."""
-        self.seen.use(cluster_id)
+    def select_cluster(self, cluster_id: int) -> None:
+        """See `RevisionTracker`."""
+        self.revisions.select_cluster(cluster_id)
 
-    def request_id(self) -> int:
+    def next_request_id(self) -> int:
         """A number that no other attempt of this session has."""
         return next(self._request_ids)
 
     @property
-    def may_write(self) -> bool:
+    def can_write(self) -> bool:
         """Whether the session has a free serial for another write."""
         return self._next_serial - self.low_water < limits.SESSION_SERIALS
 
@@ -112,9 +112,9 @@ class ClientSession:
         return serial
 
     def begin_write(self, claim: Claim | None = None) -> int:
-        """Return the serial for a write: the claim's reserved serial, or else a new one, which requires `may_write`."""
+        """Return the serial for a write: the claim's reserved serial, or else a new one, which requires `can_write`."""
         if claim is None:
-            assert self.may_write
+            assert self.can_write
             return self.allocate_serial(None)
         serial, claim.serial = claim.serial, 0
         assert serial

@@ -54,7 +54,9 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
         return function(*args)
     outcomes: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
     try:
-        _thread.start_new_thread(_run, (contextvars.copy_context().run, (_report, function, args, outcomes)))
+        _thread.start_new_thread(
+            _run_as_shielded, (contextvars.copy_context().run, (_run_and_report, function, args, outcomes))
+        )
     except RuntimeError as failure:
         if _is_interrupt(failure):
             raise
@@ -72,7 +74,7 @@ def _is_interrupt(error: RuntimeError) -> bool:
     return error.__traceback__ is not None and error.__traceback__.tb_next is not None
 
 
-def _run(function: Callable[..., object], args: tuple[Any, ...]) -> None:
+def _run_as_shielded(function: Callable[..., object], args: tuple[Any, ...]) -> None:
     _shielded_threads.add(threading.get_ident())
     try:
         function(*args)
@@ -80,7 +82,7 @@ def _run(function: Callable[..., object], args: tuple[Any, ...]) -> None:
         _shielded_threads.discard(threading.get_ident())
 
 
-def _report(function: Callable[..., object], args: tuple[Any, ...], outcomes: queue.SimpleQueue[Any]) -> None:
+def _run_and_report(function: Callable[..., object], args: tuple[Any, ...], outcomes: queue.SimpleQueue[Any]) -> None:
     try:
         outcomes.put((function(*args), None))
     except Exception as error:  # noqa: BLE001 -- the caller raises it
@@ -93,7 +95,7 @@ def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object
     The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a
     weak reference, it therefore takes effect before any signal handler can run.
     """
-    return partial(next, starmap(_thread.start_new_thread, [(_run, (function, ()))]))
+    return partial(next, starmap(_thread.start_new_thread, [(_run_as_shielded, (function, ()))]))
 
 
 def clean_up_without_thread(failure: RuntimeError, cleanup: Callable[[], object]) -> None:
@@ -141,9 +143,9 @@ class ThreadFinalizer:
         self._function()
 
 
-def release_in_thread(owner: object, part: object) -> None:
-    """Keep `part` alive as long as `owner`, and then drop it in a thread, because its finalizers run Python code."""
-    ThreadFinalizer(owner, partial(id, part))
+def release_in_thread(owner: object, resource: object) -> None:
+    """Keep `resource` alive as long as `owner`, and then drop it in a thread, because its finalizers run Python code."""
+    ThreadFinalizer(owner, partial(id, resource))
 
 
 def join_thread(thread: threading.Thread) -> None:
@@ -153,7 +155,7 @@ def join_thread(thread: threading.Thread) -> None:
 
 
 def _wait_for_exit(thread: threading.Thread) -> None:
-    pause_s = JOIN_POLL_MIN_S
+    delay_s = JOIN_POLL_MIN_S
     while thread.is_alive():
-        time.sleep(pause_s)
-        pause_s = min(1.5 * pause_s, JOIN_POLL_MAX_S)
+        time.sleep(delay_s)
+        delay_s = min(1.5 * delay_s, JOIN_POLL_MAX_S)

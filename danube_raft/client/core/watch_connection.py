@@ -16,9 +16,9 @@ from typing import Any
 
 import zmq
 
-from danube_raft.client.core.call import ATTEMPT_MS
-from danube_raft.client.core.endpoints import CONNECT_MS, Endpoints
-from danube_raft.client.core.link import AT_ONCE, PAUSE, Connect, Link, Steps, Wait, now_ms
+from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS
+from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS, Endpoints
+from danube_raft.client.core.link import ITEMS_PER_YIELD, YIELD_TO_LOOP, Connect, Link, Steps, Wait, now_ms
 from danube_raft.client.core.watch_protocol import WatchProtocol
 from danube_raft.client.record import Event
 from danube_raft.errors import ClusterIdMismatch
@@ -35,37 +35,37 @@ class WatchConnection:
     def __init__(self, connect: Connect, protocol: WatchProtocol, endpoints: Endpoints) -> None:
         self.revision = protocol.next_revision - 1
         self.closed = False
-        self._connect_to = connect
+        self._open_link = connect
         self._protocol = protocol
         self._endpoints = endpoints
-        self._place = endpoints.place
-        self._patience_ms = CONNECT_MS
+        self._endpoint_index = endpoints.preferred_index
+        self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
         self._link: Link | None = None
-        self._connecting_until = 0.0
+        self._connect_deadline = 0.0
         """The deadline of the connection attempt in progress, or 0."""
-        self._raw: deque[tuple[Any, ...]] = deque()
+        self._raw_events: deque[tuple[Any, ...]] = deque()
         """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
         """The events that are decoded but not yet returned."""
-        self._decoded = 0
+        self._decoded_since_yield = 0
         """The number of events decoded since the last yield."""
 
     @property
     def connected(self) -> bool:
         """Whether a node is currently serving the watch."""
-        return self._protocol.served and not self.closed
+        return self._protocol.is_served and not self.closed
 
     def next_event(self) -> Steps[Event | None]:
         """Return the next event, or None if the watch is closed."""
         if not self._events:
-            if not self._raw:
-                yield from self._next_revision(None)
-            yield from self._decode()
+            if not self._raw_events:
+                yield from self._receive_revision(None)
+            yield from self._decode_batch()
         if not self._events:
             return None
         event = self._events.popleft()
-        if not self._events and not self._raw:
+        if not self._events and not self._raw_events:
             self.revision = event.revision
         return event
 
@@ -73,41 +73,41 @@ class WatchConnection:
         """See `AsyncWatch.changes`."""
         deadline = None if timeout_ms is None else now_ms() + timeout_ms
         # If an iteration has stopped inside a revision, the rest of that revision comes first.
-        if not self._events and not self._raw:
-            yield from self._next_revision(deadline, up_to)
-        while self._raw:
+        if not self._events and not self._raw_events:
+            yield from self._receive_revision(deadline, up_to)
+        while self._raw_events:
             if self.closed:
                 return []
-            yield from self._decode()
+            yield from self._decode_batch()
         events = list(self._events)
         self._events.clear()
         if events:
             self.revision = events[-1].revision
         return events
 
-    def take_ready(self) -> list[list[Event]]:
-        """Return the next complete revisions without waiting, up to AT_ONCE events. Call only after `changes`.
+    def pop_ready_revisions(self) -> list[list[Event]]:
+        """Return the next complete revisions without waiting, up to ITEMS_PER_YIELD events. Call only after `changes`.
 
         This stops before a revision that carries credit, so reading ahead does not let the node send more.
         """
-        protocol, room = self._protocol, AT_ONCE
+        protocol, remaining_events = self._protocol, ITEMS_PER_YIELD
         revisions: list[list[Event]] = []
-        while protocol.ready and not protocol.ready[0].credit and len(protocol.ready[0].raw) <= room:
-            self.revision, raw, _ = protocol.take()
-            revisions.append([Event.of(fields, protocol.codec) for fields in raw])
-            room -= len(raw)
+        while protocol.ready_revisions and not protocol.ready_revisions[0].credit and len(protocol.ready_revisions[0].raw_events) <= remaining_events:
+            self.revision, raw_events, _ = protocol.pop_revision()
+            revisions.append([Event.of(fields, protocol.codec) for fields in raw_events])
+            remaining_events -= len(raw_events)
         return revisions
 
-    def send_due(self) -> bool:
+    def send_due_requests(self) -> bool:
         """Send the credit and keep-alive requests that are due. Returns False if the connection is lost."""
-        body = self._protocol.due(now_ms()) if self._link is not None and self._protocol.connected else None
+        body = self._protocol.due_requests(now_ms()) if self._link is not None and self._protocol.connected else None
         return body is None or self._link is None or self._link.send(body)
 
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""
         if self._link is not None:
-            sent = self._protocol.connected and self._link.send(self._protocol.cancel())
-            self._link.close(CANCEL_LINGER_MS if sent else 0)
+            is_cancel_sent = self._protocol.connected and self._link.send(self._protocol.cancel())
+            self._link.close(CANCEL_LINGER_MS if is_cancel_sent else 0)
             self._link = None
 
     def rewind(self, revision: int) -> None:
@@ -115,56 +115,56 @@ class WatchConnection:
 
         The caller must close the links.
         """
-        self._link, self._connecting_until, self._place = None, 0.0, self._endpoints.place
-        self._raw.clear()
+        self._link, self._connect_deadline, self._endpoint_index = None, 0.0, self._endpoints.preferred_index
+        self._raw_events.clear()
         self._events.clear()
         self._protocol.rewind(revision)
         self.revision = revision
 
     # ---------------------------------------------------------------- internals
 
-    def _decode(self) -> Steps[None]:
+    def _decode_batch(self) -> Steps[None]:
         """Decode the next batch of the current revision. The events survive cancellation."""
-        if self._decoded >= AT_ONCE:
-            self._decoded = 0
-            yield PAUSE
-        count = 0 if self.closed else min(AT_ONCE, len(self._raw))
-        self._decoded += count
+        if self._decoded_since_yield >= ITEMS_PER_YIELD:
+            self._decoded_since_yield = 0
+            yield YIELD_TO_LOOP
+        count = 0 if self.closed else min(ITEMS_PER_YIELD, len(self._raw_events))
+        self._decoded_since_yield += count
         for _ in range(count):
-            self._events.append(Event.of(self._raw[0], self._protocol.codec))
-            self._raw.popleft()
+            self._events.append(Event.of(self._raw_events[0], self._protocol.codec))
+            self._raw_events.popleft()
 
-    def _next_revision(self, deadline: float | None, up_to: int | None = None) -> Steps[None]:
-        protocol, until, has_looked = self._protocol, deadline, False
+    def _receive_revision(self, deadline: float | None, up_to: int | None = None) -> Steps[None]:
+        protocol, effective_deadline, has_polled = self._protocol, deadline, False
         while not self.closed:
-            if protocol.ready:
-                self._raw.extend(protocol.take().raw)
-                self.send_due()
+            if protocol.ready_revisions:
+                self._raw_events.extend(protocol.pop_revision().raw_events)
+                self.send_due_requests()
                 return
             if protocol.error is not None:
                 if isinstance(protocol.error, ClusterIdMismatch):
                     # A node of the old cluster may still serve reads, so make the next request select the cluster
                     # again.
-                    self._endpoints.checked = False
+                    self._endpoints.is_cluster_selected = False
                 raise protocol.error
             # Even with a timeout of 0, the caller receives the events that are already available.
-            if has_looked and until is not None and now_ms() >= until:
+            if has_polled and effective_deadline is not None and now_ms() >= effective_deadline:
                 break
-            has_looked = True
+            has_polled = True
             self.revision = max(self.revision, protocol.next_revision - 1)
             if up_to is not None:
                 if self.revision >= up_to:
                     break
-                protocol.hurry()
+                protocol.expedite_probe()
             if self._link is None or not protocol.connected:
                 yield from self._connect(deadline)
                 if deadline is not None and protocol.connected:
                     # Give the node time to send the events that it already has.
-                    until = max(deadline, now_ms() + CONNECT_MS)
+                    effective_deadline = max(deadline, now_ms() + CONNECT_TIMEOUT_MS)
             else:
-                yield from self._turn(self._link, until)
-                if protocol.served or not protocol.connected:
-                    until = deadline
+                yield from self._poll_link(self._link, effective_deadline)
+                if protocol.is_served or not protocol.connected:
+                    effective_deadline = deadline
 
     def _connect(self, deadline: float | None) -> Steps[None]:
         """Subscribe at the next endpoint. If connecting times out, the next call tries the endpoint after it.
@@ -172,44 +172,44 @@ class WatchConnection:
         If the steps are abandoned while connecting, the next steps reuse the link. Otherwise a caller with a short
         timeout could never connect to a distant node.
         """
-        if self._link is not None and not self._connecting_until:
+        if self._link is not None and not self._connect_deadline:
             self._link.close()
             self._link = None
         if self._link is None:
             if now_ms() < self._protocol.retry_at:
-                yield Wait(_earlier(self._protocol.retry_at, deadline))
+                yield Wait(_cap_at_deadline(self._protocol.retry_at, deadline))
                 return
-            names = self._endpoints.names
-            self._link = self._connect_to(names[self._place % len(names)])
-            self._place = (self._place + 1) % len(names)
-            self._connecting_until = now_ms() + self._patience_ms
-        link, until = self._link, self._connecting_until
-        while not (self.closed or link.connected or link.lost) and now_ms() < until:
-            yield Wait(until, link, zmq.POLLOUT)
-        self._connecting_until = 0.0
+            addresses = self._endpoints.addresses
+            self._link = self._open_link(addresses[self._endpoint_index % len(addresses)])
+            self._endpoint_index = (self._endpoint_index + 1) % len(addresses)
+            self._connect_deadline = now_ms() + self._connect_timeout_ms
+        link, connect_deadline = self._link, self._connect_deadline
+        while not (self.closed or link.is_connected or link.is_lost) and now_ms() < connect_deadline:
+            yield Wait(connect_deadline, link, zmq.POLLOUT)
+        self._connect_deadline = 0.0
         if self.closed:
             return
-        if link.connected:
-            self._patience_ms = CONNECT_MS
-        elif not link.lost:
-            self._patience_ms = min(2 * self._patience_ms, ATTEMPT_MS)
-        if not link.connected or not link.send(self._protocol.subscribe(now_ms())):
-            inquiry = link.inquiry()
-            refusal = (yield inquiry) if inquiry else ""
-            self._protocol.lost(now_ms(), refusal)
+        if link.is_connected:
+            self._connect_timeout_ms = CONNECT_TIMEOUT_MS
+        elif not link.is_lost:
+            self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
+        if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
+            diagnose = link.prepare_diagnosis()
+            auth_failure = (yield diagnose) if diagnose else ""
+            self._protocol.on_disconnect(now_ms(), auth_failure)
 
-    def _turn(self, link: Link, deadline: float | None) -> Steps[None]:
-        yield Wait(_earlier(self._protocol.next_timer(), deadline), link)
-        lost = link.lost
+    def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:
+        yield Wait(_cap_at_deadline(self._protocol.next_timer(), deadline), link)
+        is_lost = link.is_lost
         yield from self._drain(link)
         now = now_ms()
-        if self._protocol.connected and (lost or self._protocol.silent(now) or not self.send_due()):
-            self._protocol.lost(now)
+        if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
+            self._protocol.on_disconnect(now)
 
     def _drain(self, link: Link) -> Steps[None]:
         """Receive messages until a revision is complete."""
         protocol = self._protocol
-        while not protocol.ready and protocol.connected and protocol.error is None:
+        while not protocol.ready_revisions and protocol.connected and protocol.error is None:
             body = link.receive()
             if body is None:
                 return
@@ -218,11 +218,11 @@ class WatchConnection:
                 for reply in unpack_replies(body):
                     size = protocol.receive(reply, size, now_ms())
             except codec.Malformed:
-                protocol.lost(now_ms())
-            if not protocol.ready:
+                protocol.on_disconnect(now_ms())
+            if not protocol.ready_revisions:
                 # The frame may have been one megabyte of a large revision, with more frames already waiting.
-                yield PAUSE
+                yield YIELD_TO_LOOP
 
 
-def _earlier(timer: float, deadline: float | None) -> float:
-    return timer if deadline is None else min(timer, deadline)
+def _cap_at_deadline(timer_at: float, deadline: float | None) -> float:
+    return timer_at if deadline is None else min(timer_at, deadline)

@@ -5,8 +5,8 @@ subscription starts there. Duplicate events after a reconnect or restart are rec
 revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
 Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
-caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_MS the client requests a progress
-mark, which also keeps the watch alive on the node. If the node does not reply within SILENCE_MS, the watch fails over.
+caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_INTERVAL_MS the client requests a progress
+mark, which also keeps the watch alive on the node. If the node does not reply within PROBE_TIMEOUT_MS, the watch fails over.
 `now` is monotonic milliseconds.
 """
 
@@ -17,17 +17,17 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from danube_raft import errors
-from danube_raft.client.core.call import OF_ONE_NODE, REFUSALS_MAX, RETRYABLE, error_of
+from danube_raft.client.core.call import AUTH_FAILURES_MAX, NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS, decode_error
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 
-PROBE_MS = 5_000
+PROBE_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
-HURRY_MS = 20
+FAST_PROBE_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
-SILENCE_MS = 3_000
+PROBE_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
 RESUME_MIN_MS = 20
 RESUME_MAX_MS = 1_000
@@ -38,7 +38,7 @@ class WatchedRevision(NamedTuple):
     """The undecoded events of one revision, and the credit in bytes that the node regains when they are consumed."""
 
     revision: int
-    raw: list[tuple[Any, ...]]
+    raw_events: list[tuple[Any, ...]]
     credit: int
 
 
@@ -57,7 +57,7 @@ class WatchOptions(NamedTuple):
     """Whether the only prefix is a whole key."""
 
     @staticmethod
-    def of(
+    def create(
         prefixes: str | bytes | Sequence[str | bytes],
         from_revision: int | None,
         prev: bool,
@@ -68,15 +68,15 @@ class WatchOptions(NamedTuple):
         exact: bool = False,
     ) -> WatchOptions:
         """The options for one prefix or several. Raises InvalidArgument or RequestTooLarge."""
-        given: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes
-        if not isinstance(given, Sequence):
+        prefix_list: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes
+        if not isinstance(prefix_list, Sequence):
             raise errors.InvalidArgument(
                 f"prefixes must be a string or a sequence of strings, not {type(prefixes).__name__}"
             )
-        if exact and len(given) != 1:
+        if exact and len(prefix_list) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
-        options = WatchOptions(tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
-        wire.check_call(options.op, options.arguments(1 if from_revision is None else from_revision))
+        options = WatchOptions(tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
+        wire.check_call(options.op, options.to_wire(1 if from_revision is None else from_revision))
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")
         return options
@@ -86,7 +86,7 @@ class WatchOptions(NamedTuple):
         """The name of the wire operation."""
         return "watch_key" if self.exact else "watch"
 
-    def arguments(self, from_revision: int) -> tuple[Any, ...]:
+    def to_wire(self, from_revision: int) -> tuple[Any, ...]:
         """The arguments of the wire operation."""
         return (
             self.prefixes[0] if self.exact else self.prefixes, from_revision, self.credit_bytes, self.prev, self.keys_only,
@@ -105,94 +105,94 @@ class WatchProtocol:
         from_revision: int,
         cluster_id: int,
         now: float,
-        endpoints: int = 1,
+        endpoint_count: int = 1,
     ) -> None:
-        """`endpoints` is the number of endpoints. The watch fails if all of them belong to another cluster."""
-        self.ready: deque[WatchedRevision] = deque()
+        """`endpoint_count` is the number of endpoints. The watch fails if all of them belong to another cluster."""
+        self.ready_revisions: deque[WatchedRevision] = deque()
         self.error: errors.DanubeRaftError | None = None
         self.next_revision = from_revision
         self.connected = False
-        self.served = False
+        self.is_served = False
         """Whether the node has replied since the watch connected."""
         self.retry_at = now
         self.codec = codec
         self._session = session
         self._options = options
         self._cluster_id = cluster_id
-        self._endpoints = endpoints
-        self._losses = 0
+        self._endpoint_count = endpoint_count
+        self._disconnects = 0
         """The number of lost connections since a node of the watch's cluster last replied."""
-        self._refusals = 0
+        self._auth_failures = 0
         """The number of authentication failures since that reply."""
         self._watch_id = 0
-        self._own_ids: deque[int] = deque(maxlen=8)
-        self._gathering: dict[str, tuple[Any, ...]] = {}
+        self._control_request_ids: deque[int] = deque(maxlen=8)
+        self._partial_events: dict[str, tuple[Any, ...]] = {}
         """The events of a revision that is not complete yet, by key."""
-        self._gathering_revision = 0
+        self._partial_revision = 0
         self._credit = 0
-        self._probe_at = self._probed_at = now
-        self._silent_at = now
-        self._pause_ms = RESUME_MIN_MS
+        self._next_probe_at = self._last_probe_at = now
+        self._reply_deadline = now
+        self._backoff_ms = RESUME_MIN_MS
 
     # ---------------------------------------------------------------- out
 
     def subscribe(self, now: float) -> bytes:
         """The request for all events from `next_revision` on, for a node that is connected."""
-        self._watch_id = self._session.request_id()
-        self._own_ids.clear()
-        self._gathering = {}
+        self._watch_id = self._session.next_request_id()
+        self._control_request_ids.clear()
+        self._partial_events = {}
         self._credit = 0
         self.connected = True
-        self._probe_at, self._probed_at = now + PROBE_MS, now
+        self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
         # There may be no events. The reply to the progress request then shows that the node is alive.
-        self._silent_at = now + SILENCE_MS
-        arguments = self._options.arguments(self.next_revision)
-        return wire.pack_request(self._options.op, self._watch_id, *arguments) + self._probe()
+        self._reply_deadline = now + PROBE_TIMEOUT_MS
+        arguments = self._options.to_wire(self.next_revision)
+        return wire.pack_request(self._options.op, self._watch_id, *arguments) + self._build_probe()
 
-    def due(self, now: float) -> bytes | None:
+    def due_requests(self, now: float) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
-        if now >= self._probe_at:
-            self._probe_at, self._probed_at = now + PROBE_MS, now
-            self._silent_at = min(self._silent_at, now + SILENCE_MS)
-            return self._credits() + self._probe()
+        if now >= self._next_probe_at:
+            self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
+            self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
+            return self._build_credit_request() + self._build_probe()
         if self._credit >= self._options.credit_bytes // 2:
-            return self._credits()
+            return self._build_credit_request()
         return None
 
-    def hurry(self) -> None:
+    def expedite_probe(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
-        self._probe_at = min(self._probe_at, self._probed_at + HURRY_MS)
+        self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROBE_INTERVAL_MS)
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
-        return wire.pack_request("watch_cancel", self._session.request_id(), self._watch_id)
+        return wire.pack_request("watch_cancel", self._session.next_request_id(), self._watch_id)
 
-    def lost(self, now: float, refusal: str = "") -> None:
+    def on_disconnect(self, now: float, auth_failure: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
 
-        `refusal` is the reason for an authentication failure. The watch fails if authentication fails on all endpoints.
+        `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all endpoints.
         """
-        self.connected = self.served = False
-        self._losses += 1
-        self._refusals += bool(refusal)
-        if refusal and self._refusals >= REFUSALS_MAX * self._endpoints:
-            self.error = errors.Unauthenticated(refusal)
-        self.retry_at = now + self._pause_ms
-        self._pause_ms = min(2 * self._pause_ms, RESUME_MAX_MS)
+        self.connected = self.is_served = False
+        self._disconnects += 1
+        self._auth_failures += bool(auth_failure)
+        if auth_failure and self._auth_failures >= AUTH_FAILURES_MAX * self._endpoint_count:
+            self.error = errors.Unauthenticated(auth_failure)
+        self.retry_at = now + self._backoff_ms
+        self._backoff_ms = min(2 * self._backoff_ms, RESUME_MAX_MS)
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
-        self.connected = self.served = False
-        self.ready.clear()
+        self.connected = self.is_served = False
+        self.ready_revisions.clear()
         self.next_revision = revision + 1
 
     def next_timer(self) -> float:
         """The time at which `due` or `silent` may change."""
-        return min(self._probe_at, self._silent_at)
+        return min(self._next_probe_at, self._reply_deadline)
 
-    def silent(self, now: float) -> bool:
+    def has_timed_out(self, now: float) -> bool:
         """Whether the node has not replied in time."""
-        return now >= self._silent_at
+        return now >= self._reply_deadline
 
     # ---------------------------------------------------------------- in
 
@@ -202,98 +202,98 @@ class WatchProtocol:
         Only events use credit. They count for the whole body, together with the replies before them.
         """
         request_id = reply[wire.R_REQUEST_ID]
-        if request_id != self._watch_id and request_id not in self._own_ids:
+        if request_id != self._watch_id and request_id not in self._control_request_ids:
             return size_bytes
         cluster_id = reply[wire.R_CLUSTER_ID]
         if self._cluster_id and cluster_id != self._cluster_id:
-            self._strayed(cluster_id, now)
+            self._on_wrong_cluster(cluster_id, now)
             return size_bytes
         if reply[wire.R_STATUS] != wire.STATUS_OK:
-            self._failed(request_id, error_of(reply), now)
+            self._on_error_reply(request_id, decode_error(reply), now)
             return size_bytes
-        self._losses = self._refusals = 0
-        self.served = self.connected
-        self._silent_at = max(self._silent_at, max(self._probe_at, now) + SILENCE_MS)
-        self._pause_ms = RESUME_MIN_MS
+        self._disconnects = self._auth_failures = 0
+        self.is_served = self.connected
+        self._reply_deadline = max(self._reply_deadline, max(self._next_probe_at, now) + PROBE_TIMEOUT_MS)
+        self._backoff_ms = RESUME_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
         self._cluster_id = cluster_id
         frame = reply[wire.R_RESULT :]
         if frame[0] == wire.FRAME_EVENTS:
-            self._events(frame[1], frame[2], frame[3], size_bytes)
+            self._on_events(frame[1], frame[2], frame[3], size_bytes)
             return 0
-        if self._gathering_revision <= frame[1]:
+        if self._partial_revision <= frame[1]:
             # The rest of the buffered revision had no events for this watch.
-            self._complete()
-        self._delivered(frame[1])
+            self._complete_revision()
+        self._advance_past(frame[1])
         return size_bytes
 
-    def take(self) -> WatchedRevision:
+    def pop_revision(self) -> WatchedRevision:
         """Take the next complete revision. `ready` must not be empty."""
-        changes = self.ready.popleft()
+        changes = self.ready_revisions.popleft()
         self._credit += changes.credit
         return changes
 
     # ---------------------------------------------------------------- internals
 
-    def _probe(self) -> bytes:
-        own = self._session.request_id()
-        self._own_ids.append(own)
-        return wire.pack_request("watch_progress", own, self._watch_id)
+    def _build_probe(self) -> bytes:
+        request_id = self._session.next_request_id()
+        self._control_request_ids.append(request_id)
+        return wire.pack_request("watch_progress", request_id, self._watch_id)
 
-    def _credits(self) -> bytes:
-        own, credit = self._session.request_id(), self._credit
-        self._own_ids.append(own)
+    def _build_credit_request(self) -> bytes:
+        request_id, credit = self._session.next_request_id(), self._credit
+        self._control_request_ids.append(request_id)
         self._credit = 0
-        return wire.pack_request("watch_credit", own, self._watch_id, credit)
+        return wire.pack_request("watch_credit", request_id, self._watch_id, credit)
 
-    def _strayed(self, cluster_id: int, now: float) -> None:
+    def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
         if self.connected:
-            self.lost(now)
-        if self._losses > self._endpoints or self._session.cluster_id not in (0, self._cluster_id):
+            self.on_disconnect(now)
+        if self._disconnects > self._endpoint_count or self._session.cluster_id not in (0, self._cluster_id):
             self.error = errors.ClusterIdMismatch(
                 f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not valid: list "
                 "and watch again"
             )
 
-    def _failed(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
-        may_differ = isinstance(error, OF_ONE_NODE) and self._losses + 1 < self._endpoints
-        if request_id != self._watch_id or may_differ or isinstance(error, (*RETRYABLE, errors.Fatal)):
+    def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
+        is_node_specific = isinstance(error, NODE_SPECIFIC_ERRORS) and self._disconnects + 1 < self._endpoint_count
+        if request_id != self._watch_id or is_node_specific or isinstance(error, (*RETRYABLE_ERRORS, errors.Fatal)):
             # A node that has dropped the watch rejects the next probe.
             if self.connected:
-                self.lost(now)
+                self.on_disconnect(now)
         elif self.error is None:
             self.error = error
 
-    def _events(self, raw: tuple[Any, ...], last: int, more: bool, size_bytes: int) -> None:
-        before = len(self.ready)
-        for fields in raw:
+    def _on_events(self, raw_events: tuple[Any, ...], last_revision: int, has_more: bool, size_bytes: int) -> None:
+        ready_before = len(self.ready_revisions)
+        for fields in raw_events:
             key, revision = fields[1][0], fields[1][3]
             if revision < self.next_revision:
                 continue
-            if revision != self._gathering_revision:
-                self._complete()
-                self._gathering_revision = revision
+            if revision != self._partial_revision:
+                self._complete_revision()
+                self._partial_revision = revision
             # A key changes only once in a revision. So a second event of a key is a duplicate.
-            self._gathering[key] = fields
-        if not more:
-            self._complete()
-        self._delivered(last - 1 if more else last)
-        if len(self.ready) > before and not more:
-            self.ready[-1] = self.ready[-1]._replace(credit=size_bytes)
+            self._partial_events[key] = fields
+        if not has_more:
+            self._complete_revision()
+        self._advance_past(last_revision - 1 if has_more else last_revision)
+        if len(self.ready_revisions) > ready_before and not has_more:
+            self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
         else:
             # The caller cannot consume a partial revision, so return the credit now, or the node could not send the
             # rest.
             self._credit += size_bytes
 
-    def _complete(self) -> None:
-        if self._gathering:
-            raw = list(self._gathering.values())
-            self.ready.append(WatchedRevision(self._gathering_revision, raw, 0))
-            self._gathering = {}
+    def _complete_revision(self) -> None:
+        if self._partial_events:
+            raw_events = list(self._partial_events.values())
+            self.ready_revisions.append(WatchedRevision(self._partial_revision, raw_events, 0))
+            self._partial_events = {}
 
-    def _delivered(self, revision: int) -> None:
+    def _advance_past(self, revision: int) -> None:
         if revision >= self.next_revision:
             self.next_revision = revision + 1
             self._session.observe(self._cluster_id, revision)

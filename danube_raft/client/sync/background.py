@@ -31,7 +31,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.client.core.call import TIMEOUT_MAX_MS
-from danube_raft.client.core.callback import callbacks
+from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import (
@@ -42,37 +42,37 @@ from danube_raft.client.core.shield import (
     run_shielded,
 )
 from danube_raft.client.sync.pool import Pool
-from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
 
 T = TypeVar("T")
-Work: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
+CoroutineFactory: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
 """Creates a coroutine. The background thread calls it, so an interrupt cannot leave a coroutine that never runs."""
 
-BUSY_MS = 500
+BUSY_GRACE_MS = 500
 """Extra time that a caller with a timeout allows for a busy background thread."""
-LAST_MS = 500
+SHUTDOWN_REVOKE_MS = 500
 """Maximum total time to spend revoking leases during interpreter shutdown."""
 
 
-class _Errand(Generic[T]):
+class _BackgroundJob(Generic[T]):
     """A job for the background thread. `concurrent.futures.Future` is unsuitable, because it takes a lock."""
 
-    def __init__(self, work: Work[T], under_way: set[_Errand[Any]]) -> None:
-        self.ended: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+    def __init__(self, make_coroutine: CoroutineFactory[T], pending_jobs: set[_BackgroundJob[Any]]) -> None:
+        self.outcome: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
         """Receives the result and the error. The task stays in the background thread, because it has a finalizer."""
-        self._work = work
+        self._make_coroutine = make_coroutine
         self._task: asyncio.Task[T] | None = None
         self._is_cancelled = False
-        self._under_way = under_way
+        self._pending_jobs = pending_jobs
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the job, unless its cancellation has overtaken it. Must be called in the background thread."""
         if self._is_cancelled:
-            self.end(None)
+            self.complete(None)
         else:
-            self._task = asyncio.get_running_loop().create_task(self._work())
-            self._task.add_done_callback(self.end)
+            self._task = asyncio.get_running_loop().create_task(self._make_coroutine())
+            self._task.add_done_callback(self.complete)
 
     def cancel(self) -> None:
         """Cancel the job. Must be called in the background thread."""
@@ -80,39 +80,39 @@ class _Errand(Generic[T]):
         if self._task is not None:
             self._task.cancel()
 
-    def end(self, task: asyncio.Task[T] | None) -> None:
+    def complete(self, task: asyncio.Task[T] | None) -> None:
         """Report the completed task, or None for a job that will not start."""
         self._task = None
-        self._under_way.discard(self)
+        self._pending_jobs.discard(self)
         if task is None or task.cancelled():
-            self.ended.put((None, Rejected("the store is closed")))
+            self.outcome.put((None, Rejected("the store is closed")))
         else:
             error = task.exception()
-            self.ended.put((task.result() if error is None else None, error))
+            self.outcome.put((task.result() if error is None else None, error))
 
 
-class Background:
+class BackgroundThread:
     """The asyncio client that accompanies a synchronous client, and its thread."""
 
-    def __init__(self, store: Requests) -> None:
+    def __init__(self, store: StoreBase) -> None:
         pool = store._pool
         async_store = AsyncMetadataStore(
-            store._endpoints.names, store._timeout_ms, store._consistency, store._codec, key_file=""
+            store._endpoints.addresses, store._timeout_ms, store._consistency, store._codec, key_file=""
         )
         self._endpoints = async_store._endpoints = store._endpoints
         self._pool = async_store._pool
         self._pool.channel.keyring = pool.keyring
-        self._pool.session = ClientSession(seen=pool.session.seen)
+        self._pool.session = ClientSession(revisions=pool.session.revisions)
         self.owner = pool.owner
-        self._errands: set[_Errand[Any]] = set()
+        self._pending_jobs: set[_BackgroundJob[Any]] = set()
         """The unfinished jobs."""
         # The default loop of Windows cannot wait for the sockets of ZeroMQ.
         self._loop = asyncio.SelectorEventLoop()
-        self._stop = asyncio.Event()
+        self._stop_event = asyncio.Event()
         self._stopped = False
-        self._last_at = 0.0
+        self._shutdown_deadline = 0.0
         """The deadline of all revocations during interpreter shutdown."""
-        self._thread = threading.Thread(target=self._live, name="danube-raft-background", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="danube-raft-background", daemon=True)
         try:
             self._thread.start()
         except RuntimeError as error:
@@ -123,15 +123,15 @@ class Background:
         self._finalizer = ThreadFinalizer(async_store, self.close)
 
     @staticmethod
-    def of(store: Requests) -> Background:
+    def get_or_start(store: StoreBase) -> BackgroundThread:
         """Return the background thread of a client, starting it if necessary. The caller must be shielded."""
         pool = store._pool
         with pool.lifecycle_lock:
             if pool.background is None:
                 pool.check_usable()
-                pool.background = Background(store)
-        pool.opened(pool.background)
-        assert isinstance(pool.background, Background)
+                pool.background = BackgroundThread(store)
+        pool.register(pool.background)
+        assert isinstance(pool.background, BackgroundThread)
         return pool.background
 
     @property
@@ -143,9 +143,9 @@ class Background:
         return store
 
     @property
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether the thread runs, and belongs to this process."""
-        return not self._stopped and not self.owner.forked and not sys.is_finalizing()
+        return not self._stopped and not self.owner.is_forked and not sys.is_finalizing()
 
     def check_usable(self) -> None:
         """Raise Rejected if the thread does not run, or belongs to the parent process."""
@@ -155,7 +155,7 @@ class Background:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
 
-    def run(self, work: Work[T], timeout_ms: int | None = None) -> T:
+    def run(self, make_coroutine: CoroutineFactory[T], timeout_ms: int | None = None) -> T:
         """Run a coroutine in the thread, and return its result. Interrupting the caller cancels it.
 
         `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
@@ -166,54 +166,54 @@ class Background:
                 "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
         self.check_usable()
-        errand, begun = _Errand(work, self._errands), now_ms()
-        seconds = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_MS) / 1_000
+        job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs), now_ms()
+        timeout_s = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_GRACE_MS) / 1_000
 
         def submit_and_wait() -> tuple[T, BaseException | None]:
-            run_shielded(self._submit, errand)
-            return errand.ended.get(timeout=seconds)
+            run_shielded(self._submit, job)
+            return job.outcome.get(timeout=timeout_s)
 
         try:
-            result, failure = run_or_clean_up(submit_and_wait, partial(self._call_soon, errand.cancel))
+            result, failure = run_or_clean_up(submit_and_wait, partial(self._call_soon, job.cancel))
         except queue.Empty:
             error = Timeout("timed out because the background thread was busy")
-            callbacks(self._loop).explain(error, begun)
+            get_callback_timer(self._loop).annotate_error(error, started_at)
             raise error from None
         if failure is not None:
             raise failure
         return result
 
-    def finish(self, work: Work[None], waits: bool = True) -> None:
+    def run_cleanup(self, make_coroutine: CoroutineFactory[None], should_wait: bool = True) -> None:
         """Run a coroutine that closes an object, and do not cancel it if the caller is interrupted.
 
         If the thread is not running, there is nothing to release.
         """
-        if not self.usable:
+        if not self.is_usable:
             return
-        errand = _Errand(work, self._errands)
-        run_shielded(self._submit, errand)
+        job = _BackgroundJob(make_coroutine, self._pending_jobs)
+        run_shielded(self._submit, job)
         # The garbage collector may exit a `with` block in the background thread itself.
-        if waits and can_wait() and not self._is_current_thread:
-            _, failure = errand.ended.get()
+        if should_wait and can_wait() and not self._is_current_thread:
+            _, failure = job.outcome.get()
             if failure is not None and not isinstance(failure, Rejected):
                 raise failure
 
-    def revoke_last(self, lease: int) -> None:
+    def revoke_at_shutdown(self, lease: int) -> None:
         """Try briefly to revoke a lease during interpreter shutdown. If that fails, the lease expires."""
-        self._last_at = self._last_at or now_ms() + LAST_MS
-        left_ms = int(self._last_at - now_ms())
-        if left_ms < 1:
+        self._shutdown_deadline = self._shutdown_deadline or now_ms() + SHUTDOWN_REVOKE_MS
+        remaining_ms = int(self._shutdown_deadline - now_ms())
+        if remaining_ms < 1:
             return
         pool = Pool(self._pool.channel.keyring)
         pool.session = self._pool.session
         # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
         with suppress(DanubeRaftError, ImportError):
-            pool.run(self._endpoints, "lease_revoke", (lease,), left_ms)
+            pool.run(self._endpoints, "lease_revoke", (lease,), remaining_ms)
         pool.close()
 
     def close(self) -> None:
         """Close the asyncio client and stop the thread. In a forked process, this does nothing."""
-        if self.owner.forked or sys.is_finalizing():
+        if self.owner.is_forked or sys.is_finalizing():
             return
         run_shielded(self._request_stop)
         join_thread(self._thread)
@@ -225,12 +225,12 @@ class Background:
     def _request_stop(self) -> None:
         self._stopped = True
         self._finalizer.cancel()
-        self._call_soon(self._stop.set)
+        self._call_soon(self._stop_event.set)
 
-    def _submit(self, errand: _Errand[Any]) -> None:
-        self._errands.add(errand)
-        if not self._call_soon(errand.begin):
-            errand.end(None)
+    def _submit(self, job: _BackgroundJob[Any]) -> None:
+        self._pending_jobs.add(job)
+        if not self._call_soon(job.start):
+            job.complete(None)
 
     def _call_soon(self, callback: Callable[[], None]) -> bool:
         """Schedule a callback in the thread. Returns False if its event loop is closed."""
@@ -240,18 +240,18 @@ class Background:
             return False
         return True
 
-    def _live(self) -> None:
+    def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            serving = runner.get_loop().create_task(self._serve())
-            while not serving.done():
+            serve_task = runner.get_loop().create_task(self._serve())
+            while not serve_task.done():
                 # A listener that calls sys.exit must not stop the renewal of other locks.
                 with suppress(SystemExit):
-                    self._loop.run_until_complete(serving)
-        for errand in list(self._errands):
-            errand.end(None)
+                    self._loop.run_until_complete(serve_task)
+        for job in list(self._pending_jobs):
+            job.complete(None)
 
     async def _serve(self) -> None:
         try:
-            await self._stop.wait()
+            await self._stop_event.wait()
         finally:
             await self._pool.aclose()

@@ -19,7 +19,7 @@ import zmq
 
 from danube_raft.client.core.call import Attempt, Call
 from danube_raft.client.core.claim_lock import ClaimLock
-from danube_raft.client.core.link import Connector, Link, now_ms, whole_ms
+from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import new_poller
@@ -33,17 +33,17 @@ T = TypeVar("T")
 Items: TypeAlias = Iterable[T]
 
 
-def in_thread(function: Callable[..., T], *args: Any) -> T:
+def run_in_thread(function: Callable[..., T], *args: Any) -> T:
     """Call a function that needs much CPU time. The calling thread may block, unlike an event loop."""
     return function(*args)
 
 
-def pause(ms: float) -> None:
+def sleep_ms(ms: float) -> None:
     """Sleep for `ms` milliseconds. A negative duration does not wait."""
     time.sleep(max(0.0, ms) / 1000)
 
 
-def notify(callback: Callable[..., object], *args: Any) -> None:
+def run_callback(callback: Callable[..., object], *args: Any) -> None:
     """Call a function of the application.
 
     Raises InvalidArgument for a coroutine function, whose body would never run.
@@ -57,38 +57,38 @@ def notify(callback: Callable[..., object], *args: Any) -> None:
 
 
 class Channel:
-    """The connections of one thread, one per endpoint. If `wake` becomes readable, a call is interrupted."""
+    """The connections of one thread, one per endpoint. If `wake_fd` becomes readable, a call is interrupted."""
 
-    def __init__(self, connector: Connector, wake: int | None = None) -> None:
+    def __init__(self, connector: Connector, wake_fd: int | None = None) -> None:
         self.lock = ClaimLock()
         """Held by the thread that uses the channel."""
         self._connector = connector
-        self._wake = wake
+        self._wake_fd = wake_fd
         self._is_dirty = False
         """Set during a call, and still set if an interrupt has ended the call."""
         self._set_links({})
 
-    def run(self, call: Call, links_kept: int = 1) -> None:
-        """Drive the call to completion, or raise its error. Afterwards, at most `links_kept` connections stay open."""
+    def run(self, call: Call, max_links: int = 1) -> None:
+        """Drive the call to completion, or raise its error. Afterwards, at most `max_links` connections stay open."""
         self._begin_use()
         try:
             self._drive(call)
         except DanubeRaftError:
-            self._end_use(links_kept)
+            self._end_use(max_links)
             raise
-        self._end_use(links_kept)
+        self._end_use(max_links)
 
     def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
         """Drive a pipeline until it has results to report."""
         self._begin_use()
         for link in list(self._links.values()):
-            if link.lost:
+            if link.is_lost:
                 self._close(link.endpoint)
-        multiplexer = Multiplexer(self.prepare)
+        multiplexer = Multiplexer(self.ensure_link)
         while pipeline.is_running:
             pipeline.advance(multiplexer)
             if pipeline.is_starved:
-                pipeline.waited(multiplexer, pipeline.permits.take(pipeline.timeout_ms))
+                pipeline.resume_after_wait(multiplexer, pipeline.permits.acquire(pipeline.timeout_ms))
             self.exchange(multiplexer, pipeline.must_wait)
         self._end_use(1)
 
@@ -97,71 +97,71 @@ class Channel:
             self.close()
         self._is_dirty = True
 
-    def _end_use(self, links_kept: int) -> None:
+    def _end_use(self, max_links: int) -> None:
         """Keep the connections that were opened or returned a result most recently.
 
         With a connection to every node, a hundred threads would exhaust the process's file descriptors.
         """
-        while len(self._links) > links_kept:
+        while len(self._links) > max_links:
             self._close(next(iter(self._links)))
         self._is_dirty = False
 
-    def prepare(self, endpoint: str) -> None:
+    def ensure_link(self, endpoint: str) -> None:
         """Open a link to an endpoint, unless there is one."""
         if endpoint not in self._links:
             self._open(endpoint)
 
-    def exchange(self, multiplexer: Multiplexer, waits: bool) -> bool:
-        """Send and receive on all links. With `waits`, first block until a link or `wake` is ready, or a call is due.
+    def exchange(self, multiplexer: Multiplexer, should_wait: bool) -> bool:
+        """Send and receive on all links. With `should_wait`, first block until a link or `wake_fd` is ready, or a call is due.
 
-        Returns whether `wake` was readable.
+        Returns whether `wake_fd` was readable.
         """
-        woken = False
-        if waits:
+        is_woken = False
+        if should_wait:
             poller = new_poller()
-            if self._wake is not None:
-                poller.register(self._wake, zmq.POLLIN)
+            if self._wake_fd is not None:
+                poller.register(self._wake_fd, zmq.POLLIN)
             for endpoint, link in self._links.items():
                 poller.register(link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0))
                 poller.register(link.monitor, zmq.POLLIN)
-            left_ms = whole_ms(multiplexer.wake_at - now_ms())
+            remaining_ms = poll_timeout_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:
-                woken = self._wake in dict(poller.poll(left_ms))
+                is_woken = self._wake_fd in dict(poller.poll(remaining_ms))
             else:
-                pause(left_ms)
+                sleep_ms(remaining_ms)
         now = now_ms()
         for link in list(self._links.values()):
-            lost = link.lost
+            is_lost = link.is_lost
             multiplexer.flush(link)
-            if multiplexer.receive(link) and lost:
-                inquiry = link.inquiry()
+            if multiplexer.receive(link) and is_lost:
+                diagnose = link.prepare_diagnosis()
                 self._close(link.endpoint)
-                multiplexer.resume(multiplexer.park(link.endpoint), run_shielded(inquiry) if inquiry else "")
+                multiplexer.resume(multiplexer.park(link.endpoint), run_shielded(diagnose) if diagnose else "")
         multiplexer.expire(now)
-        return woken
+        return is_woken
 
     def _drive(self, call: Call) -> None:
         while call.result is None:
-            attempt = call.next(now_ms())
+            attempt = call.next_attempt(now_ms())
             if attempt is not None:
                 try:
-                    taken = self._send(attempt)
+                    is_sent = self._send(attempt)
                 except Rejected as error:
-                    raise call.unable(error) from None
-                if taken:
-                    call.sent(now_ms())
+                    raise call.classify_local_error(error) from None
+                if is_sent:
+                    call.on_sent(now_ms())
                 else:
-                    self._unreachable(attempt.endpoint, call)
-            self._collect(call)
+                    self._on_unreachable(attempt.endpoint, call)
+            self._poll_replies(call)
 
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
         link = self._links.get(attempt.endpoint)
         if link is not None and link.send(attempt.body):
             return True
-        if link is None or link.lost:
+        if link is None or link.is_lost:
             link = self._open(attempt.endpoint)
-        return link.wait_connected(attempt.connect_until) and link.send(attempt.body)
+        return link.wait_connected(attempt.connect_deadline) and link.send(attempt.body)
 
     def _open(self, endpoint: str) -> Link:
         self._close(endpoint)
@@ -172,41 +172,41 @@ class Channel:
     def _close(self, endpoint: str) -> None:
         link = self._links.get(endpoint)
         if link is not None:
-            self._set_links({name: each for name, each in self._links.items() if each is not link})
+            self._set_links({name: other_link for name, other_link in self._links.items() if other_link is not link})
             link.close()
 
     def _set_links(self, links: dict[str, Link]) -> None:
         poller = new_poller()
-        if self._wake is not None:
-            poller.register(self._wake, zmq.POLLIN)
+        if self._wake_fd is not None:
+            poller.register(self._wake_fd, zmq.POLLIN)
         for link in links.values():
             poller.register(link.socket, zmq.POLLIN)
             poller.register(link.monitor, zmq.POLLIN)
         self._links, self._poller = links, poller
 
-    def _collect(self, call: Call) -> None:
+    def _poll_replies(self, call: Call) -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        left_ms = whole_ms(call.wait_until - now_ms())
+        remaining_ms = poll_timeout_ms(call.wait_until - now_ms())
         if not self._poller.sockets:
             # Without sockets, the poller would return at once.
-            time.sleep(left_ms / 1000)
-        happened = dict(self._poller.poll(left_ms))
-        if self._wake in happened:
-            raise call.unable(Rejected("the request was interrupted"))
+            time.sleep(remaining_ms / 1000)
+        ready_sockets = dict(self._poller.poll(remaining_ms))
+        if self._wake_fd in ready_sockets:
+            raise call.classify_local_error(Rejected("the request was interrupted"))
         for link in list(self._links.values()):
             # Replies that arrived before the connection was lost still count.
-            if link.socket in happened or link.monitor in happened:
-                self._receive(link, call, link.socket in happened)
-            if link.monitor in happened:
-                self._unreachable(link.endpoint, call)
+            if link.socket in ready_sockets or link.monitor in ready_sockets:
+                self._receive(link, call, link.socket in ready_sockets)
+            if link.monitor in ready_sockets:
+                self._on_unreachable(link.endpoint, call)
 
-    def _unreachable(self, endpoint: str, call: Call) -> None:
+    def _on_unreachable(self, endpoint: str, call: Call) -> None:
         """Report an unreachable endpoint to the call. If the connection was refused or lost, close the link."""
-        link, inquiry = self._links[endpoint], None
-        if link.lost:
-            inquiry = link.inquiry()
+        link, diagnose = self._links[endpoint], None
+        if link.is_lost:
+            diagnose = link.prepare_diagnosis()
             self._close(endpoint)
-        call.unreachable(endpoint, now_ms(), run_shielded(inquiry) if inquiry else "")
+        call.on_unreachable(endpoint, now_ms(), run_shielded(diagnose) if diagnose else "")
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None and (body := link.receive(is_readable)) is not None:

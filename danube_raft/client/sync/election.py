@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import Any
 
 from danube_raft.client.core.operation import Range
-from danube_raft.client.record import Record, queue_of
+from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.client.sync.lease import Lock
-from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft.wire.client import LINEARIZABLE
 
 
 class Election:
     """A leader election among clients, created by `MetadataStore.election`. The oldest live candidate leads."""
 
-    def __init__(self, store: Requests, name: str) -> None:
+    def __init__(self, store: StoreBase, name: str) -> None:
         self.name = name
         """Name of the election, which is the prefix of its keys."""
         self._store = store
@@ -34,5 +34,5 @@ class Election:
 
     def leader(self) -> Record | None:
         """Return the current leader's record, or None if there is no leader. The read is linearizable."""
-        records = self._store._listed(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
-        return next(iter(queue_of(self.name, records)), None)
+        records = self._store._list_records(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
+        return next(iter(sort_lock_queue(self.name, records)), None)

@@ -22,8 +22,8 @@ import zmq
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.leader_view import HOLD_MS, PAUSE_MS, Attachment, Leadership
-from danube_raft.client.core.link import Connector, Owner, now_ms, open_context
+from danube_raft.client.core.leader_view import RETRY_DELAY_MS, VALIDITY_MS, Leadership, LeaderView
+from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_or_clean_up, run_shielded
@@ -34,7 +34,7 @@ from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError
 
 
-class LeadershipHandle(Attachment):
+class LeadershipHandle(LeaderView):
     """Tracks the Raft leader, as seen by one node. Open it with `MetadataStore.leadership`, or construct it directly.
 
     The leader is unknown while the node is unreachable or has not responded for 3 seconds. The handle reconnects
@@ -56,11 +56,11 @@ class LeadershipHandle(Attachment):
         key: str | None = None,
         key_file: str | Path | None = None,
     ) -> None:
-        super().__init__(endpoint, Owner())
+        super().__init__(endpoint, OwnerProcess())
         keyring = Keyring(key, key_file) if pool is None else pool.keyring
         if pool is not None:
             pool.owner.check_usable()
-        self._waiting: set[queue.SimpleQueue[None]] = set()
+        self._waiters: set[queue.SimpleQueue[None]] = set()
         """One queue for each thread that is waiting for a change."""
         self._poller = _PollingThread(ref(self), self._owner, keyring, pool)
         self._finalizer = ThreadFinalizer(self, self._poller.close)
@@ -78,23 +78,23 @@ class LeadershipHandle(Attachment):
         """
         self._owner.check_process()
         known = known or self.state
-        until = None if timeout_ms is None else now_ms() + timeout_ms
-        news: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._waiting.add(news)
+        deadline = None if timeout_ms is None else now_ms() + timeout_ms
+        wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._waiters.add(wakeup)
         try:
-            while not self._ended and self.state == known:
-                news.get(timeout=None if until is None else max(0.0, until - now_ms()) / 1000)
+            while not self._is_stopped and self.state == known:
+                wakeup.get(timeout=None if deadline is None else max(0.0, deadline - now_ms()) / 1000)
         except queue.Empty:
             pass
         finally:
-            self._waiting.discard(news)
-        return self._change_from(known)
+            self._waiters.discard(wakeup)
+        return self._state_if_changed(known)
 
     def changes(self) -> Generator[Leadership, None, None]:
         """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
         self._owner.check_process()
         state: Leadership | None = self.state
-        while state is not None and not self._ended:
+        while state is not None and not self._is_stopped:
             yield state
             state = self.wait(None, state)
 
@@ -111,16 +111,18 @@ class LeadershipHandle(Attachment):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _tell(self) -> None:
-        for news in list(self._waiting):
-            news.put(None)
+    def _wake_waiters(self) -> None:
+        for wakeup in list(self._waiters):
+            wakeup.put(None)
 
 
 class _PollingThread:
     """The thread of a handle. The pool and the handle's finalizer refer to this object instead of the handle."""
 
-    def __init__(self, held: ref[LeadershipHandle], owner: Owner, keyring: Keyring, pool: Pool | None) -> None:
-        self._held = held
+    def __init__(
+        self, handle_ref: ref[LeadershipHandle], owner: OwnerProcess, keyring: Keyring, pool: Pool | None
+    ) -> None:
+        self._handle_ref = handle_ref
         self._owner = owner
         self._keyring = keyring
         self._pool = pool
@@ -139,11 +141,11 @@ class _PollingThread:
             thread.start()
             self._thread = thread
             if self._pool is not None:
-                self._pool.opened(self)
+                self._pool.register(self)
 
     def close(self) -> None:
         """Close the handle and stop the thread, unless they belong to the parent process."""
-        if not self._owner.forked:
+        if not self._owner.is_forked:
             run_shielded(self._stop, threading.get_ident())
 
     def _stop(self, caller_id: int) -> None:
@@ -159,20 +161,20 @@ class _PollingThread:
             # The destruction of a Thread runs Python code, in which the application's thread would lose an interrupt.
             self._thread = None
         if self._pool is not None:
-            self._pool.ended(self)
+            self._pool.unregister(self)
 
     def _close_handle(self) -> None:
-        if (handle := self._held()) is not None:
+        if (handle := self._handle_ref()) is not None:
             handle._closed = True
-            handle._tell()
+            handle._wake_waiters()
 
     def _run(self) -> None:
         """Poll the node until the pipe is readable. An unexpected exception closes the handle, and Python prints it."""
-        wake, context = self._pipe.read_end, open_context()
-        assert wake is not None
-        channel = Channel(Connector(context, self._keyring), wake)
+        wake_fd, context = self._pipe.read_end, open_context()
+        assert wake_fd is not None
+        channel = Channel(Connector(context, self._keyring), wake_fd)
         try:
-            _poll(self._held, channel, wake)
+            _poll_forever(self._handle_ref, channel, wake_fd)
         finally:
             self._close_handle()
             channel.close()
@@ -180,18 +182,18 @@ class _PollingThread:
             self._pipe.close()
 
 
-def _poll(held: ref[LeadershipHandle], channel: Channel, wake: int) -> None:
+def _poll_forever(handle_ref: ref[LeadershipHandle], channel: Channel, wake_fd: int) -> None:
     session = ClientSession()
-    while (handle := held()) is not None and not handle._closed:
-        poll = Call(session, *handle._request(), now_ms(), HOLD_MS, once=True)
+    while (handle := handle_ref()) is not None and not handle._closed:
+        poll = Call(session, *handle._build_poll(), now_ms(), VALIDITY_MS, single_attempt=True)
         del handle
         with contextlib.suppress(DanubeRaftError):
             channel.run(poll)
-        if (handle := held()) is not None:
-            handle._learn(poll)
-            handle._tell()
+        if (handle := handle_ref()) is not None:
+            handle._apply_poll(poll)
+            handle._wake_waiters()
             del handle
         if poll.result is None:
-            pause = new_poller()
-            pause.register(wake, zmq.POLLIN)
-            pause.poll(PAUSE_MS)
+            poller = new_poller()
+            poller.register(wake_fd, zmq.POLLIN)
+            poller.poll(RETRY_DELAY_MS)

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from danube_raft.client.state import State, reports_loss
-from danube_raft.client.sync.kept import Kept
-from danube_raft.client.sync.requests import Requests
+from danube_raft.client.state import State, should_report_loss
+from danube_raft.client.sync.managed import ManagedResource
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft.client.sync.with_block import guarded_exit
 from danube_raft.client.transaction import Condition
 from danube_raft.errors import LeaseNotFound, Rejected
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from danube_raft.client.aio.lease import AsyncLease, AsyncLock
 
 
-class Lease(Kept):
+class Lease(ManagedResource):
     """A lease that is renewed in the background. Created by `MetadataStore.lease`.
 
     ```python
@@ -33,7 +33,7 @@ class Lease(Kept):
 
     _inner: AsyncLease
 
-    def __init__(self, store: Requests, ttl_ms: int) -> None:
+    def __init__(self, store: StoreBase, ttl_ms: int) -> None:
         super().__init__(store, lambda background: background.lease(ttl_ms))
 
     @property
@@ -67,16 +67,16 @@ class Lease(Kept):
 
         If no node responds, the background thread retries until the client is closed.
         """
-        if sys.is_finalizing() and not self._background.owner.forked and self._inner.state is not State.LOST:
-            self._background.revoke_last(self.id)
+        if sys.is_finalizing() and not self._background.owner.is_forked and self._inner.state is not State.LOST:
+            self._background.revoke_at_shutdown(self.id)
         super().close()
 
     @guarded_exit
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if reports_loss(kind) and self._background.usable:
+            if should_report_loss(exc_type) and self._background.is_usable:
                 self.check()
         finally:
             self.close()
@@ -97,8 +97,8 @@ class Lock(Lease):
 
     _inner: AsyncLock
 
-    def __init__(self, store: Requests, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
-        Kept.__init__(
+    def __init__(self, store: StoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
+        ManagedResource.__init__(
             self, store, lambda background: background.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value)
         )
 

@@ -6,25 +6,25 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from danube_raft.client.core.mirror_state import Mirrored
+from danube_raft.client.core.mirror_state import MirrorMapping
 from danube_raft.client.core.shield import release_in_thread
 from danube_raft.client.record import Event
-from danube_raft.client.sync.kept import Kept
-from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.managed import ManagedResource
+from danube_raft.client.sync.requests import StoreBase
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.mirror import AsyncMirror
 
 
-class Connection(Kept):
+class Connection(ManagedResource):
     """Monitors whether the client can reach a node that has a leader. Created by `MetadataStore.connection`."""
 
-    def __init__(self, store: Requests) -> None:
-        super().__init__(store, lambda background: background.connection(), lasts=False)
+    def __init__(self, store: StoreBase) -> None:
+        super().__init__(store, lambda background: background.connection(), keep_open=False)
         release_in_thread(self, self._inner)
 
 
-class Mirror(Kept, Mirrored):
+class Mirror(ManagedResource, MirrorMapping):
     """A live, read-only mapping from the keys under a prefix to their records. Created by `MetadataStore.mirror`.
 
     ```python
@@ -42,19 +42,19 @@ class Mirror(Kept, Mirrored):
 
     def __init__(
         self,
-        store: Requests,
+        store: StoreBase,
         prefix: str | bytes,
         on_change: Callable[[list[Event]], object] | None,
         max_bytes: int,
     ) -> None:
-        Kept.__init__(
+        ManagedResource.__init__(
             self,
             store,
             lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes),
-            lasts=on_change is not None,
+            keep_open=on_change is not None,
         )
         release_in_thread(self, self._inner)
-        Mirrored.__init__(self, self._inner.contents)
+        MirrorMapping.__init__(self, self._inner.contents)
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -62,6 +62,6 @@ class Mirror(Kept, Mirrored):
         Raises:
             Timeout: The revision was not reached within `timeout_ms` milliseconds.
         """
-        self._contents.check()
+        self._contents.raise_if_failed()
         if self._contents.revision < revision:
             self._background.run(partial(self._inner.wait, revision, timeout_ms), timeout_ms)

@@ -25,21 +25,21 @@ class ClaimSemaphore:
         """The holders, followed by the waiters."""
         self._limit = limit
         self._acquisitions = itertools.count(1)
-        self._waiting = WaitQueue()
+        self._waiters = WaitQueue()
 
     def acquire(self, claim: Claim, timeout_ms: float) -> bool:
         """Take a permit. Returns False on timeout. Call `release` in both cases."""
         self.claims[claim] = None
         if len(self.claims) > 1 and not next(self._acquisitions) % PRUNE_INTERVAL:
             self.prune()
-        return len(self.claims) <= self._limit or self._waiting.wait(
+        return len(self.claims) <= self._limit or self._waiters.wait(
             claim, partial(self._has_permit, claim), timeout_ms
         )
 
     def release(self, claim: Claim) -> None:
         """Return the claim's permit, or leave the queue."""
         self.claims.pop(claim, None)
-        self._waiting.wake_first()
+        self._waiters.wake_first()
 
     def prune(self) -> None:
         """Remove inactive claims until every holder of a permit is active."""
@@ -59,24 +59,24 @@ class WritePermits:
     A permit is the serial itself, which is reserved in `Claim.serial` until the write starts.
     """
 
-    __slots__ = ("_session", "_waiting", "claim")
+    __slots__ = ("_session", "_waiters", "claim")
 
-    def __init__(self, session: ClientSession, waiting: WaitQueue, claim: Claim | None = None) -> None:
+    def __init__(self, session: ClientSession, waiters: WaitQueue, claim: Claim | None = None) -> None:
         self.claim = claim
         """The owner of the serials. Without a claim, they are never reclaimed."""
         self._session = session
-        self._waiting = waiting
+        self._waiters = waiters
 
-    def try_take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Reserve a serial if the window has room."""
-        return (self._session.may_write or self._session.advance_low_water() > 0) and self.take(0)
+        return (self._session.can_write or self._session.advance_low_water() > 0) and self.acquire(0)
 
-    def take(self, timeout_ms: float) -> bool:
+    def acquire(self, timeout_ms: float) -> bool:
         """Reserve the next serial, and wait until it is in the window. Returns False on timeout."""
         session, claim = self._session, self.claim
         serial = session.allocate_serial(claim)
         if session.is_in_window(serial) or (
-            claim is not None and self._waiting.wait(claim, partial(session.is_in_window, serial), timeout_ms)
+            claim is not None and self._waiters.wait(claim, partial(session.is_in_window, serial), timeout_ms)
         ):
             if claim is not None:
                 claim.serial = serial
@@ -84,11 +84,11 @@ class WritePermits:
         session.end_write(serial)
         return False
 
-    def give(self, number: int = 1) -> None:
-        """Release a serial that no write has used, and wake a waiting write if `number` permits have become free."""
+    def release(self, count: int = 1) -> None:
+        """Release a serial that no write has used, and wake a waiting write if `count` permits have become free."""
         claim = self.claim
         if claim is not None and claim.serial:
             serial, claim.serial = claim.serial, 0
-            number = self._session.end_write(serial)
-        if number:
-            self._waiting.wake_first()
+            count = self._session.end_write(serial)
+        if count:
+            self._waiters.wake_first()

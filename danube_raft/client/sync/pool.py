@@ -16,12 +16,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol
 
-from danube_raft.client.core.call import TOO_FAR_AHEAD, Call
+from danube_raft.client.core.call import SERIAL_WINDOW_FULL, Call
 from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock, WaitQueue
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import Connector, Owner, now_ms, open_context
+from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import has_greenlets
 from danube_raft.client.core.session import ClientSession
@@ -34,17 +34,17 @@ from danube_raft.wire.client import needs_serial
 
 CHANNELS_MAX = 128
 """Requests of one store at the same time. More threads wait for a channel."""
-FEW = 8
+LOW_CONCURRENCY_MAX = 8
 """Up to this many concurrent requests, each channel keeps two connections. Otherwise threads that alternate on a
 channel would reconnect for every other request."""
-SHARE_FROM = 12
+SHARING_THRESHOLD = 12
 """From this many concurrent requests on, threads share a channel.
 
 Sharing costs CPU time with 8 threads, and saves it with 16.
 """
 
 
-class Closes(Protocol):
+class Closeable(Protocol):
     """A watch or handle."""
 
     def close(self) -> None:
@@ -58,32 +58,32 @@ class Pool:
         self.keyring = keyring
         self.context = open_context()
         self.session = ClientSession()
-        self.owner = Owner()
-        self.background: Closes | None = None
+        self.owner = OwnerProcess()
+        self.background: Closeable | None = None
         """The background thread (`background.py`), which starts on first use."""
         self.background_store: object = None
         """Keeps the asyncio client of the background thread alive, and with it the thread."""
         self.lifecycle_lock = threading.RLock()
         """Held while the background thread starts, the shared channel opens or the context closes. Only shielded code
         may take it."""
-        self._discovery = ClaimLock()
-        self._open: dict[Closes, bool] = {}
+        self._discovery_lock = ClaimLock()
+        self._open_handles: dict[Closeable, bool] = {}
         """The client's open watches and handles, and whether each uses the context."""
         self._channels: list[Channel] = []
-        self._idle: dict[Channel, None] = {}
+        self._idle_channels: dict[Channel, None] = {}
         """The channels that are probably free, with the most recently used one last. Their locks decide."""
         self._shared: SharedChannel | None = None
-        self._requests = ClaimSemaphore(CHANNELS_MAX)
+        self._request_permits = ClaimSemaphore(CHANNELS_MAX)
         self._serial_waiters = WaitQueue()
 
     @property
-    def serials(self) -> WritePermits:
+    def serial_permits(self) -> WritePermits:
         """New write permits for a pipeline."""
         return WritePermits(self.session, self._serial_waiters)
 
     def run_discovery(self, discover: Callable[[], None], timeout_ms: float) -> bool:
         """Run `discover` while no other thread does. Returns False if the wait for another thread times out."""
-        return self._discovery.try_run(discover, timeout_ms)
+        return self._discovery_lock.try_run(discover, timeout_ms)
 
     def check_usable(self) -> None:
         """Raise Rejected if the store is closed, or belongs to the parent process."""
@@ -100,13 +100,13 @@ class Pool:
         args: tuple[Any, ...],
         timeout_ms: int,
         consistency: str | None = None,
-        once: bool = False,
+        single_attempt: bool = False,
         cluster_id: int = 0,
     ) -> Call:
         """Send a request, and return its completed call. Raises the error of a failed request."""
         # Check first, because after a fork a claim may belong to a thread that does not exist in the child.
         self.owner.check_usable()
-        return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, once, cluster_id)
+        return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, single_attempt, cluster_id)
 
     def _run(
         self,
@@ -116,35 +116,35 @@ class Pool:
         args: tuple[Any, ...],
         timeout_ms: int,
         consistency: str | None,
-        once: bool,
+        single_attempt: bool,
         cluster_id: int,
     ) -> Call:
-        started = now_ms()
+        started_at = now_ms()
         permits = WritePermits(self.session, self._serial_waiters, claim) if needs_serial(op) else None
-        if permits is not None and not permits.take(timeout_ms):
-            raise Overloaded(TOO_FAR_AHEAD)
+        if permits is not None and not permits.acquire(timeout_ms):
+            raise Overloaded(SERIAL_WINDOW_FULL)
         call = None
         try:
-            concurrency = self._admit(claim, started + timeout_ms - now_ms())
-            is_quiet = concurrency == 1 and not self._open
+            concurrency = self._admit(claim, started_at + timeout_ms - now_ms())
+            is_idle = concurrency == 1 and not self._open_handles
             call = Call(
-                self.session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id, is_quiet, claim
+                self.session, endpoints, op, args, started_at, timeout_ms, consistency, single_attempt, cluster_id, is_idle, claim
             )  # fmt: skip
-            if concurrency >= SHARE_FROM and not once and (shared := self._shared_channel()):
+            if concurrency >= SHARING_THRESHOLD and not single_attempt and (shared := self._shared_channel()):
                 shared.run(claim, call)
                 return call
-            channel = self._take_channel(claim)
+            channel = self._acquire_channel(claim)
             try:
                 # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
                 # connections.
-                channel.run(call, 1 if endpoints.leader is None or concurrency > FEW else 2)
+                channel.run(call, 1 if endpoints.leader_index is None or concurrency > LOW_CONCURRENCY_MAX else 2)
             finally:
-                self._return_channel(claim, channel)
+                self._release_channel(claim, channel)
             return call
         finally:
             if permits is not None:
-                permits.give(0 if call is None else call.close())
-            self._leave(claim)
+                permits.release(0 if call is None else call.close())
+            self._finish_request(claim)
 
     def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
         """Drive a pipeline on one channel until it has results to report."""
@@ -155,41 +155,41 @@ class Pool:
         pipeline.claim = pipeline.permits.claim = claim
         try:
             self._admit(claim, pipeline.timeout_ms)
-            channel = self._take_channel(claim)
+            channel = self._acquire_channel(claim)
             try:
                 channel.run_pipeline(pipeline)
             finally:
-                self._return_channel(claim, channel)
+                self._release_channel(claim, channel)
         finally:
-            self._leave(claim)
+            self._finish_request(claim)
 
     def _admit(self, claim: Claim, timeout_ms: float) -> int:
-        """Admit a request until `_leave`, and return the number of concurrent requests."""
-        if not self._requests.acquire(claim, timeout_ms):
+        """Admit a request until `_finish_request`, and return the number of concurrent requests."""
+        if not self._request_permits.acquire(claim, timeout_ms):
             raise Overloaded(f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight")
         # If another thread closes the client concurrently, at least one of the two threads sees the other's update.
         if self.owner.closed:
             self.owner.check_usable()
-        return len(self._requests.claims)
+        return len(self._request_permits.claims)
 
-    def _leave(self, claim: Claim) -> None:
-        self._requests.release(claim)
+    def _finish_request(self, claim: Claim) -> None:
+        self._request_permits.release(claim)
         if self.owner.closed:
             self._close_if_unused()
 
-    def _take_channel(self, claim: Claim) -> Channel:
-        # A channel whose user was interrupted may be missing from `_idle`.
-        for channel in reversed([*self._channels, *self._idle]):
+    def _acquire_channel(self, claim: Claim) -> Channel:
+        # A channel whose user was interrupted may be missing from `_idle_channels`.
+        for channel in reversed([*self._channels, *self._idle_channels]):
             if channel.lock.try_acquire(claim):
-                self._idle.pop(channel, None)
+                self._idle_channels.pop(channel, None)
                 return channel
         channel = Channel(self.new_connector())
         channel.lock.try_acquire(claim)
         self._channels.append(channel)
         return channel
 
-    def _return_channel(self, claim: Claim, channel: Channel) -> None:
-        self._idle[channel] = None
+    def _release_channel(self, claim: Claim, channel: Channel) -> None:
+        self._idle_channels[channel] = None
         channel.lock.release(claim)
 
     def _shared_channel(self) -> SharedChannel | None:
@@ -206,19 +206,19 @@ class Pool:
                 self._shared = SharedChannel(self.new_connector())
         return self._shared
 
-    def opened(self, what: Closes, uses_context: bool = False) -> None:
+    def register(self, handle: Closeable, uses_context: bool = False) -> None:
         """Record a watch or handle, so that the store closes it.
 
         With `uses_context`, the context stays open until `ended`.
         """
-        self._open[what] = uses_context
+        self._open_handles[handle] = uses_context
         if self.owner.closed:
             # Another thread is closing the client, and may have missed this object.
-            what.close()
+            handle.close()
 
-    def ended(self, what: Closes) -> None:
+    def unregister(self, handle: Closeable) -> None:
         """Forget a watch or handle, which is closed."""
-        self._open.pop(what, None)
+        self._open_handles.pop(handle, None)
         if self.owner.closed:
             self._close_if_unused()
 
@@ -227,19 +227,19 @@ class Pool:
 
         In a forked process this does nothing, because all resources belong to the parent process.
         """
-        if not self.owner.forked:
+        if not self.owner.is_forked:
             run_or_clean_up(self._close, self._close)
 
     def _close(self) -> None:
         self.owner.closed = True
         # Iterate over a snapshot, because other threads may close these objects concurrently.
-        for what in list(self._open):
-            what.close()
+        for handle in list(self._open_handles):
+            handle.close()
         self._close_if_unused()
 
     def _close_if_unused(self) -> None:
-        self._requests.prune()
-        if not self._requests.claims and not any(self._open.copy().values()):
+        self._request_permits.prune()
+        if not self._request_permits.claims and not any(self._open_handles.copy().values()):
             run_shielded(self._close_context)
 
     def _close_context(self) -> None:

@@ -11,7 +11,7 @@ from danube_raft.client.core.backlog import Backlog
 from danube_raft.client.core.pipeline import Job
 
 
-class Reader:
+class InputReader:
     """Moves the items of an iterable into a backlog. Leaving its block releases the iterable."""
 
     def __init__(self, items: Iterable[Any], backlog: Backlog) -> None:
@@ -29,4 +29,4 @@ class Reader:
         """Return the next batch, or no jobs at the end of the input."""
         while self._backlog.needs_items:
             self._backlog.read(self._items, pipeline.BATCH_ITEMS)
-        return self._backlog.take_batch()
+        return self._backlog.pop_batch()

@@ -15,7 +15,7 @@ from danube_raft.client.core.call import Call
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.claim_lock import RECHECK_MS
 from danube_raft.client.core.link import Connector, now_ms
-from danube_raft.client.core.multiplexer import Flight, Multiplexer
+from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.errors import Uncertain
@@ -39,13 +39,13 @@ class SharedChannel:
         self._close_pipe = finalize(self, self._pipe.close)
         self._close_pipe.atexit = False
         self._channel = Channel(connector, self._pipe.read_end)
-        self._multiplexer = Multiplexer(self._channel.prepare)
+        self._multiplexer = Multiplexer(self._channel.ensure_link)
         self._is_dirty = False
         """Set while a thread drives, and still set if an exception has stopped that thread."""
         self._is_polling = False
-        self._arrivals: deque[Flight] = deque()
+        self._arrivals: deque[PendingCall] = deque()
         """Flights that the driver has yet to start."""
-        self._waiters: dict[Flight, queue.SimpleQueue[None]] = {}
+        self._waiters: dict[PendingCall, queue.SimpleQueue[None]] = {}
         """How to wake the thread of each flight that has not landed."""
 
     @property
@@ -55,79 +55,79 @@ class SharedChannel:
 
     def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
-        flight, driver_lock = Flight(call, self._landed), self._channel.lock
-        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        pending, driver_lock = PendingCall(call, self._on_call_done), self._channel.lock
+        wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         try:
-            self._waiters[flight] = woken
-            self._arrivals.append(flight)
-            while flight in self._waiters:
+            self._waiters[pending] = wakeup
+            self._arrivals.append(pending)
+            while pending in self._waiters:
                 if driver_lock.try_acquire(claim):
-                    self._drive(flight)
+                    self._drive(pending)
                 else:
-                    self._ring()
+                    self._wake_driver()
                     try:
-                        woken.get(timeout=RECHECK_MS / 1000)
+                        wakeup.get(timeout=RECHECK_MS / 1000)
                     except queue.Empty:
                         continue
         finally:
-            self._waiters.pop(flight, None)
+            self._waiters.pop(pending, None)
             driver_lock.release(claim)
             if not driver_lock.is_held:
                 for successor in self._waiters.copy().values():
                     successor.put(None)
                     break
-        if flight.error is not None:
-            raise flight.error
+        if pending.error is not None:
+            raise pending.error
 
-    def _drive(self, own: Flight) -> None:
+    def _drive(self, own_call: PendingCall) -> None:
         if self._is_dirty:
             self._reset()
         self._is_dirty = True
-        while own in self._waiters:
-            self._turn(own)
+        while own_call in self._waiters:
+            self._drive_once(own_call)
         self._is_dirty = False
 
-    def _turn(self, own: Flight) -> None:
+    def _drive_once(self, own_call: PendingCall) -> None:
         now = now_ms()
         while self._arrivals:
             # The flight leaves the queue only after it has a number, so `_reset` cannot overlook it.
-            flight = self._arrivals[0]
-            if flight in self._waiters:
-                self._multiplexer.start(flight, now)
+            pending = self._arrivals[0]
+            if pending in self._waiters:
+                self._multiplexer.start(pending, now)
             self._arrivals.popleft()
         # A thread first adds its flight and then reads the flag, so either it rings or the driver sees its flight.
         self._is_polling = True
-        if self._channel.exchange(self._multiplexer, waits=not self._arrivals and own in self._waiters):
+        if self._channel.exchange(self._multiplexer, should_wait=not self._arrivals and own_call in self._waiters):
             assert self._pipe.read_end is not None
             os.read(self._pipe.read_end, 4_096)
         self._is_polling = False
 
     def _reset(self) -> None:
         """Fail the started requests after an exception in the driver, which may have left anything half done."""
-        self._multiplexer = Multiplexer(self._channel.prepare)
-        for flight in self._waiters.copy():
-            if flight.number:
-                flight.error = Uncertain(
+        self._multiplexer = Multiplexer(self._channel.ensure_link)
+        for pending in self._waiters.copy():
+            if pending.call_id:
+                pending.error = Uncertain(
                     "the thread that was sending the request was interrupted; a write may have been applied"
                 )
-                self._landed(flight)
+                self._on_call_done(pending)
         self._channel.close()
 
-    def _ring(self) -> None:
+    def _wake_driver(self) -> None:
         if self._is_polling:
-            self._is_polling = has_rung = False
+            self._is_polling = has_woken = False
             try:
                 self._pipe.wake_unlocked()
-                has_rung = True
+                has_woken = True
             finally:
-                if not has_rung:
+                if not has_woken:
                     # An interrupt has kept this thread from ringing, so the next thread must ring.
                     self._is_polling = True
 
-    def _landed(self, flight: Flight) -> None:
-        woken = self._waiters.pop(flight, None)
-        if woken is not None:
-            woken.put(None)
+    def _on_call_done(self, pending: PendingCall) -> None:
+        wakeup = self._waiters.pop(pending, None)
+        if wakeup is not None:
+            wakeup.put(None)
 
     def close(self) -> None:
         """Close all connections. No thread may be in `run`."""

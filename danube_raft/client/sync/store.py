@@ -13,16 +13,16 @@ from typing import Any, Literal, SupportsIndex, TypeVar, overload
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.operation import Range, Request, number
+from danube_raft.client.core.operation import Range, Request, decode_number
 from danube_raft.client.record import (
     Event,
     LeaseInfo,
     MetaOptions,
-    Place,
+    PutResult,
+    QueuePosition,
     Record,
-    Swapped,
-    Versioned,
-    Written,
+    SwapResult,
+    VersionedValue,
     lease_id,
 )
 from danube_raft.client.sync.administration import Administration
@@ -37,7 +37,7 @@ from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
-MIRROR_BYTES = 256 << 20
+MIRROR_MAX_BYTES = 256 << 20
 """Default memory limit of a mirror."""
 
 
@@ -137,8 +137,8 @@ class MetadataStore(Bulk, Administration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        what = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
-        return self._listed(what, consistency)
+        query = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
+        return self._list_records(query, consistency)
 
     def range(
         self,
@@ -162,8 +162,8 @@ class MetadataStore(Bulk, Administration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        what = Range("", limit, None, revision, keys_only, False, reverse, start, end)
-        return self._listed(what, consistency)
+        query = Range("", limit, None, revision, keys_only, False, reverse, start, end)
+        return self._list_records(query, consistency)
 
     def pages(
         self,
@@ -190,8 +190,8 @@ class MetadataStore(Bulk, Administration):
         Raises:
             Compacted: The revision was compacted before the last page was read.
         """
-        what = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
-        with closing(self._pages(operation.records(self._codec, what), consistency)) as pages:
+        query = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
+        with closing(self._iter_pages(operation.list_records(self._codec, query), consistency)) as pages:
             for page in pages:
                 yield page.items
 
@@ -199,13 +199,13 @@ class MetadataStore(Bulk, Administration):
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> list[str]:
         """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
-        found = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
-        return [record.key for record in found]
+        records = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
+        return [record.key for record in records]
 
     def count(self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
-        request = operation.count(Range(prefix, revision=revision))
-        return sum([number for page in self._pages(request, consistency) for number in page.items])
+        request = operation.count_keys(Range(prefix, revision=revision))
+        return sum([page_count for page in self._iter_pages(request, consistency) for page_count in page.items])
 
     def get_children(
         self, path: str | bytes, *, revision: int | None = None, consistency: Consistency = None
@@ -215,8 +215,8 @@ class MetadataStore(Bulk, Administration):
         For example, `/a` matches `/a/b` and `/a/b/c`, but not `/ab`. `revision` and `consistency` work as in `get`.
         """
         args = (path, None, None, revision)
-        request = operation.page("get_children", args, lambda result: list(result[0]))
-        return [key for page in self._pages(request, consistency) for key in page.items]
+        request = operation.list_page("get_children", args, lambda result: list(result[0]))
+        return [key for page in self._iter_pages(request, consistency) for key in page.items]
 
     def get_childrens(self, path: str | bytes) -> list[str]:
         """Call `get_children`. This alias matches the method name in Danube's Rust `MetadataStore` trait."""
@@ -224,20 +224,20 @@ class MetadataStore(Bulk, Administration):
 
     def get_bulk(
         self, prefix: str | bytes, *, revision: int | None = None, consistency: Consistency = None
-    ) -> list[Versioned]:
+    ) -> list[VersionedValue]:
         """Return the key, undecoded value and version of every key that starts with `prefix`.
 
         `revision` and `consistency` work as in `get`.
         """
-        request = operation.bulk(prefix, revision)
-        return [match for page in self._pages(request, consistency) for match in page.items]
+        request = operation.get_bulk(prefix, revision)
+        return [entry for page in self._iter_pages(request, consistency) for entry in page.items]
 
     def revision(self, *, consistency: Consistency = None) -> int:
         """Return the current revision of the store.
 
         With `consistency="linearizable"`, the revision includes every write that was acknowledged before the call.
         """
-        call = self._call(operation.present(), consistency)
+        call = self._call(operation.empty_read(), consistency)
         return call.revision
 
     # ---------------------------------------------------------------- writes
@@ -250,14 +250,14 @@ class MetadataStore(Bulk, Administration):
         *,
         prev: bool = False,
         lease: SupportsIndex = 0,
-    ) -> Written:
+    ) -> PutResult:
         """Set the value of a key.
 
         Args:
             key: The key to write.
             value: The value, which the client's codec encodes.
             option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
-            prev: Return the previous record in `Written.previous`.
+            prev: Return the previous record in `PutResult.previous`.
             lease: A lease or lease ID. The key is deleted when the lease expires or is revoked. Without a lease, the
                 key becomes permanent, even if it had a lease or TTL before.
 
@@ -269,7 +269,7 @@ class MetadataStore(Bulk, Administration):
         """
         return self._send(operation.put(self._codec, key, value, option, prev, lease))
 
-    def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> Written:
+    def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> PutResult:
         """Set the value of a key that expires unless it is written again.
 
         Writing the same value again only renews the TTL: it creates no new version and no watch event.
@@ -278,7 +278,7 @@ class MetadataStore(Bulk, Administration):
             key: The key to write.
             value: The value, which the client's codec encodes.
             ttl_ms: Time to live in milliseconds.
-            prev: Return the previous record in `Written.previous`.
+            prev: Return the previous record in `PutResult.previous`.
 
         Returns:
             The revision and version of the key, and whether the write only renewed the TTL.
@@ -287,7 +287,7 @@ class MetadataStore(Bulk, Administration):
 
     def delete(self, key: str | bytes) -> int:
         """Delete a key, and return the number of deleted keys (0 or 1)."""
-        return self._send(Request("delete", (key,), number))
+        return self._send(Request("delete", (key,), decode_number))
 
     def delete_prefix(self, prefix: str | bytes) -> int:
         """Delete all keys that start with `prefix`, and return the number of deleted keys.
@@ -298,9 +298,9 @@ class MetadataStore(Bulk, Administration):
         Raises:
             KeyEmpty: The prefix is empty.
         """
-        return self._send(Request("delete_prefix", (prefix,), number))
+        return self._send(Request("delete_prefix", (prefix,), decode_number))
 
-    def compare_and_swap(self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None) -> Swapped:
+    def compare_and_swap(self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None) -> SwapResult:
         """Atomically set the value of a key if its current state matches `expected`.
 
         JSON values are compared after decoding: `1` equals `1.0` but not `true`, and the order of object members is
@@ -316,11 +316,11 @@ class MetadataStore(Bulk, Administration):
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
         """
-        return self._follow(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
+        return self._run_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
-        return self._send(Request("allocate_id", (counter, count), number))
+        return self._send(Request("allocate_id", (counter, count), decode_number))
 
     def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
@@ -333,37 +333,37 @@ class MetadataStore(Bulk, Administration):
         Returns:
             An outcome that is true if all conditions held, with the result of each step of the branch that ran.
         """
-        return self._follow(comparison.transact(self._codec, what))
+        return self._run_sequence(comparison.transact(self._codec, what))
 
     def compact(self, revision: int) -> int:
         """Discard the history before `revision`, and return the resulting compaction revision.
 
         Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
         """
-        return self._send(Request("compact", (revision,), number))
+        return self._send(Request("compact", (revision,), decode_number))
 
-    def _follow(self, plan: RequestSequence[T]) -> T:
+    def _run_sequence(self, sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
-        proceed: Callable[[], Request[Any]] = partial(next, plan)
+        next_request: Callable[[], Request[Any]] = partial(next, sequence)
         cluster_id = 0
         while True:
             try:
-                request = proceed()
-            except StopIteration as end:
-                result: T = end.value
+                request = next_request()
+            except StopIteration as stop:
+                result: T = stop.value
                 return result
-            left_ms = round(deadline - now_ms())
-            if left_ms < 1:
-                raise comparison.contended(self._timeout_ms)
+            remaining_ms = round(deadline - now_ms())
+            if remaining_ms < 1:
+                raise comparison.contention_error(self._timeout_ms)
             try:
-                call = self._call(request, SESSION, None, left_ms, cluster_id)
+                call = self._call(request, SESSION, None, remaining_ms, cluster_id)
             except Compacted as error:
-                proceed = partial(plan.throw, error)
+                next_request = partial(sequence.throw, error)
                 continue
             assert call.result is not None
             cluster_id = call.cluster_id
-            proceed = partial(plan.send, (request.read(call.result), call.revision))
+            next_request = partial(sequence.send, (request.decode(call.result), call.revision))
 
     # ---------------------------------------------------------------- leases and locks
 
@@ -395,7 +395,7 @@ class MetadataStore(Bulk, Administration):
 
     def lease_revoke(self, lease: SupportsIndex) -> int:
         """Revoke a lease and delete its keys in a single revision. Return the number of deleted keys."""
-        return self._send(Request("lease_revoke", (lease_id(lease),), number))
+        return self._send(Request("lease_revoke", (lease_id(lease),), decode_number))
 
     def lease_time_to_live(self, lease: SupportsIndex) -> LeaseInfo:
         """Return the TTL, remaining time and key count of a lease."""
@@ -407,20 +407,20 @@ class MetadataStore(Bulk, Administration):
 
     def lease_list(self) -> list[LeaseInfo]:
         """Return the leases of the current user. Admins get the leases of all users, and those of keys with a TTL."""
-        found: list[LeaseInfo] = []
-        first: int | None = 0
-        while first is not None:
+        leases: list[LeaseInfo] = []
+        first_id: int | None = 0
+        while first_id is not None:
             try:
-                more = self._send(operation.leases(first))
+                page = self._send(operation.lease_list(first_id))
             except Rejected as error:
-                if operation.is_end_of_leases(first, error):
+                if operation.is_end_of_leases(first_id, error):
                     break
                 raise
-            found += more
-            first = operation.next_lease(first, more)
-        return found
+            leases += page
+            first_id = operation.next_lease_page_start(first_id, page)
+        return leases
 
-    def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:
+    def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> QueuePosition:
         """Try to acquire a lock with a lease that the caller manages. Most applications should use `lock` instead.
 
         If the lock is not acquired, the lease keeps its queue position: call this method again with the same `value`.
@@ -455,7 +455,7 @@ class MetadataStore(Bulk, Administration):
         prefix: str | bytes,
         *,
         on_change: Callable[[list[Event]], object] | None = None,
-        max_bytes: int = MIRROR_BYTES,
+        max_bytes: int = MIRROR_MAX_BYTES,
     ) -> Mirror:
         """Create a mirror: a live, in-memory copy of the records under a prefix.
 
@@ -506,4 +506,4 @@ class MetadataStore(Bulk, Administration):
         Args:
             endpoint: Client address of the node, as `host:port`. Defaults to the client's first endpoint.
         """
-        return LeadershipHandle(self._endpoints.names[0] if endpoint is None else endpoint, self._pool)
+        return LeadershipHandle(self._endpoints.addresses[0] if endpoint is None else endpoint, self._pool)

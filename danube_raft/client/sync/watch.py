@@ -21,7 +21,7 @@ import zmq
 
 from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock
-from danube_raft.client.core.link import PAUSE, Connect, Connector, Link, Steps, Wait, now_ms, whole_ms
+from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, Connector, Link, Steps, Wait, now_ms, poll_timeout_ms
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.shield import ThreadFinalizer, can_wait, run_shielded
 from danube_raft.client.core.watch_connection import WatchConnection
@@ -52,14 +52,14 @@ class Watch:
     """
 
     def __init__(
-        self, pool: Pool, begin: Callable[[Connect, int | None], WatchConnection], from_revision: int | None
+        self, pool: Pool, open_connection: Callable[[Connect, int | None], WatchConnection], from_revision: int | None
     ) -> None:
         connector = pool.new_connector()
-        self._connection = begin(connector, from_revision)
+        self._connection = open_connection(connector, from_revision)
         self._receiver = _Receiver(pool, self._connection, connector)
         pool.check_usable()
         self._finalizer = ThreadFinalizer(self, self._receiver.close)
-        pool.opened(self._receiver, uses_context=True)
+        pool.register(self._receiver, uses_context=True)
 
     # ---------------------------------------------------------------- for the caller
 
@@ -121,7 +121,7 @@ class Watch:
         self.close()
 
 
-class _Buffer:
+class _EventBuffer:
     """The events of consecutive revisions, which readers take without a lock.
 
     `position` is the revision before them.
@@ -152,7 +152,7 @@ class _Receiver:
     """The part of a watch that its pool and its finalizer refer to: the connection, and the buffered events."""
 
     def __init__(self, pool: Pool, connection: WatchConnection, connector: Connector) -> None:
-        self._buffer = _Buffer([], connection.revision)
+        self._buffer = _EventBuffer([], connection.revision)
         self._position = connection.revision
         """All events up to this revision have entered the buffer."""
         self._keep_alive_at = 0.0
@@ -172,8 +172,8 @@ class _Receiver:
     def delivered_revision(self) -> int:
         """See `Watch.revision`."""
         buffer, position = self._buffer, self._position
-        unfinished = buffer.position
-        return position if unfinished is None else unfinished
+        buffer_position = buffer.position
+        return position if buffer_position is None else buffer_position
 
     def next_unread(self, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
         """Return the unread events of the next revision, or None if the wait ends without events."""
@@ -188,14 +188,14 @@ class _Receiver:
 
     def close(self) -> None:
         """See `Watch.close`."""
-        if not self._pool.owner.forked:
+        if not self._pool.owner.is_forked:
             run_shielded(run_claimed, self._close, not self._lock.is_held_by_caller and can_wait())
 
-    def _close(self, claim: Claim, waits: bool) -> None:
+    def _close(self, claim: Claim, should_wait: bool) -> None:
         self._connection.closed = True
         self._pipe.wake()
         # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
-        if not self._lock.acquire(claim, math.inf if waits else 0):
+        if not self._lock.acquire(claim, math.inf if should_wait else 0):
             return
         if not self._is_dirty:
             self._is_dirty = True
@@ -203,7 +203,7 @@ class _Receiver:
         self._connector.close_links()
         self._pipe.close()
         self._lock.release(claim)
-        self._pool.ended(self)
+        self._pool.unregister(self)
 
     def _receive(self, claim: Claim, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
         try:
@@ -216,7 +216,7 @@ class _Receiver:
                 self._refill(timeout_ms, up_to)
             elif not self._is_dirty:
                 self._is_dirty = True
-                self._connection.send_due()
+                self._connection.send_due_requests()
                 self._is_dirty = False
             self._keep_alive_at = now_ms() + KEEP_ALIVE_CHECK_MS
             return self._buffer.first_unread()
@@ -232,7 +232,7 @@ class _Receiver:
             connection.rewind(self._position)
         self._is_dirty = True
         events = self._run_steps(connection.changes(timeout_ms, up_to))
-        buffer = _Buffer([events, *connection.take_ready()] if events else [], self._position)
+        buffer = _EventBuffer([events, *connection.pop_ready_revisions()] if events else [], self._position)
         self._buffer, self._position, self._is_dirty = buffer, connection.revision, False
 
     def _run_steps(self, steps: Steps[list[Event]]) -> list[Event]:
@@ -243,14 +243,14 @@ class _Receiver:
                     step = steps.send(run_shielded(step))
                     continue
                 # Threads are scheduled preemptively, so there is no need to pause.
-                if step is not PAUSE:
+                if step is not YIELD_TO_LOOP:
                     # The steps may be abandoned at a yield, so an interrupt during the wait keeps the connection.
                     self._position, self._is_dirty = self._connection.revision, False
                     self._wait(step)
                     self._is_dirty = True
                 step = next(steps)
-        except StopIteration as end:
-            events: list[Event] = end.value
+        except StopIteration as stop:
+            events: list[Event] = stop.value
             return events
         finally:
             steps.close()
@@ -263,4 +263,4 @@ class _Receiver:
                 poller.register(wait.link.monitor, zmq.POLLIN)
                 poller.register(wait.link.socket, wait.flags)
             self._poller = (wait.link, wait.flags, poller)
-        self._poller[2].poll(whole_ms(wait.until - now_ms()))
+        self._poller[2].poll(poll_timeout_ms(wait.deadline - now_ms()))

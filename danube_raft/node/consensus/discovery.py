@@ -19,7 +19,7 @@ import logging
 from typing import Any
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import PromisesLost, RemovedFromCluster
+from danube_raft.errors import RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import Boot, reply_to_prepare_init
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
@@ -80,7 +80,7 @@ class Discovery:
     def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
 
-        Raises RemovedFromCluster or PromisesLost.
+        Raises RemovedFromCluster or RaftStateLost.
         """
         if core.role != "leader":
             self._check_membership(core)
@@ -196,7 +196,7 @@ class Discovery:
             return  # it is not a member yet
         successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
         if successor is not None:
-            raise PromisesLost(
+            raise RaftStateLost(
                 f"node {me} was replaced by node {successor.node_id}, which started at the same address while this data directory was missing"
             )
         raise RemovedFromCluster(

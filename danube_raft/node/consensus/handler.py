@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import NEVER
-from danube_raft.errors import PromisesLost
+from danube_raft.errors import RaftStateLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
@@ -477,7 +477,7 @@ class Consensus(Handler):
         elif isinstance(message, peer.CompareLogReply):
             self._history.on_reply(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
-            raise PromisesLost(
+            raise RaftStateLost(
                 f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.describe_node(header.sender)} "
                 f"rejected its boot epoch {self._identity.boot_epoch}"
             )

@@ -1,7 +1,7 @@
 """A node whose three handlers run as threads of the embedding application, for tests and small stores.
 
 If one thread fails, the node stops the others and records the error. No supervisor restarts them, even if only the
-state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries (PromisesLost).
+state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries (RaftStateLost).
 The application must start a new node.
 
 This is slower than running in processes, because the node shares the GIL and the garbage collector with the
@@ -22,7 +22,7 @@ from typing import Any, cast
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.errors import DanubeRaftError, Fatal, PromisesLost, Timeout
+from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.handler import PROCESSES, SUPERVISOR
 from danube_raft.node.rejoin import assign_new_id
@@ -90,7 +90,7 @@ class ThreadedNode:
                 if ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),), cluster_keys=cluster_keys):
                     self._serve(next_boot(self._config, data_dir, cluster_keys))
                     for error in self._errors:
-                        if isinstance(error, PromisesLost):
+                        if isinstance(error, RaftStateLost):
                             assign_new_id(self._config, data_dir, error.message)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)

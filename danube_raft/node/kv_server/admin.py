@@ -23,7 +23,7 @@ from danube_raft.node.kv_server.usage import Usage
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.host import Host
-from danube_raft.version import __version__, interpreter
+from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.arguments import USER_COPIES_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP
@@ -164,7 +164,7 @@ class StatusService(Service):
             "cluster_id": identity.cluster_id,
             "boot_epoch": identity.boot_epoch,
             "version": __version__,
-            "python": interpreter(),
+            "python": describe_interpreter(),
             **consensus_status,
             **kv_status,
             "pids": {**consensus_status["pids"], KV: self._pid},

@@ -26,7 +26,7 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import (
     DanubeRaftError,
     NoLeader,
-    PromisesLost,
+    RaftStateLost,
     Timeout,
     Uncertain,
 )
@@ -496,7 +496,7 @@ class WriteService(Service):
             self._replica.send(*retries)
 
     def _check_boot_epoch(self) -> None:
-        """Raise PromisesLost if the state has a batch from this node that is newer than any this process created.
+        """Raise RaftStateLost if the state has a batch from this node that is newer than any this process created.
 
         `boot_epoch.json` counts the node's starts, and replicas use that number to distinguish batches. If the file is
         a stale copy, they would discard this process's batches as duplicates. The applied batches are in the log or in
@@ -504,7 +504,7 @@ class WriteService(Service):
         """
         last_applied = self._replica.machine.origins.get(self._node_and_epoch[0], (0, 0))
         if last_applied > (self._node_and_epoch[1], self.batches.last_seq):
-            raise PromisesLost(
+            raise RaftStateLost(
                 f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._node_and_epoch[1]}, but "
                 f"a batch from boot epoch {last_applied[0]} is already applied"
             )

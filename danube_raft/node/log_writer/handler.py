@@ -9,7 +9,7 @@
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
   the term and vote are also in the durable mark (`storage/mark_keeper.py`).
 - A failed write is never acknowledged and never retried. The error propagates from `tick` and terminates the process.
-- If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with PromisesLost. At startup
+- If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with RaftStateLost. At startup
   this happens before it sends anything. The supervisor then assigns the node a new ID.
 - If the leader's snapshot contradicts the hash chain of this log, the process exits with HistoryConflict.
 - The durable mark is advanced over new entries at the start of a later iteration, so no put waits for a second fsync.
@@ -25,7 +25,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, HistoryConflict, PromisesLost
+from danube_raft.errors import Corrupt, HistoryConflict, RaftStateLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
@@ -92,7 +92,7 @@ class LogWriter(Handler):
         return self._ready
 
     def start(self, now: int) -> None:
-        """Recover the log and report it to consensus. Raises PromisesLost, NewerFormat or DiskFailed."""
+        """Recover the log and report it to consensus. Raises RaftStateLost, NewerFormat or DiskFailed."""
         self._now = now
         recovered = self._mark.open(now, self._replaces, read_only=self._read_only)
         self._space_check_at = NEVER if self._free_bytes is None else now
@@ -133,7 +133,7 @@ class LogWriter(Handler):
             except HistoryConflict:
                 raise  # this log is intact
             except Corrupt as error:
-                raise PromisesLost(error.message) from None
+                raise RaftStateLost(error.message) from None
         if self._free_bytes is not None and now >= self._space_check_at:
             self._space_check_at = now + self._space_check_ms
             self._snapshot_io.tick(now)

@@ -152,7 +152,7 @@ class RestartPolicy:
             return self._full_disk.enter_read_only(outcome.ended_at)
         if error is not None and _is_permanent(error, outcome):
             raise error
-        if isinstance(error, errors.PromisesLost):
+        if isinstance(error, errors.RaftStateLost):
             self.failures = self._unready_failures = 0
             return 0
         if isinstance(error, errors.DiskFailed):

@@ -119,7 +119,7 @@ class Supervisor:
                 self._view.record_exit(outcome.reason, _wall_ms(), *self._culprit)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 self._kill()
-                if isinstance(outcome.error, errors.PromisesLost):
+                if isinstance(outcome.error, errors.RaftStateLost):
                     self._loss_reason = outcome.error.message
                 delay_ms = self._restart_policy.next_delay_ms(outcome)
                 fields = {"reason": outcome.reason, "pause_ms": delay_ms, "failures": self._restart_policy.failures}

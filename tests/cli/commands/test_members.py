@@ -13,7 +13,7 @@ from danube_raft.wire.client import ARGS
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Requests for the same change follow each other at once."""
-    monkeypatch.setattr(operation, "CHANGE_AGAIN_MS", 1)
+    monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
 def test_members_are_a_table_that_names_the_address_first(ask):

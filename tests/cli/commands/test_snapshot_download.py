@@ -3,7 +3,7 @@
 import pytest
 from saved_snapshots import saved
 
-from danube_raft.client.core.operation import SavedMeta
+from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
 from danube_raft.storage.snapshot_file import glance
 from danube_raft_cli.commands import snapshot_download
@@ -15,7 +15,7 @@ class Store:
     def __init__(self, file, after=1):
         meta = glance(file)
         self.data = file.read_bytes()
-        self.found = SavedMeta(meta.index, meta.term, meta.size, meta.sha256)
+        self.found = SnapshotInfo(meta.index, meta.term, meta.size, meta.sha256)
         self.asked = []
         self.left = after
         self.replaced = 0

@@ -49,9 +49,9 @@ def nothing_left(store):
     """Whether no request has left anything behind."""
     pool = store._pool
     return not (
-        pool.channel.multiplexer._by_request
-        or pool.channel.multiplexer.flights
-        or pool._active
+        pool.channel.multiplexer._by_request_id
+        or pool.channel.multiplexer.pending_calls
+        or pool._active_count
         or pool.session.low_water != pool.session._next_serial
         or any(pool.channel.multiplexer.queues.values())
     )
@@ -60,7 +60,7 @@ def nothing_left(store):
 async def disconnected(store):
     """When it has noticed that its connection is gone."""
     deadline = time.monotonic() + LIMIT_S
-    while store._pool.channel._lines:
+    while store._pool.channel._drivers:
         assert time.monotonic() < deadline
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(time.monotonic))])
 
@@ -133,8 +133,8 @@ async def test_a_request_that_got_its_turn_late_has_what_is_left_of_its_time(nod
 @pytest.mark.parametrize("endpoint", ["node", NOWHERE])
 async def test_a_deadline_is_never_early_and_not_late(node, endpoint, monkeypatch):
     # Who waited for the end of an attempt would be much later than a busy machine makes anybody.
-    monkeypatch.setattr(call, "ATTEMPT_MS", 20_000)
-    monkeypatch.setattr(endpoints, "CONNECT_MS", 20_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
+    monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 20_000)
     node.script += [LOST] * 99
     async with AsyncMetadataStore(node.endpoint if endpoint == "node" else endpoint, timeout_ms=250) as store:
         started = time.monotonic()
@@ -375,8 +375,8 @@ def test_a_handle_wants_a_running_loop(node):
 @pytest.fixture
 def patient(monkeypatch):
     """No timer helps a watch: what happens must be noticed when it happens."""
-    monkeypatch.setattr(watch_protocol, "SILENCE_MS", 600_000)
-    monkeypatch.setattr(watch_protocol, "PROBE_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
 
 @pytest.mark.usefixtures("patient")
@@ -434,15 +434,15 @@ async def test_an_end_that_is_cancelled_while_a_watch_waits_leaves_no_socket_ope
 async def test_a_store_forgets_what_has_ended(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         async with store.watch("/a/"), store.leadership():
-            assert len(store._pool._open) == 2
-        assert not store._pool._open
+            assert len(store._pool._open_handles) == 2
+        assert not store._pool._open_handles
 
 
 # ---------------------------------------------------------------- the other end, and this one
 
 
 async def test_rubbish_disturbs_nothing_else_in_the_loop(node, monkeypatch):
-    monkeypatch.setattr(call, "ATTEMPT_MS", 250)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
     node.script += [lambda _: b"\xc1\xc1", lambda _: b"\x93\x01\x02\x03"]
     troubles = []
     asyncio.get_running_loop().set_exception_handler(lambda _, trouble: troubles.append(trouble))
@@ -452,7 +452,7 @@ async def test_rubbish_disturbs_nothing_else_in_the_loop(node, monkeypatch):
 
 
 async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_another_socket(node, monkeypatch):
-    monkeypatch.setattr(call, "ATTEMPT_MS", 250)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
     node.script += [LOST] * 9
 
     def refuse(context, endpoint, keyring):
@@ -470,7 +470,7 @@ async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_a
 
 
 async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_them(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITES_MAX", 2 * async_pool.PERMITS_MAX + 1)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
         node.script += [HOLD] * 2
         values = [*[bytes(100_000)] * 3, b"small"]
@@ -482,14 +482,14 @@ async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_
         assert (await puts[3]).version == 3
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts[:2])
-        assert store._pool._writes._free == async_pool.WRITES_MAX
+        assert store._pool._write_permits._available == async_pool.WRITES_MAX
 
 
 async def test_a_task_cancelled_just_after_it_got_its_permit_returns_the_permit():
     permits = AsyncPermits(0)
-    waiting = asyncio.create_task(permits.take(60_000))
-    await async_channel.pause(0)
-    permits.give()
+    waiting = asyncio.create_task(permits.acquire(60_000))
+    await async_channel.sleep_ms(0)
+    permits.release()
     waiting.cancel()
     assert isinstance(await ended(waiting), asyncio.CancelledError)
-    assert permits.try_take()
+    assert permits.try_acquire()

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from danube_raft import AsyncMetadataStore, errors
-from danube_raft.client.aio.channel import pause
+from danube_raft.client.aio.channel import sleep_ms
 
 LIMIT_S = 30
 
@@ -43,7 +43,7 @@ async def use_randomly(store, source):
             return store.leadership()
         case 4:
             task = asyncio.create_task(store.get("/a"))
-            await pause(0)
+            await sleep_ms(0)
             task.cancel()
             await asyncio.wait([task])
         case 5:
@@ -71,7 +71,7 @@ async def test_dropped_clients_are_released_after_random_use(danube_node, messag
     source.shuffle(references)
     while references:
         references.pop()
-        await pause(0)
+        await sleep_ms(0)
     await collect_until(lambda: all(context.closed for context in contexts))
     assert len(messages()) == unclosed
 

@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft import errors
-from danube_raft.client.core.call import ATTEMPT_MS, BACKOFF_MIN_MS, TIMEOUT_MS, Attempt, Call
+from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, BACKOFF_MIN_MS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.endpoints import RETRY_MAX_MS, RETRY_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
@@ -28,11 +28,11 @@ class Dialogue:
 
     def send(self):
         """The request that goes out now."""
-        send = self.call.next(self.now)
+        send = self.call.next_attempt(self.now)
         assert isinstance(send, Attempt)
         request = wire.check(codec.unpack(send.body))
         self.sends.append((send.endpoint, request))
-        self.call.sent(self.now)
+        self.call.on_sent(self.now)
         return request
 
     def reply(self, request, status=0, *result, cluster=9, revision=4):
@@ -53,8 +53,8 @@ class Dialogue:
         for _ in range(1000):
             self.wait()
             try:
-                if self.call.next(self.now) is not None:
-                    self.call.sent(self.now)
+                if self.call.next_attempt(self.now) is not None:
+                    self.call.on_sent(self.now)
             except errors.DanubeRaftError as error:
                 return error
         raise AssertionError("the call does not end")
@@ -63,7 +63,7 @@ class Dialogue:
 def test_a_lost_answer_leads_to_the_next_endpoint_with_the_same_serial():
     talk = Dialogue()
     talk.send()
-    assert talk.call.wait_until == ATTEMPT_MS
+    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS
     talk.wait()
     talk.send()
     talk.wait()
@@ -76,7 +76,7 @@ def test_a_lost_answer_leads_to_the_next_endpoint_with_the_same_serial():
 def test_a_silent_node_does_not_keep_a_request_for_a_lock_for_longer_than_a_node_would():
     talk = Dialogue("lock", "/l", 1, 3_600_000)
     talk.send()
-    assert talk.call.wait_until == ATTEMPT_MS + REQUEST_MS
+    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS + REQUEST_MS
 
 
 def test_after_a_lost_connection_a_lock_is_waited_for_as_long_as_was_left():
@@ -84,10 +84,10 @@ def test_after_a_lost_connection_a_lock_is_waited_for_as_long_as_was_left():
     talk = Dialogue("lock", "/l", 1, 20_000)
     assert talk.send()[-3] == 20_000
     talk.now = 15_000
-    talk.call.unreachable("a:1", talk.now)
+    talk.call.on_unreachable("a:1", talk.now)
     again = talk.send()
     assert again[-3] == 5_000
-    assert talk.call.wait_until == 20_000 + ATTEMPT_MS
+    assert talk.call.wait_until == 20_000 + ATTEMPT_TIMEOUT_MS
 
 
 def test_a_late_answer_counts_whichever_attempt_it_belongs_to():
@@ -97,7 +97,7 @@ def test_a_late_answer_counts_whichever_attempt_it_belongs_to():
     talk.send()
     talk.reply(first, 0, 4, 1, None)
     assert talk.call.result == (4, 1, None)
-    assert talk.endpoints.place == 0
+    assert talk.endpoints.preferred_index == 0
 
 
 def test_answers_to_other_requests_change_nothing():
@@ -125,10 +125,10 @@ def test_writes_begin_only_within_the_distance_that_nodes_accept():
     session = ClientSession()
     assert session.begin_write() == 1
     for serial in range(2, SESSION_SERIALS + 1):
-        assert session.may_write
+        assert session.can_write
         assert session.begin_write() == serial
         assert session.end_write(serial) == 0
-    assert not session.may_write
+    assert not session.can_write
     with pytest.raises(AssertionError):
         session.begin_write()
     assert session.end_write(1) == SESSION_SERIALS
@@ -155,7 +155,7 @@ def test_a_refusal_that_may_pass_is_retried_after_a_pause_that_grows(error):
     for _ in range(4):
         talk.refuse(talk.send(), error)
         pauses.append(talk.call.wait_until - talk.now)
-        assert talk.call.next(talk.now) is None
+        assert talk.call.next_attempt(talk.now) is None
         talk.wait()
     for number, pause in enumerate(pauses):
         assert BACKOFF_MIN_MS << number >= pause >= (BACKOFF_MIN_MS << number) / 2
@@ -166,19 +166,19 @@ def test_a_refusal_that_may_pass_is_retried_after_a_pause_that_grows(error):
 def test_a_write_that_was_only_refused_ends_with_that_refusal():
     talk = Dialogue(timeout_ms=300)
     while talk.now < 300:
-        if talk.call.next(talk.now) is None:
+        if talk.call.next_attempt(talk.now) is None:
             talk.wait()
             continue
-        talk.call.sent(talk.now)
-        request = (0, 0, talk.call._current)
+        talk.call.on_sent(talk.now)
+        request = (0, 0, talk.call._current_request_id)
         talk.refuse(request, errors.Overloaded("the queue is full"))
         talk.wait()
     with pytest.raises(errors.Overloaded, match="the queue is full"):
-        talk.call.next(talk.now)
+        talk.call.next_attempt(talk.now)
 
 
 def test_a_write_with_one_unanswered_attempt_ends_uncertain_whatever_the_others_said():
-    talk = Dialogue(timeout_ms=2 * ATTEMPT_MS)
+    talk = Dialogue(timeout_ms=2 * ATTEMPT_TIMEOUT_MS)
     talk.send()
     talk.wait()
     talk.refuse(talk.send(), errors.NoLeader())
@@ -188,17 +188,17 @@ def test_a_write_with_one_unanswered_attempt_ends_uncertain_whatever_the_others_
 
 
 def test_a_late_refusal_settles_its_own_attempt():
-    talk = Dialogue(timeout_ms=ATTEMPT_MS + 100)
+    talk = Dialogue(timeout_ms=ATTEMPT_TIMEOUT_MS + 100)
     first = talk.send()
     talk.wait()
     second = talk.send()
     talk.refuse(first, errors.Timeout("never left the node"))
-    assert talk.call.next(talk.now) is None
-    assert talk.call.wait_until == ATTEMPT_MS + 100, "the attempt under way is not disturbed"
+    assert talk.call.next_attempt(talk.now) is None
+    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS + 100, "the attempt under way is not disturbed"
     talk.refuse(second, errors.Overloaded())
-    talk.now = talk.call.wait_until = ATTEMPT_MS + 100
+    talk.now = talk.call.wait_until = ATTEMPT_TIMEOUT_MS + 100
     with pytest.raises(errors.Overloaded):
-        talk.call.next(talk.now)
+        talk.call.next_attempt(talk.now)
 
 
 @pytest.mark.parametrize("error", [errors.InvalidArgument("bad"), errors.Compacted("gone", 7), errors.LeaseNotFound()])
@@ -286,7 +286,7 @@ def test_a_node_that_cannot_serve_is_not_asked_first_again():
     talk.now = 499
     talk.refuse(request, errors.Timeout("revision 5 did not reach this node in time"))
     follower = Call(talk.session, talk.endpoints, "get", ("/k",), now=talk.now, timeout_ms=500)
-    send = follower.next(talk.now)
+    send = follower.next_attempt(talk.now)
     assert send is not None
     assert send.endpoint == "b:2"
 
@@ -313,7 +313,7 @@ def test_a_large_delete_goes_on_as_long_as_more_keys_are_gone_each_time():
     talk.refuse(last, errors.Uncertain("not yet", 100_000))
     talk.now += TIMEOUT_MS
     with pytest.raises(errors.Uncertain):
-        talk.call.next(talk.now)
+        talk.call.next_attempt(talk.now)
 
 
 def test_a_write_whose_session_has_forgotten_it_ends_as_uncertain_at_once():
@@ -328,15 +328,15 @@ def test_a_write_is_not_repeated_when_it_is_older_than_its_session_may_remember(
     talk = Dialogue(timeout_ms=2 * WRITE_RETRY_MS)
     error = talk.outcome()
     assert isinstance(error, errors.Uncertain)
-    assert WRITE_RETRY_MS < talk.now <= WRITE_RETRY_MS + ATTEMPT_MS
+    assert WRITE_RETRY_MS < talk.now <= WRITE_RETRY_MS + ATTEMPT_TIMEOUT_MS
 
 
 def test_a_lost_connection_leads_to_the_next_endpoint_at_once_with_the_same_serial():
     talk = Dialogue()
     talk.send()
-    talk.call.unreachable("b:2", talk.now)
-    assert talk.call.next(talk.now) is None, "another connection does not matter"
-    talk.call.unreachable("a:1", talk.now)
+    talk.call.on_unreachable("b:2", talk.now)
+    assert talk.call.next_attempt(talk.now) is None, "another connection does not matter"
+    talk.call.on_unreachable("a:1", talk.now)
     talk.send()
     assert [(endpoint, request[wire.SERIAL]) for endpoint, request in talk.sends] == [("a:1", 1), ("b:2", 1)]
     assert isinstance(talk.outcome(), errors.Uncertain)
@@ -345,55 +345,55 @@ def test_a_lost_connection_leads_to_the_next_endpoint_at_once_with_the_same_seri
 def test_a_connection_that_is_lost_after_a_refusal_does_not_cut_the_pause_short():
     talk = Dialogue(names="a:1")
     talk.refuse(talk.send(), errors.Overloaded("full"))
-    talk.call.unreachable("a:1", talk.now)
-    assert talk.call.next(talk.now) is None
+    talk.call.on_unreachable("a:1", talk.now)
+    assert talk.call.next_attempt(talk.now) is None
 
 
 def test_an_endpoint_that_is_down_is_known_to_all_requests_of_the_store():
     talk = Dialogue()
     talk.send()
-    talk.call.unreachable("a:1", talk.now)
+    talk.call.on_unreachable("a:1", talk.now)
     following = Call(talk.session, talk.endpoints, "get", ("/k",), now=0.0)
-    send = following.next(0.0)
+    send = following.next_attempt(0.0)
     assert send is not None
     assert send.endpoint == "b:2"
 
 
 def test_one_request_at_a_time_tries_a_dead_cluster_again_and_the_others_follow_its_success():
     endpoints = Endpoints.parse("a:1")
-    endpoints.unreachable(0, 0.0)
+    endpoints.mark_down(0, 0.0)
     now, pauses = 0.0, []
     for _ in range(6):
-        assert endpoints.choose(0, now) is None
+        assert endpoints.next_available(0, now) is None
         pauses.append(endpoints.retry_at - now)
         now = endpoints.retry_at
-        assert endpoints.choose(0, now) == 0
+        assert endpoints.next_available(0, now) == 0
     assert pauses == [RETRY_MIN_MS, 40, 80, 160, RETRY_MAX_MS, RETRY_MAX_MS]
-    endpoints.reached(0)
-    assert [endpoints.choose(0, now) for _ in range(3)] == [0, 0, 0]
+    endpoints.mark_up(0)
+    assert [endpoints.next_available(0, now) for _ in range(3)] == [0, 0, 0]
 
 
 def test_a_request_with_one_attempt_has_all_the_time_for_it_and_ends_with_its_connection():
-    talk = Dialogue("get", "/k", names="a:1", timeout_ms=3_000, once=True)
+    talk = Dialogue("get", "/k", names="a:1", timeout_ms=3_000, single_attempt=True)
     assert talk.send()[wire.TIMEOUT_MS] == talk.call.wait_until == 3_000
-    talk.call.unreachable("a:1", talk.now)
+    talk.call.on_unreachable("a:1", talk.now)
     with pytest.raises(errors.Timeout):
-        talk.call.next(talk.now)
+        talk.call.next_attempt(talk.now)
 
 
 def test_nothing_ever_sent_is_no_connection():
     talk = Dialogue()
     tried = []
     while talk.now < TIMEOUT_MS:
-        send = talk.call.next(talk.now)
+        send = talk.call.next_attempt(talk.now)
         if send is None:
             talk.wait()
             continue
         tried.append(send.endpoint)
-        talk.now = send.connect_until
-        talk.call.unreachable(send.endpoint, talk.now)
+        talk.now = send.connect_deadline
+        talk.call.on_unreachable(send.endpoint, talk.now)
     with pytest.raises(errors.NoConnection):
-        talk.call.next(talk.now)
+        talk.call.next_attempt(talk.now)
     assert tried[:4] == ["a:1", "b:2", "c:3", "a:1"]
 
 
@@ -428,10 +428,10 @@ def test_a_refusal_by_another_cluster_makes_the_store_check_its_endpoints():
     session = ClientSession()
     session.observe(9, 10)
     talk = Dialogue("get", "/k", session=session)
-    talk.endpoints.checked = True
+    talk.endpoints.is_cluster_selected = True
     with pytest.raises(errors.ClusterIdMismatch):
         talk.refuse(talk.send(), errors.ClusterIdMismatch())
-    assert not talk.endpoints.checked
+    assert not talk.endpoints.is_cluster_selected
     assert session.token == (9, 10)
 
 
@@ -453,13 +453,13 @@ def test_a_write_in_flight_is_never_repeated_in_another_cluster():
     session.observe(9, 10)
     read, write = Dialogue("get", "/k", session=session), Dialogue(session=session)
     read.send(), write.send()
-    session.use(11)
+    session.select_cluster(11)
     assert session.token == (11, 0)
     write.wait()
     with pytest.raises(errors.Uncertain, match="was for cluster 9, but the client has switched to cluster 11"):
-        write.call.next(write.now)
+        write.call.next_attempt(write.now)
     with pytest.raises(errors.ClusterIdMismatch):
-        read.call.next(write.now)
+        read.call.next_attempt(write.now)
 
 
 def test_a_node_that_cannot_be_used_is_passed_over_once():
@@ -477,7 +477,7 @@ def test_the_endpoint_that_answered_is_asked_first_next_time():
     talk.wait()
     talk.reply(talk.send(), 0, 4, 1, None)
     following = Call(talk.session, talk.endpoints, "get", ("/k",), now=0.0)
-    send = following.next(0.0)
+    send = following.next_attempt(0.0)
     assert send is not None
     assert send.endpoint == "b:2"
 
@@ -502,7 +502,7 @@ def test_an_endpoint_that_is_silent_is_not_asked_first_again():
     talk.wait()
     talk.send()
     follower = Call(talk.session, talk.endpoints, "get", ("/k",), now=talk.now, timeout_ms=500)
-    send = follower.next(talk.now)
+    send = follower.next_attempt(talk.now)
     assert send is not None
     assert send.endpoint == "b:2"
 
@@ -511,10 +511,10 @@ def test_hosts_that_are_off_do_not_use_up_the_time_of_every_request():
     """Each takes a while to prove unreachable. Requests with little time get one host further each time."""
     endpoints = Endpoints.parse("a:1,b:2,c:3")
     for now, name in ((0.0, "a:1"), (1_000.0, "b:2"), (2_000.0, "c:3")):
-        send = Call(ClientSession(), endpoints, "get", ("/k",), now, timeout_ms=100).next(now)
+        send = Call(ClientSession(), endpoints, "get", ("/k",), now, timeout_ms=100).next_attempt(now)
         assert send is not None
         assert send.endpoint == name
-        endpoints.unreachable(endpoints.names.index(name), send.connect_until)
+        endpoints.mark_down(endpoints.addresses.index(name), send.connect_deadline)
 
 
 def test_the_deadline_that_a_node_is_told_is_what_is_left():
@@ -522,9 +522,9 @@ def test_the_deadline_that_a_node_is_told_is_what_is_left():
     talk = Dialogue(timeout_ms=3_000)
     assert talk.send()[wire.TIMEOUT_MS] == 2_950
     talk.wait()
-    assert talk.send()[wire.TIMEOUT_MS] == 2_950 - ATTEMPT_MS
+    assert talk.send()[wire.TIMEOUT_MS] == 2_950 - ATTEMPT_TIMEOUT_MS
     assert Dialogue(timeout_ms=20).send()[wire.TIMEOUT_MS] == 18
-    assert Dialogue("get", "/k").send()[wire.TIMEOUT_MS] == ATTEMPT_MS
+    assert Dialogue("get", "/k").send()[wire.TIMEOUT_MS] == ATTEMPT_TIMEOUT_MS
 
 
 @pytest.mark.parametrize(
@@ -546,7 +546,7 @@ def test_what_a_node_would_refuse_anyway_is_refused_before_it_is_sent(op, args, 
 def test_a_request_over_the_limit_is_refused_before_it_is_sent():
     talk = Dialogue("put", "/k", b"v" * REQUEST_BYTES)
     with pytest.raises(errors.RequestTooLarge):
-        talk.call.next(0.0)
+        talk.call.next_attempt(0.0)
 
 
 def test_a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt():
@@ -555,7 +555,7 @@ def test_a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt()
     The write may have been applied, so it must not count as refused.
     """
     session = ClientSession(client_id=5)
-    while session.request_id() < 125:
+    while session.next_request_id() < 125:
         pass
     around = len(codec.pack(Dialogue("put", "/k", b"v" * 70_000, False, session=session).send())) - 70_000
     talk = Dialogue("put", "/k", b"v" * (REQUEST_BYTES - around), False, session=session)
@@ -572,18 +572,18 @@ def test_bad_endpoints_are_named(text):
 def refused(talk):
     """Drive a request to its error: the first endpoint is down, and the second one refuses the key."""
     while True:
-        send = talk.call.next(talk.now)
+        send = talk.call.next_attempt(talk.now)
         if send is None:
             talk.now = talk.call.wait_until
         else:
-            talk.call.unreachable(send.endpoint, talk.now, "b:2 needs a key" if send.endpoint == "b:2" else "")
+            talk.call.on_unreachable(send.endpoint, talk.now, "b:2 needs a key" if send.endpoint == "b:2" else "")
 
 
 @pytest.mark.parametrize("answered", [False, True])
 def test_a_refused_key_ends_a_request_unless_an_endpoint_may_come_back(answered):
     """If the store has never had an answer, there is no reason to wait for one."""
     talk = Dialogue(names="a:1,b:2")
-    talk.endpoints.answered = answered
+    talk.endpoints.has_responded = answered
     with pytest.raises(errors.Unauthenticated, match="b:2 needs a key"):
         refused(talk)
     assert (talk.now >= TIMEOUT_MS) == answered
@@ -594,18 +594,18 @@ def test_a_refused_key_ends_a_request_unless_an_endpoint_may_come_back(answered)
 
 def endpoints_with_leader(place):
     endpoints = Endpoints(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"))
-    endpoints.leader = place
+    endpoints.leader_index = place
     return endpoints
 
 
 def sent_to(endpoints, op, now, is_quiet=True):
     """Where a request goes. It is answered 2 ms later."""
-    call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_quiet=is_quiet)
-    attempt = call.next(now)
-    call.sent(now)
+    call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_idle=is_quiet)
+    attempt = call.next_attempt(now)
+    call.on_sent(now)
     call.receive((1, attempt.request_id, 0, 77, 1, 1, 5, 5, 1, None), now + 2)
     assert call.result is not None
-    return endpoints.names.index(attempt.endpoint)
+    return endpoints.addresses.index(attempt.endpoint)
 
 
 def test_a_quiet_client_writes_at_the_leader_and_reads_at_its_own_node():
@@ -620,21 +620,21 @@ def test_the_search_for_members_always_asks_the_node_that_reads_go_to():
     endpoints = endpoints_with_leader(1)
     assert sent_to(endpoints, "put", 0) == 1
     call = Call(ClientSession(), endpoints, "members", (), 5.0)
-    assert call.next(5.0).endpoint == endpoints.names[0]
+    assert call.next_attempt(5.0).endpoint == endpoints.addresses[0]
 
 
 def test_a_client_that_is_not_quiet_leaves_the_leader_its_time():
     endpoints = endpoints_with_leader(1)
     assert sent_to(endpoints, "put", 0, is_quiet=False) == 0
-    endpoints.served(0, False, True, 30, 0)
+    endpoints.record_success(0, False, True, 30, 0)
     assert sent_to(endpoints, "put", 0) == 0, "the last write took 30 ms"
     assert sent_to(endpoints, "put", 0) == 1, "and this one 2 ms"
 
 
 def test_a_leader_that_does_not_answer_gets_no_more_writes_first():
     endpoints = endpoints_with_leader(1)
-    call = Call(ClientSession(), endpoints, "put", ("/k", b"v"), 0.0, is_quiet=True)
-    assert call.next(0.0).endpoint == endpoints.names[1]
-    call.sent(0.0)
-    assert call.next(call.wait_until).endpoint == endpoints.names[2]
+    call = Call(ClientSession(), endpoints, "put", ("/k", b"v"), 0.0, is_idle=True)
+    assert call.next_attempt(0.0).endpoint == endpoints.addresses[1]
+    call.on_sent(0.0)
+    assert call.next_attempt(call.wait_until).endpoint == endpoints.addresses[2]
     assert sent_to(endpoints, "put", 2_000) == 0

@@ -39,7 +39,7 @@ def follow(driver, plan, between=lambda op: None):
         except Compacted as error:
             proceed = partial(plan.throw, error)
         else:
-            proceed = partial(plan.send, (request.read(fields), driver.machine.revision))
+            proceed = partial(plan.send, (request.decode(fields), driver.machine.revision))
 
 
 def swap(driver, expected, new="new", **named):
@@ -119,9 +119,9 @@ def test_a_swap_that_is_refused_for_good_takes_one_request(driver):
 def test_a_swap_reads_the_record_that_its_answer_could_not_bring():
     plan = comparison.compare_and_swap(JSON, "/k", VALUE, "new", None)
     first = next(plan)
-    read = plan.send((first.read((False, 5, 1, None)), 7))
+    read = plan.send((first.decode((False, 5, 1, None)), 7))
     assert (read.op, read.args) == ("get", ("/k", 7))
-    again = plan.send((read.read((("/k", SPELLED, 5, 5, 1, 0, 0),)), 7))
+    again = plan.send((read.decode((("/k", SPELLED, 5, 5, 1, 0, 0),)), 7))
     assert again.args == ("/k", SPELLED, b'"new"', None)
 
 

@@ -6,9 +6,9 @@ from fake_node import delete_event, put_event
 from danube_raft import errors
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.watch_protocol import (
-    PROBE_MS,
+    PROBE_INTERVAL_MS,
+    PROBE_TIMEOUT_MS,
     RESUME_MIN_MS,
-    SILENCE_MS,
     WatchOptions,
     WatchProtocol,
 )
@@ -55,9 +55,9 @@ class Wire:
     def taken(self):
         """All revisions that are ready, with their keys."""
         found = []
-        while self.stream.ready:
-            changes = self.stream.take()
-            found.append((changes.revision, [record[0] for _, record, *_ in changes.raw]))
+        while self.stream.ready_revisions:
+            changes = self.stream.pop_revision()
+            found.append((changes.revision, [record[0] for _, record, *_ in changes.raw_events]))
         return found
 
 
@@ -79,7 +79,7 @@ def test_a_mark_completes_a_revision_whose_other_half_is_not_wanted():
     link.frame(wire.FRAME_PROGRESS, 5)
     assert link.taken() == []
     link.frame(wire.FRAME_PROGRESS, 7)
-    link.stream.lost(link.now)
+    link.stream.on_disconnect(link.now)
     assert link.taken() == [(6, ["/a/1"])]
     assert link.subscribe()[wire.ARGS + 1] == 8
 
@@ -100,7 +100,7 @@ def test_it_resumes_after_the_last_whole_revision():
     link = Wire()
     link.events(put_event("/a/0", b"0", 5), last=5)
     link.events(put_event("/a/1", b"1", 6), last=6, more=True)
-    link.stream.lost(link.now)
+    link.stream.on_disconnect(link.now)
     request = link.subscribe()
     assert request[wire.ARGS + 1] == 6
     link.events(put_event("/a/1", b"1", 6), put_event("/a/2", b"2", 6), last=6)
@@ -110,7 +110,7 @@ def test_it_resumes_after_the_last_whole_revision():
 def test_frames_of_an_earlier_subscription_are_ignored():
     link = Wire()
     old = link.watch_id
-    link.stream.lost(link.now)
+    link.stream.on_disconnect(link.now)
     link.subscribe()
     link.frame(wire.FRAME_EVENTS, (put_event("/a/1", b"1", 9),), 9, False, request_id=old)
     assert link.stream.next_revision == 5
@@ -121,7 +121,7 @@ def test_progress_moves_the_place_to_resume_from():
     link.frame(wire.FRAME_PROGRESS, 4)
     assert link.stream.next_revision == 5
     link.frame(wire.FRAME_PROGRESS, 40)
-    link.stream.lost(link.now)
+    link.stream.on_disconnect(link.now)
     assert link.subscribe()[wire.ARGS + 1] == 41
     assert link.session.token == (9, 40)
 
@@ -129,18 +129,18 @@ def test_progress_moves_the_place_to_resume_from():
 def test_credit_goes_back_when_a_revision_is_taken_and_not_before():
     link = Wire()
     link.events(put_event("/a/0", b"0", 5), last=5, size=WATCH_CREDIT_BYTES)
-    assert link.stream.due(link.now) is None
+    assert link.stream.due_requests(link.now) is None
     link.taken()
-    (credit,) = link.took(link.stream.due(link.now))
+    (credit,) = link.took(link.stream.due_requests(link.now))
     assert credit[wire.OP] == "watch_credit"
     assert credit[wire.ARGS :] == (link.watch_id, WATCH_CREDIT_BYTES)
-    assert link.stream.due(link.now) is None
+    assert link.stream.due_requests(link.now) is None
 
 
 def test_half_a_revision_gives_its_credit_back_at_once():
     link = Wire()
     link.events(put_event("/a/0", b"0", 5), last=5, more=True, size=WATCH_CREDIT_BYTES)
-    assert link.took(link.stream.due(link.now))[0][wire.ARGS + 1] == WATCH_CREDIT_BYTES
+    assert link.took(link.stream.due_requests(link.now))[0][wire.ARGS + 1] == WATCH_CREDIT_BYTES
 
 
 def test_an_answer_before_events_in_one_body_takes_none_of_their_credit():
@@ -153,7 +153,7 @@ def test_an_answer_before_events_in_one_body_takes_none_of_their_credit():
     events = (put_event("/a/0", b"0", 5),)
     assert link.frame(wire.FRAME_EVENTS, events, 5, False, size=size) == 0
     assert link.taken() == [(5, ["/a/0"])]
-    (credit,) = link.took(link.stream.due(link.now))
+    (credit,) = link.took(link.stream.due_requests(link.now))
     assert credit[wire.ARGS :] == (link.watch_id, WATCH_CREDIT_BYTES)
 
 
@@ -161,20 +161,20 @@ def test_it_keeps_itself_alive_and_asks_for_a_sign_of_life():
     link = Wire()
     link.frame(wire.FRAME_PROGRESS, 4)
     link.now = link.stream.next_timer()
-    assert link.now == PROBE_MS
-    assert [r[wire.OP] for r in link.took(link.stream.due(link.now))] == ["watch_credit", "watch_progress"]
-    link.now += SILENCE_MS - 1
-    assert not link.stream.silent(link.now)
+    assert link.now == PROBE_INTERVAL_MS
+    assert [r[wire.OP] for r in link.took(link.stream.due_requests(link.now))] == ["watch_credit", "watch_progress"]
+    link.now += PROBE_TIMEOUT_MS - 1
+    assert not link.stream.has_timed_out(link.now)
     link.now += 1
-    assert link.stream.silent(link.now)
+    assert link.stream.has_timed_out(link.now)
     link.frame(wire.FRAME_PROGRESS, 4)
-    assert not link.stream.silent(link.now)
+    assert not link.stream.has_timed_out(link.now)
 
 
 def test_a_node_that_never_says_a_word_is_given_up_soon():
     link = Wire()
-    assert not link.stream.silent(SILENCE_MS - 1)
-    assert link.stream.silent(SILENCE_MS)
+    assert not link.stream.has_timed_out(PROBE_TIMEOUT_MS - 1)
+    assert link.stream.has_timed_out(PROBE_TIMEOUT_MS)
 
 
 def test_a_node_that_has_forgotten_the_watch_is_asked_anew():
@@ -221,14 +221,14 @@ def test_pauses_grow_while_nothing_is_heard_and_shrink_when_something_is():
     link = Wire()
     pauses = []
     for _ in range(3):
-        link.stream.lost(link.now)
+        link.stream.on_disconnect(link.now)
         pauses.append(link.stream.retry_at - link.now)
         link.subscribe()
     link.frame(wire.FRAME_PROGRESS, 4)
-    link.stream.lost(link.now)
+    link.stream.on_disconnect(link.now)
     assert [*pauses, link.stream.retry_at - link.now] == [20, 40, 80, 20]
 
 
 def test_bad_prefixes_are_refused_before_anything_is_sent():
     with pytest.raises(errors.InvalidArgument):
-        WatchOptions.of(("/",) * 65, 1, prev=False, keys_only=False, puts=True, deletes=True)
+        WatchOptions.create(("/",) * 65, 1, prev=False, keys_only=False, puts=True, deletes=True)

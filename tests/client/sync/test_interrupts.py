@@ -35,7 +35,7 @@ def interrupts(request):
 def scarce_permits(impatient, monkeypatch):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
-    monkeypatch.setattr(call, "ATTEMPT_MS", TIMEOUT_MS)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
     monkeypatch.setattr(endpoints, "RETRY_MIN_MS", 0)
 
 
@@ -135,11 +135,11 @@ def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
 def test_failover_loses_nothing(node, other, interrupts):
     with no_resources_lost(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
-        store._endpoints.leader = None
+        store._endpoints.leader_index = None
         node.down()
         for interrupt in interrupts:
-            store._endpoints.place = 0
-            store._endpoints.reached(0)
+            store._endpoints.preferred_index = 0
+            store._endpoints.mark_up(0)
             interrupt.run(store.put, "/a", interrupt.number)
             check_usable(store, interrupt)
             assert count_sockets(store) == 2, interrupt
@@ -347,7 +347,7 @@ def test_looking_up_exit_does_not_close_a_held_lock(real_client, inline_finalize
 
 @pytest.fixture
 def shared_client(node, monkeypatch):
-    monkeypatch.setattr(pool, "SHARE_FROM", 1)
+    monkeypatch.setattr(pool, "SHARING_THRESHOLD", 1)
     monkeypatch.setattr(pool, "CHANNELS_MAX", 4)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 4)
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store:

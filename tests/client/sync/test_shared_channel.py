@@ -16,14 +16,14 @@ from danube_raft.wire import client as wire
 
 @pytest.fixture(autouse=True)
 def always_shared(monkeypatch):
-    monkeypatch.setattr(pool, "SHARE_FROM", 1)
+    monkeypatch.setattr(pool, "SHARING_THRESHOLD", 1)
 
 
 @pytest.fixture
 def patient(impatient, monkeypatch):
     """No retry and no timer wakes the driver."""
-    monkeypatch.setattr(call, "ATTEMPT_MS", 60_000)
-    monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_MS", 60_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
+    monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 60_000)
 
 
 def held_put(node, store, threads, key):

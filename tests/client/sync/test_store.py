@@ -199,7 +199,7 @@ def test_nothing_is_delivered_to_a_node_that_comes_up_after_the_deadline(node, m
 def test_the_next_endpoint_serves_when_the_first_is_dead(node, make):
     with make(f"{NOWHERE},{node.endpoint}") as store:
         assert store.put("/a", 1).version == 1
-        assert store._endpoints.place == 1
+        assert store._endpoints.preferred_index == 1
 
 
 def test_refusals_reach_the_caller_with_their_details(node, store):
@@ -225,7 +225,7 @@ def test_sixteen_threads_share_one_store(node, store, threads):
     assert sorted({put[wire.SERIAL] for put in puts}) == list(range(1, 481))
     assert all(put[wire.LOW_WATER] <= put[wire.SERIAL] for put in puts)
     if isinstance(store, MetadataStore):
-        assert len(store._pool._idle) <= 16
+        assert len(store._pool._idle_channels) <= 16
 
 
 def _held(node, store, threads):
@@ -242,7 +242,7 @@ def test_writes_go_on_beside_one_without_an_answer_as_far_as_nodes_accept(node, 
     So the write that is too far ahead waits here.
     """
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
-    monkeypatch.setattr(call, "ATTEMPT_MS", 20_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     with make(node.endpoint, timeout_ms=20_000) as store:
         stuck = _held(node, store, threads)
         for number in range(7):
@@ -268,7 +268,7 @@ def test_a_write_that_fails_before_it_begins_gives_its_place_back(node, make, mo
 
 def test_a_write_that_finds_no_place_in_time_is_refused(node, make, monkeypatch, threads):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
-    monkeypatch.setattr(call, "ATTEMPT_MS", 20_000)
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     with make(node.endpoint, timeout_ms=20_000) as store:
         stuck = _held(node, store, threads)
         set_timeout(store, 50)
@@ -347,7 +347,7 @@ def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
 
 def test_the_attempt_timeout_is_what_the_contract_says(monkeypatch):
     monkeypatch.undo()
-    assert (call.ATTEMPT_MS, call.TIMEOUT_MS) == (1_000, 5_000)
+    assert (call.ATTEMPT_TIMEOUT_MS, call.TIMEOUT_MS) == (1_000, 5_000)
 
 
 def test_callback_sees_the_context_variables_of_the_opener(danube_store):

@@ -39,8 +39,8 @@ def opened(node, watch, count=1):
 @pytest.fixture
 def patient(monkeypatch):
     """No timer helps: what happens must be noticed when it happens."""
-    monkeypatch.setattr(watch_protocol, "SILENCE_MS", 600_000)
-    monkeypatch.setattr(watch_protocol, "PROBE_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
 
 def test_it_begins_after_the_revision_at_which_it_was_opened(node, store):
@@ -97,13 +97,13 @@ def test_it_moves_to_another_endpoint(node, other, make, threads):
 
 
 def test_a_node_that_falls_silent_is_left(node, other, monkeypatch, make, threads):
-    monkeypatch.setattr(watch_protocol, "SILENCE_MS", 60)
+    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
     node.speak_first = False
     endpoints = f"{node.endpoint},{other.endpoint}"
     with make(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
         taken = threads.submit(take, watch, 1)
         other.until(lambda: other.of("watch"))
-        monkeypatch.setattr(watch_protocol, "SILENCE_MS", 10_000)
+        monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 10_000)
         other.until(lambda: other.streams)
         push(other, 2)
         assert taken.result(LIMIT_S) == [2]

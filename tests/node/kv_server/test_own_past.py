@@ -6,7 +6,7 @@ The batches of such a start would be mistaken for duplicates from the earlier st
 import pytest
 from stepped_kv import SteppedKv, planted, put, state
 
-from danube_raft.errors import PromisesLost
+from danube_raft.errors import RaftStateLost
 from danube_raft.wire import local
 
 ME, OTHER = 1, 9
@@ -17,14 +17,14 @@ WHY = r"boot_epoch\.json is a stale copy: it gives this start boot epoch 2, but 
 def test_an_own_batch_of_a_later_start_or_of_this_one_is_found_in_the_log(tmp_path, start):
     node = SteppedKv(tmp_path, node_id=ME, boot_epoch=2)
     node.hear(local.LoadSnapshot(0, 0))
-    with pytest.raises(PromisesLost, match=WHY.format(start)):
+    with pytest.raises(RaftStateLost, match=WHY.format(start)):
         node.commit(put(1, "/k", origin=(ME, start, 1)))
 
 
 def test_it_is_found_in_a_snapshot(tmp_path):
     planted(tmp_path, state(put(1, "/k", origin=(ME, 3, 1))))
     node = SteppedKv(tmp_path, node_id=ME, boot_epoch=2)
-    with pytest.raises(PromisesLost, match=WHY.format(3)):
+    with pytest.raises(RaftStateLost, match=WHY.format(3)):
         node.hear(local.LoadSnapshot(1, 1))
 
 

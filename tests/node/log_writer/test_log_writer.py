@@ -7,7 +7,7 @@ import pytest
 from snapshot_store import CHAIN, CLUSTER, add, names, opened, spoil
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import DiskFailed, HistoryConflict, PromisesLost
+from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.log_writer.handler import GROUPS_PER_CREDIT, LogWriter
@@ -141,7 +141,7 @@ def test_a_damaged_log_ends_the_start_before_anything_is_sent(log):
     ((key, data),) = log.database.entries.items()
     log.database.damage(key, data[:-1])
     writer = over(log)
-    with pytest.raises(PromisesLost, match="log entry 1 does not match its checksum"):
+    with pytest.raises(RaftStateLost, match="log entry 1 does not match its checksum"):
         writer.start(1)
     assert writer.outbox == []
     assert not writer.ready
@@ -152,7 +152,7 @@ def test_damage_that_is_found_later_costs_the_id_too(log):
     writer = started(log)
     turn(writer, FIRST, write(2, entry(2), entry(3)))
     log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
-    with pytest.raises(PromisesLost, match="log entry 2"):
+    with pytest.raises(RaftStateLost, match="log entry 2"):
         turn(writer, ReadLog(1, 3, ALL))
     assert writer.outbox == []
 
@@ -351,7 +351,7 @@ def test_a_loss_ends_the_start_and_a_new_id_begins_with_what_is_left(log):
     forgetful = CountingLog()
     forgetful.mark = log.mark
     writer = over(forgetful)
-    with pytest.raises(PromisesLost, match="the log is empty, but previously held entries up to 1 and term 4"):
+    with pytest.raises(RaftStateLost, match="the log is empty, but previously held entries up to 1 and term 4"):
         writer.start(1)
     assert writer.outbox == []
     writer.close()
@@ -375,7 +375,7 @@ def test_on_a_full_disk_the_mark_is_read_and_never_written(log):
     assert writer.next_timer() == NEVER
     assert log.mark.read() == before
     writer.close()
-    with pytest.raises(PromisesLost, match="the log is empty"):
+    with pytest.raises(RaftStateLost, match="the log is empty"):
         LogWriter(boot(read_only=True), CountingLog(), log.mark, stage()).start(9_000)
 
 
@@ -415,7 +415,7 @@ def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
 
 
 def test_snapshot_of_another_history_raises_history_conflict(log):
-    """PromisesLost would make the node take a new ID, and then follow that leader."""
+    """RaftStateLost would make the node take a new ID, and then follow that leader."""
     writer = started(log)
     turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
     with pytest.raises(HistoryConflict, match="entry 2 "):

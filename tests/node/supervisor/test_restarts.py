@@ -15,7 +15,7 @@ from danube_raft.errors import (
     Fatal,
     NewerFormat,
     PortInUse,
-    PromisesLost,
+    RaftStateLost,
     StateLost,
 )
 from danube_raft.node.supervisor.restarts import (
@@ -199,7 +199,7 @@ def test_a_node_with_a_new_id_has_not_failed():
     """This holds at any time and frequency, because the data directory enforces its own limit."""
     restarts = restarts_of(Config())
     for number in range(UNREADY_FAILURES_MAX * 2):
-        assert restarts.next_delay_ms(ending(10_000 + number, PromisesLost("the log is gone"))) == 0
+        assert restarts.next_delay_ms(ending(10_000 + number, RaftStateLost("the log is gone"))) == 0
     assert restarts.failures == 0
 
 

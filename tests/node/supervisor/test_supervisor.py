@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.errors import CrashLoop, DiskFailed, DiskFull, Fatal, PromisesLost
+from danube_raft.errors import CrashLoop, DiskFailed, DiskFull, Fatal, RaftStateLost
 from danube_raft.node.boot import Identity
 from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.supervisor import supervisor
@@ -147,7 +147,7 @@ def test_a_disk_that_is_too_full_for_a_new_id_deletes_the_ballast(restarted, mon
             raise DiskFull("no room for identity.json")
 
     monkeypatch.setattr(supervisor, "assign_new_id", renew)
-    restarted.error = PromisesLost("a vote is gone")
+    restarted.error = RaftStateLost("a vote is gone")
     code, view = restarted.run()
     assert (code, tried) == (0, ["a vote is gone"] * 2)
     assert view.exit_reason == "no room for identity.json"

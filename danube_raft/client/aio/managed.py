@@ -15,8 +15,8 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from danube_raft.client.aio.requests import AsyncRequests
-from danube_raft.client.core.call import RETRYABLE
+from danube_raft.client.aio.requests import AsyncStoreBase
+from danube_raft.client.core.call import RETRYABLE_ERRORS
 from danube_raft.client.core.callback import call_soon
 from danube_raft.client.state import Listener, State
 from danube_raft.errors import (
@@ -29,20 +29,20 @@ from danube_raft.errors import (
     Rejected,
 )
 
-AGAIN = (*RETRYABLE, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
+TRANSIENT_ERRORS = (*RETRYABLE_ERRORS, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
 """Errors after which a retry may succeed, on the same node or on another."""
-AGAIN_MIN_MS = 100
-AGAIN_MAX_MS = 2_000
+RETRY_MIN_MS = 100
+RETRY_MAX_MS = 2_000
 """Bounds of the exponential backoff after a failed attempt."""
 
 
-class AsyncKept(ABC):
+class AsyncManagedResource(ABC):
     """A connection, mirror, lease or lock."""
 
-    def __init__(self, store: AsyncRequests) -> None:
+    def __init__(self, store: AsyncStoreBase) -> None:
         self._store = store
         self._listeners: list[Listener] = []
-        self._told = State.CONNECTED
+        self._notified_state = State.CONNECTED
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that runs the background task, or None before `open`."""
 
@@ -62,14 +62,14 @@ class AsyncKept(ABC):
         if self._loop is None:
             self._listeners.append(listener)
             return
-        if not self._forked:
+        if not self._is_forked:
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._introduce, listener)
+                self._loop.call_soon_threadsafe(self._register_listener, listener)
 
-    def _introduce(self, listener: Listener) -> None:
-        self._tell(self.state)
-        if self._told is not State.CONNECTED:
-            call_soon(listener, self._told)
+    def _register_listener(self, listener: Listener) -> None:
+        self._notify_listeners(self.state)
+        if self._notified_state is not State.CONNECTED:
+            call_soon(listener, self._notified_state)
         self._listeners.append(listener)
 
     @abstractmethod
@@ -84,28 +84,28 @@ class AsyncKept(ABC):
         return await self.open()
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
 
     @property
-    def _forked(self) -> bool:
+    def _is_forked(self) -> bool:
         """Whether the object was inherited through a fork, in which case its task does not run in this process."""
-        return self._store._pool.owner.forked  # noqa: SLF001 -- internal to the client
+        return self._store._pool.owner.is_forked  # noqa: SLF001 -- internal to the client
 
-    def _may_close(self) -> bool:
+    def _can_close(self) -> bool:
         """Whether this process can close it. Raises Rejected in another event loop."""
-        if not self._forked:
+        if not self._is_forked:
             self._store._pool.check_loop()  # noqa: SLF001 -- internal to the client
-        return not self._forked
+        return not self._is_forked
 
-    def _tell(self, state: State) -> None:
-        if state is not self._told:
-            self._told = state
+    def _notify_listeners(self, state: State) -> None:
+        if state is not self._notified_state:
+            self._notified_state = state
             for listener in self._listeners:
                 call_soon(listener, state)
 
-    def _failed(self, error: Exception) -> Rejected:
+    def _report_bug(self, error: Exception) -> Rejected:
         """Log an unexpected exception of the background task, and return the error to raise to the application."""
         asyncio.get_running_loop().call_exception_handler(
             {"message": f"{type(self).__name__} stopped because of a bug", "exception": error}

@@ -16,36 +16,41 @@ from danube_raft.client.core.shield import (
     run_shielded,
 )
 from danube_raft.client.state import Listener, State
-from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError, Rejected
 
 if TYPE_CHECKING:
-    from danube_raft.client.aio.kept import AsyncKept
+    from danube_raft.client.aio.managed import AsyncManagedResource
     from danube_raft.client.aio.store import AsyncMetadataStore
-    from danube_raft.client.sync.background import Background
+    from danube_raft.client.sync.background import BackgroundThread
 
 
-class Kept:
+class ManagedResource:
     """A connection, mirror, lease or lock. It is thread-safe, and is LOST in a forked child process.
 
     Leases and locks stay open when the application drops its last reference, as do mirrors and connections with
-    callbacks (`lasts`). Other objects are closed when they are garbage-collected.
+    callbacks (`keep_open`). Other objects are closed when they are garbage-collected.
     """
 
-    def __init__(self, store: Requests, make: Callable[[AsyncMetadataStore], AsyncKept], lasts: bool = True) -> None:
+    def __init__(
+        self,
+        store: StoreBase,
+        create_inner: Callable[[AsyncMetadataStore], AsyncManagedResource],
+        keep_open: bool = True,
+    ) -> None:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
-        self._background = _background_of(store)
-        self._inner = make(self._background.store)
-        self._close_soon = partial(self._background.finish, self._inner.aclose, waits=False)
-        self._finalizer = None if lasts else ThreadFinalizer(self, self._close_soon)
+        self._background = _get_background(store)
+        self._inner = create_inner(self._background.store)
+        self._close_soon = partial(self._background.run_cleanup, self._inner.aclose, should_wait=False)
+        self._finalizer = None if keep_open else ThreadFinalizer(self, self._close_soon)
 
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        return self._inner.state if self._background.usable else State.LOST
+        return self._inner.state if self._background.is_usable else State.LOST
 
     def add_listener(self, listener: Listener) -> None:
         """Register a callback that receives each new `State` shortly after the state changes.
@@ -66,7 +71,7 @@ class Kept:
             Timeout: A lock was not acquired within its `wait_ms`.
             Rejected: The object has been opened before.
         """
-        undo = prepare_cleanup(self._close_soon)
+        start_cleanup = prepare_cleanup(self._close_soon)
         try:
             self._background.run(self._inner.open)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
@@ -75,14 +80,14 @@ class Kept:
         except (Exception, KeyboardInterrupt, SystemExit):
             # An interrupt may arrive after the object was opened, and the caller would then never close it.
             try:
-                undo(None)
+                start_cleanup(None)
             except RuntimeError as failure:
                 clean_up_without_thread(failure, self._close_soon)
             raise
 
     def close(self) -> None:
         """Close the object and stop its background work."""
-        run_or_clean_up(partial(self._background.finish, self._inner.aclose), self._close_soon)
+        run_or_clean_up(partial(self._background.run_cleanup, self._inner.aclose), self._close_soon)
         self._cancel_finalizer()
 
     def __enter__(self) -> Self:
@@ -97,7 +102,7 @@ class Kept:
 
     @guarded_exit
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -106,14 +111,14 @@ class Kept:
             self._finalizer.cancel()
 
 
-def _background_of(store: Requests) -> Background:
+def _get_background(store: StoreBase) -> BackgroundThread:
     """Return the background thread of a client, starting it if necessary."""
     background = store._pool.background  # noqa: SLF001 -- internal to the client
     return run_shielded(_start_background, store) if background is None else cast("Background", background)
 
 
-def _start_background(store: Requests) -> Background:
+def _start_background(store: StoreBase) -> BackgroundThread:
     # The import is shielded too, because asyncio cannot be imported again after an interrupt.
-    from danube_raft.client.sync.background import Background  # noqa: PLC0415 -- most clients need no event loop
+    from danube_raft.client.sync.background import BackgroundThread  # noqa: PLC0415 -- most clients need no event loop
 
-    return Background.of(store)
+    return BackgroundThread.get_or_start(store)
