@@ -25,16 +25,16 @@ if TYPE_CHECKING:
         Listing,
         LockInfo,
         MetaOptions,
+        Place,
         PutResult,
         QueuePosition,
-        Place,
-        Swapped,
-        Versioned,
-        Written,
         Record,
         Revision,
+        Swapped,
         SwapResult,
+        Versioned,
         VersionedValue,
+        Written,
     )
     from danube_raft.client.state import State
     from danube_raft.client.sync.election import Election

@@ -66,7 +66,9 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
     raise Timeout(f"the node replaced its snapshot during each of {MAX_ATTEMPTS} download attempts: try again")
 
 
-def _download(store: MetadataStore, remote_meta: SnapshotInfo, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
+def _download(
+    store: MetadataStore, remote_meta: SnapshotInfo, file: Path, progress: ProgressBar
+) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
     temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
     try:

@@ -39,27 +39,38 @@ class MemberStatus(TypedDict):
     """One member of the cluster, as seen by the reporting node. A value is None if that node cannot observe it."""
 
     node_id: int
+    """The member's node ID."""
     raft_addr: str
+    """The address on which the member communicates with its peers, as `host:port`."""
     client_addr: str
+    """The address on which the member serves clients, as `host:port`."""
     kind: str
+    """`voter`, `learner`, or `leaving` for a voter that a membership change in progress removes."""
     is_leader: bool
+    """Whether the reporting node regards this member as the leader."""
     reachable: bool | None
+    """Whether messages have passed both ways within an election timeout. None if neither node is the leader."""
     match_index: int | None
+    """Index of the last log entry that the member is known to have. Only the leader has it for other members."""
     progress: str | None
-    """The leader's replication mode for this member."""
+    """The leader's replication mode for this member: `probe`, `replicate` or `snapshot`. None on other nodes."""
     low_space: bool | None
+    """Whether the member's disk is nearly full, or None if that is unknown."""
     lag_entries: int | None
+    """Number of log entries by which `match_index` lags the reporting node's log, or None if that is unknown."""
     etcd_url: NotRequired[str]
-    """Only in the result of `members`, and not from 0.1.0 nodes. Empty if the member has no etcd port."""
+    """The URL of the member's etcd port; empty if it has none. Only in `members`, and not from 0.1.0 nodes."""
 
 
 class MemberChangeProgress(TypedDict):
     """The progress of a membership change."""
 
     node_id: int
-    """0 until a new node has responded."""
+    """The ID of the node that the change concerns; 0 until a new node has responded."""
     raft_addr: str
+    """The Raft address of the node that the change concerns, as `host:port`."""
     done: bool
+    """Whether the change is complete."""
     waiting: str
     """The current step; empty when the change is done."""
     entries: int | None
@@ -77,12 +88,14 @@ class LogStatus(TypedDict, total=False):
     """The log-writer's report."""
 
     log_fsync_seconds: HistogramCounts
+    """Duration of each log write including its fsync, in seconds."""
 
 
 class _SharedStatus(TypedDict, total=False):
     """The keys that both consensus and the kv-server report."""
 
     snapshot_index: int
+    """Index of the last log entry in this node's latest snapshot; 0 if it has none."""
     counters: dict[str, int]
     """Counts of rejected and dropped messages by kind, and CLIENT_CONNECTIONS."""
 
@@ -91,46 +104,72 @@ class ConsensusStatus(_SharedStatus, total=False):
     """The report of consensus. It has only `role` and `pids` until the log-writer has read the log."""
 
     role: str
+    """`follower`, `pre-candidate`, `candidate` or `leader`; `starting` until the node has read its log."""
     leader_id: int
-    """0 if no leader is known."""
+    """The leader's node ID; 0 if no leader is known."""
     leader_changes: int
+    """Number of leader changes that this node has seen since it started."""
     peer_round_trip_seconds: HistogramCounts
+    """Heartbeat round-trip times to peers, in seconds. Measured only on the leader."""
     term: int
+    """This node's current Raft term."""
     last_index: int
+    """Index of the last entry in this node's log."""
     durable_index: int
+    """Index of the last log entry that is durable on this node's disk."""
     commit_index: int
+    """Index of the last log entry that this node knows to be committed."""
     arriving_snapshot_index: int
+    """Last log index of the snapshot that this node is receiving or installing; 0 if there is none."""
     purged_index: int
+    """Index of the last purged log entry. Entries up to this index exist only in a snapshot."""
     proposals_committed: int
+    """Number of log entries that this node has seen committed since it started, including replayed entries."""
     low_space: bool
+    """Whether the disk that holds the data directory is nearly full."""
     read_only: bool
+    """Whether the node writes nothing to its disk, because the disk was full when it started."""
     disk_free_bytes: int | None
+    """Free space on the disk that holds the data directory, in bytes; None until it is first measured."""
     cluster_time_ms: int
+    """The cluster time in milliseconds, by which leases expire. It stops while there is no leader."""
     missing: str
     """Human-readable text that names the unresponsive members."""
     lost: str
     """Human-readable text that names the members that have lost their data."""
     members: Sequence[MemberStatus]
+    """The members of the cluster, as seen by this node."""
     other_cluster: str
     """Human-readable text about a seed node that belongs to another cluster."""
     pids: dict[str, int]
+    """The process ID of each of the node's processes, by process name."""
     peer_sent_bytes: int
+    """Bytes sent to peers since the node started."""
     peer_received_bytes: int
+    """Bytes received from peers since the node started."""
 
 
 class KvStatus(_SharedStatus, total=False):
     """The kv-server's report. Its handler and each of its services contribute some of the keys."""
 
     applied_index: int
+    """Index of the last log entry applied to this node's state machine."""
     revision: int
+    """The current revision of the store on this node."""
     keys: int
+    """Number of keys in the store."""
     history_events: int
+    """Number of events retained for watches and for reads at past revisions."""
     history_max_events: int
+    """This node's limit on the number of retained events."""
     history_max_bytes: int
-    """This node's retention limits, with which `restore` predicts whether it can be undone."""
+    """This node's limit on the size of the history, in bytes. `restore` uses it to predict whether it can be undone."""
     compaction_revision: int
+    """The revision up to which the history has been compacted."""
     state_bytes: int
+    """Size of the store as counted against its quota, in bytes."""
     feature_level: int
+    """The cluster's feature level, which determines the requests that it supports."""
     level_awaits: str
     """In a new cluster, the members that have yet to report their feature level; empty otherwise."""
     full: bool
@@ -138,56 +177,87 @@ class KvStatus(_SharedStatus, total=False):
     alarms: Sequence[tuple[int, str]]
     """The member ID and kind of each active alarm."""
     auth_enabled: bool
+    """Whether the etcd port requires authentication."""
     auth_revision: int
+    """A counter that increases with each change to passwords and roles."""
     leases: int
+    """Number of leases in the store."""
     sessions: int
+    """Number of client sessions in the store."""
     proposals_applied: int
+    """Number of log entries that this node has applied since it started, including replayed entries."""
     apply_seconds: HistogramCounts
+    """Time to apply each batch of committed entries, in seconds."""
     slow_requests: int
+    """Number of requests since the node started that took longer than `slow_request_ms`."""
     serves: bool
     """Whether the kv-server has finished starting up."""
     requests: int
+    """Number of client requests received since the node started."""
     answers: int
+    """Number of successful responses sent since the node started, excluding watch events."""
     request_errors: dict[str, int]
     """Counts of failed requests by error class."""
     client_received_bytes: int
+    """Bytes received from clients since the node started."""
     client_sent_bytes: int
+    """Bytes sent to clients since the node started."""
 
     digest_index: int
+    """Log index of the last state digest that this node compared with its peers; 0 if there is none."""
     digest_difference: str
     """Human-readable text about diverged replicas; empty if the last comparison found none."""
     digest_pid: int
+    """ID of the process that is computing a state digest; 0 if there is none."""
     digests: int
+    """Number of state digests that this node has computed since it started."""
     digests_failed: int
+    """Number of state digests that this node has failed to compute since it started."""
 
     proposals_pending: int
+    """Number of writes from this node's clients that are waiting to be applied."""
     proposals_failed: int
+    """Number of writes from this node's clients that were not applied before their deadline."""
     write_seconds: HistogramCounts
+    """Write latencies from receiving the request to sending the response, in seconds."""
     reads_pending: int
+    """Number of reads from this node's clients that are waiting for a response."""
 
     snapshot_bytes: int
+    """Size of this node's latest snapshot file in bytes; 0 if it has none."""
     snapshot_pid: int
+    """ID of the process that is writing a snapshot; 0 if there is none."""
     snapshots_taken: int
+    """Number of snapshots that this node has written since it started."""
     snapshots_failed: int
+    """Number of snapshots that this node has failed to write since it started."""
     snapshot_seconds: HistogramCounts
+    """Time from the start of each snapshot until its file is durable, in seconds."""
 
     watchers: int
+    """Number of open watches on this node."""
     watches_opened: int
+    """Number of watches opened since the node started."""
     watches_ended: int
+    """Number of watches closed since the node started."""
 
 
 class CertificateStatus(TypedDict, total=False):
     """When the certificates of the etcd port expire, as Unix time, and why the last reload failed."""
 
     etcd_certificate_expiry_seconds: int | None
+    """Earliest expiry in `etcd_cert_file`, as Unix time in seconds; None or absent without a certificate."""
     etcd_client_ca_expiry_seconds: int | None
+    """Earliest expiry in `etcd_client_ca_file`, as Unix time in seconds; None or absent without a certificate."""
     etcd_reload_error: str
+    """Why the last reload of the certificates failed; absent if it succeeded."""
 
 
 class EtcdStatus(CertificateStatus, total=False):
     """The etcd process's report."""
 
     etcd_connections: int
+    """Number of open client connections to the etcd port."""
 
 
 class CoreStatus(ConsensusStatus, KvStatus, total=False):
@@ -205,11 +275,15 @@ class NodeStatus(CoreStatus, total=False):
     """
 
     node_id: int
+    """This node's ID."""
     cluster_id: int
+    """The ID of the node's cluster."""
     boot_epoch: int
+    """A counter that increases each time the node or its core processes start."""
     version: str
-    """Absent from 0.1.0 nodes."""
+    """The node's version of danube-raft. Absent from 0.1.0 nodes."""
     python: str
+    """The node's Python version, with a note if the interpreter was built without optimisation."""
 
 
 # ---------------------------------------------------------------- diagnostics
@@ -236,26 +310,35 @@ class BackupStatus(TypedDict, total=False):
     """The state of scheduled backups; empty if they are disabled."""
 
     backup_ms: int
+    """The configured interval between backups, in milliseconds."""
     backup_at_ms: int
-    """Unix time of the latest backup; 0 if there is none."""
+    """Unix time in milliseconds of the latest backup; 0 if there is none."""
     backup_bytes: int
+    """Size of the latest backup in bytes; 0 if there is none."""
     backups_failed: int
+    """Number of scheduled backups that have failed since the node started."""
     backup_error: str
+    """Why the last backup failed; empty if it succeeded."""
 
 
 class JobFailures(TypedDict, total=False):
     """When a forked job of the kv-server last failed, as Unix time."""
 
     snapshots_failed_at_ms: int
+    """Unix time in milliseconds of the last failed snapshot; absent if none has failed."""
     digests_failed_at_ms: int
+    """Unix time in milliseconds of the last failed state digest; absent if none has failed."""
 
 
 class SupervisorDiagnostics(JobFailures, BackupStatus, CertificateStatus, total=False):
     """The part of `diagnostics` that the supervisor provides."""
 
     restarts: int
+    """Number of restarts of the node's core processes (counted together) or of its etcd process."""
     restart_reason: str
+    """Human-readable text about the cause of the last restart; empty if there was none."""
     restart_at_ms: int
+    """Unix time in milliseconds of the last restart; 0 if there was none."""
     etcd_unready: str
     """Why the etcd port keeps the node from being ready; empty if it does not."""
 
@@ -264,10 +347,15 @@ class HostDiagnostics(TypedDict, total=False):
     """The kv-server's wall clock and resource usage."""
 
     wall_ms: int
+    """The node's wall clock, as Unix time in milliseconds."""
     memory_bytes: int
+    """Resident memory of the kv-server process, in bytes."""
     memory_left_bytes: int | None
+    """Bytes that the kv-server can still allocate under host and cgroup limits; None if that is unknown."""
     descriptors: int
+    """Number of file descriptors that the kv-server has open."""
     descriptors_max: int
+    """The kv-server's limit on open file descriptors."""
 
 
 class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnostics, total=False):
@@ -288,21 +376,30 @@ class UsageCounts(TypedDict):
     """The activity during a usage window, and the number of watches that are open now."""
 
     requests: int
+    """Number of requests."""
     writes: int
+    """Number of requests that were writes."""
     errors: int
+    """Number of requests that failed."""
     received_bytes: int
+    """Bytes of requests that the node received."""
     sent_bytes: int
+    """Bytes of responses and events that the node sent."""
     watches: int
+    """Number of open watches."""
 
 
 class ClientIdentity(TypedDict):
     """The client at the other end of a connection."""
 
     host: str
+    """The client's IP address; empty if unknown."""
     port: int
-    """0 if unknown."""
+    """The client's TCP port; 0 if unknown."""
     user: str
+    """The authenticated user; empty without authentication."""
     is_etcd: bool
+    """Whether the client uses the etcd port."""
 
 
 class ClientUsage(ClientIdentity, UsageCounts):
@@ -313,20 +410,28 @@ class PrefixUsage(UsageCounts):
     """The load on one key prefix."""
 
     prefix: str
+    """The key prefix."""
 
 
 class SlowRequest(ClientIdentity):
     """One of the slowest requests in a usage window."""
 
     took_ms: int
+    """The request's latency in milliseconds."""
     op: str
+    """The name of the operation."""
     key: str
+    """The key or prefix of the request, which may be truncated."""
 
 
 class NodeUsage(TypedDict):
     """The result of `usage`: the load on a node during the last `window_ms` milliseconds."""
 
     window_ms: int
+    """The length of the period that this report covers, in milliseconds."""
     clients: Sequence[ClientUsage]
+    """The load from each of the busiest client connections."""
     prefixes: Sequence[PrefixUsage]
+    """The load on each of the busiest key prefixes."""
     slowest: Sequence[SlowRequest]
+    """The slowest requests of the period, slowest first."""

@@ -150,6 +150,7 @@ def _members(kind: type) -> Iterator[Member]:
                     seen.add(name)
                     value = inspect.getattr_static(kind, name, None)
                     if field_doc is not None:
+                        assert field_doc, f"{base.__name__}.{name} is public and has no docstring"
                         yield Member(name, field_doc)
                     elif inspect.isfunction(value):
                         yield Member(name, _doc(value), _signature(name, value))
@@ -177,7 +178,8 @@ def _class_tree(kind: type) -> ast.ClassDef:
 def _declarations(kind: type) -> list[tuple[str, str | None]]:
     """The names that a class body or its `__init__` declares.
 
-    A field comes with its type and docstring, a function with None.
+    A field comes with its type and docstring, or with an empty string if it has no docstring. A function comes with
+    None.
     """
     tree = _class_tree(kind)
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -187,11 +189,12 @@ def _declarations(kind: type) -> list[tuple[str, str | None]]:
         if isinstance(node, ast.AnnAssign | ast.Assign):
             target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
             parts = [f"`{ast.unparse(node.annotation)}`."] if isinstance(node, ast.AnnAssign) else []
+            doc = ""
             if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                parts.append(str(following.value.value))
+                doc = " ".join([*parts, str(following.value.value)])
             pattern = r"(\w+)" if node in tree.body else r"self\.(\w+)"
-            if parts and (match := re.fullmatch(pattern, ast.unparse(target))):
-                found.append((match[1], " ".join(parts)))
+            if (parts or doc) and (match := re.fullmatch(pattern, ast.unparse(target))):
+                found.append((match[1], doc))
     return found + [(function.name, None) for function in functions]
 
 

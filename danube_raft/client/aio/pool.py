@@ -2,8 +2,8 @@
 
 The client belongs to the event loop that first used it, as its timers and futures do.
 
-At most WRITES_MAX writes, LOCKS_MAX lock requests and OTHER_REQUESTS_MAX other requests are in flight. Further requests wait
-for a permit until their deadline, as does a write that is too far ahead of the oldest write in flight (see
+At most WRITES_MAX writes, LOCKS_MAX lock requests and OTHER_REQUESTS_MAX other requests are in flight. Further requests
+wait for a permit until their deadline, as does a write that is too far ahead of the oldest write in flight (see
 `ClientSession`).
 
 The client, its watches and its handles refer to the pool, and the event loop refers only to the pool's channel. The
@@ -145,7 +145,9 @@ class AsyncPool:
         serials_to_release = 0
         try:
             if is_write:
-                if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(started_at + timeout_ms - now_ms()):
+                if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
+                    started_at + timeout_ms - now_ms()
+                ):
                     raise Overloaded(SERIAL_WINDOW_FULL)
                 serials_to_release = 1
             if self.owner.closed:

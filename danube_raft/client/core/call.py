@@ -92,9 +92,9 @@ class Attempt(NamedTuple):
 class Call:
     """One request and its attempts.
 
-    With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the request
-    to that cluster. For `is_idle`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved serial,
-    and no attempt starts after the claim has become inactive.
+    With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the
+    request to that cluster. For `is_idle`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved
+    serial, and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
@@ -180,7 +180,9 @@ class Call:
             # Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
             self._attempt_timeout_ms = max(1, timeout_ms // 2)
         # `members` goes to the node that serves reads, to detect whether that node is partitioned.
-        self._endpoint_index = endpoints.preferred_index if op == "members" else endpoints.select_first(self.is_write, is_idle, now)
+        self._endpoint_index = (
+            endpoints.preferred_index if op == "members" else endpoints.select_first(self.is_write, is_idle, now)
+        )
         self._leader_index = None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
         """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
         self._attempts: dict[int, int] = {}
@@ -228,7 +230,10 @@ class Call:
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
         return Attempt(
-            self._endpoints.addresses[endpoint_index], self._encode_request(now), connect_deadline, self._current_request_id
+            self._endpoints.addresses[endpoint_index],
+            self._encode_request(now),
+            connect_deadline,
+            self._current_request_id,
         )
 
     def on_sent(self, now: float) -> None:
@@ -240,7 +245,8 @@ class Call:
     def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
 
-        `auth_failure` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to try.
+        `auth_failure` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to
+        try.
         """
         if not self._current_request_id or self._endpoints.addresses[self._endpoint_index] != endpoint:
             return

@@ -68,7 +68,9 @@ def _select_endpoint(session: ClientSession, endpoints: Endpoints, replies: Sequ
     if not cluster_replies:
         return
     endpoints.index_by_node_id = {reply.node_id: reply.endpoint_index for reply in cluster_replies}
-    endpoints.leader_index = next((reply.endpoint_index for reply in cluster_replies if reply.leader_id == reply.node_id), None)
+    endpoints.leader_index = next(
+        (reply.endpoint_index for reply in cluster_replies if reply.leader_id == reply.node_id), None
+    )
     newest_revision = max(reply.revision for reply in cluster_replies)
     session.observe(session.cluster_id, newest_revision)
     candidate_indexes = [reply.endpoint_index for reply in cluster_replies if reply.has_leader]

@@ -110,8 +110,13 @@ class Endpoints:
             return self.leader_index
         return self.preferred_index
 
-    def record_success(self, index: int, is_leader_shortcut: bool, is_write: bool, latency_ms: float, now: float) -> None:
-        """Record that `place` served a request. `is_leader_shortcut` means that it was chosen only because it is the leader."""
+    def record_success(
+        self, index: int, is_leader_shortcut: bool, is_write: bool, latency_ms: float, now: float
+    ) -> None:
+        """Record that `place` served a request.
+
+        `is_leader_shortcut` means that it was chosen only because it is the leader.
+        """
         if is_write:
             self._last_write_ms = latency_ms
         if not is_leader_shortcut:

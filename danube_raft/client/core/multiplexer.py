@@ -35,7 +35,18 @@ class PendingCall:
     `on_done` is called once, when the call has a result or `error` is set, unless the flight is cancelled.
     """
 
-    __slots__ = ("call", "due_at", "endpoint", "error", "request_ids", "is_parked", "call_id", "on_done", "queue", "timer_at")
+    __slots__ = (
+        "call",
+        "call_id",
+        "due_at",
+        "endpoint",
+        "error",
+        "is_parked",
+        "on_done",
+        "queue",
+        "request_ids",
+        "timer_at",
+    )
 
     def __init__(self, call: Call, on_done: Callable[[PendingCall], object]) -> None:
         self.call = call

@@ -58,9 +58,9 @@ class Job:
         "has_succeeded",
         "item",
         "key",
-        "sequence",
         "request",
         "result",
+        "sequence",
         "size",
     )
 

@@ -43,9 +43,9 @@ class RevisionTracker:
 class ClientSession:
     """The client ID, write serials and newest seen revision that all requests of a client share.
 
-    Thread-safe and signal-safe, like `RevisionTracker`. The *low-water mark* is the lowest serial in flight. Nodes discard the
-    results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS` write
-    permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
+    Thread-safe and signal-safe, like `RevisionTracker`. The *low-water mark* is the lowest serial in flight. Nodes
+    discard the results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS`
+    write permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
     otherwise frees the permits of all writes that the low-water mark passes.
 
     A serial is in flight until `end_write`, or until its claim is inactive (`claim.py`). Each update is one atomic

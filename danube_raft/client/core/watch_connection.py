@@ -92,7 +92,11 @@ class WatchConnection:
         """
         protocol, remaining_events = self._protocol, ITEMS_PER_YIELD
         revisions: list[list[Event]] = []
-        while protocol.ready_revisions and not protocol.ready_revisions[0].credit and len(protocol.ready_revisions[0].raw_events) <= remaining_events:
+        while (
+            protocol.ready_revisions
+            and not protocol.ready_revisions[0].credit
+            and len(protocol.ready_revisions[0].raw_events) <= remaining_events
+        ):
             self.revision, raw_events, _ = protocol.pop_revision()
             revisions.append([Event.of(fields, protocol.codec) for fields in raw_events])
             remaining_events -= len(raw_events)

@@ -5,9 +5,9 @@ subscription starts there. Duplicate events after a reconnect or restart are rec
 revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
 Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
-caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_INTERVAL_MS the client requests a progress
-mark, which also keeps the watch alive on the node. If the node does not reply within PROBE_TIMEOUT_MS, the watch fails over.
-`now` is monotonic milliseconds.
+caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_INTERVAL_MS the client requests a
+progress mark, which also keeps the watch alive on the node. If the node does not reply within PROBE_TIMEOUT_MS, the
+watch fails over. `now` is monotonic milliseconds.
 """
 
 from __future__ import annotations
@@ -170,7 +170,8 @@ class WatchProtocol:
     def on_disconnect(self, now: float, auth_failure: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
 
-        `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all endpoints.
+        `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all
+        endpoints.
         """
         self.connected = self.is_served = False
         self._disconnects += 1

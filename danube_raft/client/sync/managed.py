@@ -114,7 +114,7 @@ class ManagedResource:
 def _get_background(store: StoreBase) -> BackgroundThread:
     """Return the background thread of a client, starting it if necessary."""
     background = store._pool.background  # noqa: SLF001 -- internal to the client
-    return run_shielded(_start_background, store) if background is None else cast("Background", background)
+    return run_shielded(_start_background, store) if background is None else cast("BackgroundThread", background)
 
 
 def _start_background(store: StoreBase) -> BackgroundThread:

@@ -1,8 +1,8 @@
 """A node whose three handlers run as threads of the embedding application, for tests and small stores.
 
 If one thread fails, the node stops the others and records the error. No supervisor restarts them, even if only the
-state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries (RaftStateLost).
-The application must start a new node.
+state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries
+(RaftStateLost). The application must start a new node.
 
 This is slower than running in processes, because the node shares the GIL and the garbage collector with the
 application.
