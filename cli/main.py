@@ -182,7 +182,7 @@ def _format_usage_error(error: Any) -> str:
 
 
 def _run(arguments: list[str]) -> int:
-    from danube_raft.errors import DanubeRaftError, NoConnection
+    from danube_raft.errors import DanubeRaftError, NoConnection, code_name
 
     if sys.stdout is None:
         print_error("standard output is closed")
@@ -200,7 +200,7 @@ def _run(arguments: list[str]) -> int:
         print_error(_format_usage_error(error))
         return USAGE
     except DanubeRaftError as error:
-        text = f"{type(error).__name__}: {error.message}" if error.message else type(error).__name__
+        text = f"{code_name(type(error))}: {error.message}" if error.message else code_name(type(error))
         if isinstance(error, NoConnection):
             text += "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS"
         print_error(text)

@@ -295,12 +295,12 @@ def _print_figures(figures: dict[str, Any], output_format: Format) -> None:
 
 
 def _raise_on_failures(figures: dict[str, Any], result: RunResult) -> None:
-    from danube_raft.errors import DanubeRaftError
+    from danube_raft.errors import DanubeRaftError, code_name
 
     if result.first_error is not None:
         error = result.first_error
         raise DanubeRaftError(
-            f"{result.errors} requests failed, the first with {type(error).__name__}: {error.message}"
+            f"{result.errors} requests failed, the first with {code_name(type(error))}: {error.message}"
         )
     if figures.get("events") != figures.get("events_wanted"):
         raise DanubeRaftError(f"watchers received only {figures['events']} of {figures['events_wanted']} events")

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import DanubeRaftError, code_name
 
 from ..options import Settings
 from ..output import warn
@@ -59,5 +59,5 @@ def _delete(settings: Settings, load: LoadGenerator, path: str, timeout_ms: int)
             store.delete_prefix(path)
     except DanubeRaftError as error:
         warn(
-            f"cannot delete the keys below {path} ({type(error).__name__}: {error.message}); run: danube-raft delete {path} --prefix"
+            f"cannot delete the keys below {path} ({code_name(type(error))}: {error.message}); run: danube-raft delete {path} --prefix"
         )

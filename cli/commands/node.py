@@ -258,7 +258,7 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     import threading
     import time
 
-    from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
+    from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, code_name
 
     statuses: dict[int, EndpointStatus] = {}
     first_response = threading.Event()
@@ -267,7 +267,7 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
         try:
             statuses[index] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
         except DanubeRaftError as error:
-            message = f"{type(error).__name__}: {error.message}"
+            message = f"{code_name(type(error))}: {error.message}"
             message = f"no response ({message})" if isinstance(error, NoConnection | Timeout) else message
             statuses[index] = {"endpoint": endpoint, "error": message}
         finally:
@@ -304,7 +304,7 @@ def verify(
     Exit codes: 0 intact, 10 the directory is in use by a running node, 11 corrupt, 12 disk read error, 14 written by a
     newer version.
     """
-    from danube_raft.errors import DiskFailed, NewerFormat
+    from danube_raft.errors import DiskFailed, NewerFormat, code_name
     from danube_raft.offline.verify import exit_code, verify_data_dir
 
     node = _load_node_config({"config": config, "data_dir": data_dir, "set": assignments})
@@ -312,7 +312,7 @@ def verify(
     with ProgressBar("checking the data directory"):
         reports = verify_data_dir(Path(node.data_dir))
     code = exit_code(reports)
-    rows = [(report.part, type(report.error).__name__ if report.error else "ok", report.detail) for report in reports]
+    rows = [(report.part, code_name(type(report.error)) if report.error else "ok", report.detail) for report in reports]
     verdicts = {
         0: "sound",
         NewerFormat.exit_code: "written by a newer version: see above",

@@ -21,7 +21,7 @@ from socketserver import TCPServer, ThreadingMixIn
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
 from danube_raft.wire.limits import FRAME_BYTES
 
 from .api import UiApi
@@ -134,7 +134,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         try:
             response = handler(_parse_body(payload) if isinstance(payload, bytes) else payload)
         except DanubeRaftError as error:
-            self._send_json(HTTPStatus.CONFLICT, {"error": error.message, "kind": type(error).__name__})
+            self._send_json(HTTPStatus.CONFLICT, {"error": error.message, "kind": code_name(type(error))})
         else:
             self._send_json(HTTPStatus.OK, response)
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists
+from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Envelope, unpack_caller
 from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
 from danube_raft.node.system.logs import LogRateLimiter
@@ -159,7 +159,7 @@ class Replies:
         reply = self._pack((VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result))
         is_error = status != STATUS_OK and not _is_backup_lease_conflict(envelope, status)
         if is_error:
-            self.errors[BY_CODE.get(status, DanubeRaftError).__name__] += 1
+            self.errors[code_name(BY_CODE.get(status, DanubeRaftError))] += 1
         usage = self.usage
         if usage is not None and ((weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_BYTES):
             if request is None:

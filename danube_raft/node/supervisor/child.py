@@ -15,7 +15,7 @@ import signal
 import subprocess
 from collections.abc import Sequence
 
-from danube_raft.errors import DanubeRaftError, Fatal
+from danube_raft.errors import DanubeRaftError, Fatal, code_name
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
 
@@ -59,7 +59,7 @@ class Child:
         if exit_code is None:
             return "stuck"
         if self.error is not None:
-            return type(self.error).__name__
+            return code_name(type(self.error))
         return signal.Signals(-exit_code).name if exit_code < 0 else "crash" if exit_code else "exit"
 
     def stop(self) -> None:

@@ -162,7 +162,7 @@ class Supervisor:
             reason = self._monitor()
         except errors.Fatal as error:
             self._error = error
-            self._culprit = (SUPERVISOR, type(error).__name__)
+            self._culprit = (SUPERVISOR, errors.code_name(type(error)))
             reason = error.message
         if reason is None:
             return None
