@@ -27,7 +27,7 @@ def ready_node():
     return node
 
 
-def test_the_single_node_leads_and_says_so():
+def test_single_node_reports_itself_as_leader():
     node = ready_node()
     status = node.ask("status")[2]
     assert node.open
@@ -37,7 +37,7 @@ def test_the_single_node_leads_and_says_so():
     assert (member["node_id"], member["kind"], member["is_leader"]) == (NODE_ID, "voter", True)
 
 
-def test_a_put_is_answered_after_its_sync_and_not_before():
+def test_put_is_acknowledged_only_after_fsync():
     node = SteppedNode()
     number = node.send("put", "/a", b"1")
     node.paused = {LOG}
@@ -48,7 +48,7 @@ def test_a_put_is_answered_after_its_sync_and_not_before():
     assert len(node.take(number)) == 1
 
 
-def test_the_port_opens_when_the_log_is_replayed():
+def test_client_port_opens_after_log_replay():
     node = SteppedNode(replace(Config(), read_log_max_bytes=1_024, log_cache_bytes=1 << 20))
     for number in range(50):
         node.ask("put", f"/k{number}", b"v" * 300)
@@ -60,7 +60,7 @@ def test_the_port_opens_when_the_log_is_replayed():
 # ---------------------------------------------------------------- writes are applied exactly once
 
 
-def test_a_session_gets_its_first_result_again():
+def test_retried_write_returns_its_first_result():
     node = SteppedNode()
     session = {"client_id": 9, "serial": 1, "low_water": 1}
     first = node.ask("put", "/a", b"1", **session)
@@ -73,14 +73,14 @@ def test_a_session_gets_its_first_result_again():
     assert node.ask("put", "/a", b"1", **session)[2:] == first[2:], "sessions are part of the log"
 
 
-def test_a_refused_write_is_explained_to_its_client_each_time():
+def test_retried_failed_write_returns_same_error():
     node = SteppedNode()
     for _ in range(2):
-        refused = node.ask("compact", 9, client_id=5, serial=1)
-        assert refused == (errors.FutureRevision.code, 1, "the store is at revision 1", 1)
+        response = node.ask("compact", 9, client_id=5, serial=1)
+        assert response == (errors.FutureRevision.code, 1, "the store is at revision 1", 1)
 
 
-def test_a_batch_that_is_proposed_twice_is_applied_once():
+def test_batch_proposed_twice_is_applied_once():
     node = ready_node()
     number = node.send("put", "/a", b"1")
     node.paused = {LOG}
@@ -95,7 +95,7 @@ def test_a_batch_that_is_proposed_twice_is_applied_once():
     assert node.sent[local.Write] == 1, "what is in the log of this leadership is not appended again"
 
 
-def test_a_write_is_uncertain_at_its_deadline_when_it_has_left():
+def test_proposed_write_is_uncertain_at_deadline():
     node = SteppedNode()
     number = node.send("put", "/a", b"1", timeout_ms=300)
     node.paused = {LOG}
@@ -109,7 +109,7 @@ def test_a_write_is_uncertain_at_its_deadline_when_it_has_left():
     assert node.ask("get", "/a")[2][1] == b"1"
 
 
-def test_a_dead_disk_costs_the_leadership_and_requests_say_no_leader():
+def test_hung_disk_loses_leadership_and_fails_requests():
     node = SteppedNode()
     node.send("put", "/a", b"1", timeout_ms=60_000)
     node.paused = {LOG}
@@ -136,29 +136,29 @@ def test_a_dead_disk_costs_the_leadership_and_requests_say_no_leader():
 @pytest.mark.parametrize("seed", range(30))
 def test_power_losses_lose_no_acknowledged_write(seed):
     """Power fails between any two iterations, and a random part of the unsynced data survives."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     node = SteppedNode(seed=seed)
     acknowledged = {}
     sent = {}
     for value in range(120):
-        key = f"/k{chance.randrange(5)}"
+        key = f"/k{rng.randrange(5)}"
         sent[node.send("put", key, b"%d" % value)] = (key, value)
-        for _ in range(chance.randrange(6)):
-            node.step(chance.choice([LOG, CONSENSUS, KV]))
+        for _ in range(rng.randrange(6)):
+            node.step(rng.choice([LOG, CONSENSUS, KV]))
         for number in list(sent):
             for reply in node.take(number):
                 assert reply[2] == 0
-                written, this = sent.pop(number)
-                acknowledged[written] = max(acknowledged.get(written, -1), this)
-        if chance.random() < 0.1:
+                written_key, written_value = sent.pop(number)
+                acknowledged[written_key] = max(acknowledged.get(written_key, -1), written_value)
+        if rng.random() < 0.1:
             sent.clear()
-            node.power_loss(chance.randrange(3))
-            for written, this in acknowledged.items():
-                assert int(node.ask("get", written)[2][1]) >= this
+            node.power_loss(rng.randrange(3))
+            for written_key, written_value in acknowledged.items():
+                assert int(node.ask("get", written_key)[2][1]) >= written_value
     assert len(acknowledged) == 5
 
 
-def test_a_failed_write_ends_the_log_writer_and_is_never_acknowledged():
+def test_failed_disk_write_is_never_acknowledged():
     node = SteppedNode()
     node.disk.database.fail_next_write()
     number = node.send("put", "/a", b"1")
@@ -170,7 +170,7 @@ def test_a_failed_write_ends_the_log_writer_and_is_never_acknowledged():
 # ---------------------------------------------------------------- time
 
 
-def test_a_key_with_a_ttl_goes_by_itself_with_one_event_and_not_early():
+def test_ttl_key_expires_on_time_with_one_event():
     node = SteppedNode()
     watch = node.send("watch", "/broker")
     node.ask("put_with_ttl", "/broker/1", b"x", 1_000)
@@ -181,7 +181,7 @@ def test_a_key_with_a_ttl_goes_by_itself_with_one_event_and_not_early():
     assert [(kind, key) for kind, key, _ in node.events(watch)] == [(0, "/broker/1"), (1, "/broker/1")]
 
 
-def test_renewal_keeps_a_key_without_a_new_version():
+def test_ttl_renewal_keeps_key_and_version():
     node = SteppedNode()
     for _ in range(5):
         assert node.ask("put_with_ttl", "/broker/1", b"x", 1_000)[0] == 0
@@ -192,7 +192,7 @@ def test_renewal_keeps_a_key_without_a_new_version():
 
 
 @pytest.mark.parametrize("jump_ms", [DAY_MS, -DAY_MS])
-def test_a_jump_of_the_wall_clock_changes_nothing(jump_ms):
+def test_wall_clock_jump_does_not_affect_ttl(jump_ms):
     node = SteppedNode()
     node.ask("put_with_ttl", "/t", b"x", 1_000)
     node.wall_ms += jump_ms
@@ -203,7 +203,7 @@ def test_a_jump_of_the_wall_clock_changes_nothing(jump_ms):
     assert node.ask("get", "/t")[2] is None
 
 
-def test_a_pause_of_the_whole_node_expires_nothing():
+def test_node_pause_expires_no_lease():
     """Time during which the leader was paused does not count against any lease."""
     node = SteppedNode()
     node.ask("put_with_ttl", "/t", b"x", 2_000)
@@ -215,7 +215,7 @@ def test_a_pause_of_the_whole_node_expires_nothing():
     assert node.ask("get", "/t")[2] is None
 
 
-def test_leases_survive_a_power_loss_with_what_was_left_of_them():
+def test_lease_keeps_remaining_ttl_after_power_loss():
     node = SteppedNode()
     node.ask("put_with_ttl", "/t", b"x", 2_000)
     node.advance(1_500)
@@ -227,19 +227,19 @@ def test_leases_survive_a_power_loss_with_what_was_left_of_them():
     assert node.ask("get", "/t")[2] is None
 
 
-def test_an_idle_leader_writes_the_time_down_so_that_a_restart_gives_no_lease_its_time_back():
+def test_idle_leader_checkpoints_lease_time():
     node = SteppedNode()
     node.ask("put_with_ttl", "/t", b"x", 10_000)
     node.advance(9_000)
     node.power_loss()
     node.advance(1_000 + node.config.lease_checkpoint_ms + 2 * node.config.expiry_check_ms)
     assert node.ask("get", "/t")[2] is None
-    written = node.sent[local.Write]
+    write_count = node.sent[local.Write]
     node.advance(60_000)
-    assert node.sent[local.Write] == written, "without leases an idle leader writes nothing"
+    assert node.sent[local.Write] == write_count, "without leases an idle leader writes nothing"
 
 
-def test_an_exception_while_applying_names_the_entry_and_stops_the_node(monkeypatch):
+def test_apply_exception_names_entry_and_stops_node(monkeypatch):
     node = ready_node()
 
     def fail(*_):
@@ -255,7 +255,7 @@ def test_an_exception_while_applying_names_the_entry_and_stops_the_node(monkeypa
 # ---------------------------------------------------------------- watches
 
 
-def test_a_stream_needs_credit_and_goes_on_with_it():
+def test_watch_pauses_without_credit_and_resumes():
     node = SteppedNode()
     watch = node.send("watch", "/a", None, 1)
     for value in range(3):
@@ -266,7 +266,7 @@ def test_a_stream_needs_credit_and_goes_on_with_it():
     assert [revision for *_, revision in node.events(watch)] == [3, 4]
 
 
-def test_a_stream_begins_with_a_progress_frame_even_when_there_is_history_to_send():
+def test_watch_starts_with_progress_frame():
     node = SteppedNode()
     node.ask("put", "/a", b"1")
     watch = node.send("watch", "/a", 2)
@@ -275,23 +275,23 @@ def test_a_stream_begins_with_a_progress_frame_even_when_there_is_history_to_sen
 
 
 @pytest.mark.parametrize("key", ["/a", "/ä", b"/\xff"])
-def test_a_watch_of_a_key_gets_nothing_of_the_keys_that_begin_with_it(key):
+def test_key_watch_ignores_longer_keys(key):
     node = SteppedNode()
     for _ in range(20):
         node.advance(100)
     assert node.ask("status")[2]["feature_level"] == FEATURE_LEVEL
-    longer = key + ("2" if isinstance(key, str) else b"2")
-    live, prefix = node.send("watch_key", key), node.send("watch", key)
-    node.ask("put", longer, b"1")
+    longer_key = key + ("2" if isinstance(key, str) else b"2")
+    live_watch, prefix = node.send("watch_key", key), node.send("watch", key)
+    node.ask("put", longer_key, b"1")
     node.ask("put", key, b"2")
     node.ask("delete_prefix", key)
-    late = node.send("watch_key", key, 2)
+    late_watch = node.send("watch_key", key, 2)
     node.settle()
-    assert list(node.events(live)) == list(node.events(late)) == [(0, key, 3), (1, key, 4)]
+    assert list(node.events(live_watch)) == list(node.events(late_watch)) == [(0, key, 3), (1, key, 4)]
     assert len(list(node.events(prefix))) == 4
 
 
-def test_a_silent_stream_is_closed_and_told():
+def test_watch_without_keep_alive_is_closed_with_timeout():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
@@ -302,7 +302,7 @@ def test_a_silent_stream_is_closed_and_told():
     assert node.ask("status")[2]["watchers"] == 0
 
 
-def test_a_stream_gets_progress_marks_when_other_keys_move():
+def test_watch_gets_progress_marks_for_other_keys():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
@@ -315,7 +315,7 @@ def test_a_stream_gets_progress_marks_when_other_keys_move():
     assert [reply[7:] for reply in node.take(watch)] == [(1, 2)]
 
 
-def test_a_connection_that_is_gone_takes_its_streams_along():
+def test_disconnect_closes_the_clients_watches():
     node = SteppedNode()
     node.send("watch", "/a")
     node.settle()
@@ -325,30 +325,30 @@ def test_a_connection_that_is_gone_takes_its_streams_along():
     node.advance(node.config.watch_progress_ms + 1)
 
 
-def test_a_full_connection_ends_its_streams_and_they_are_told_until_they_know():
+def test_full_queue_closes_watch_and_retries_the_error():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
     node.take(watch)
     node.full = {ENVELOPE[0]}
-    other = (b"other", b"")
-    node.send("put", "/a", b"1", envelope=other)
+    other_envelope = (b"other", b"")
+    node.send("put", "/a", b"1", envelope=other_envelope)
     node.settle()
     node.advance(5 * NOTIFY_RETRY_MS)
     node.full = set()
-    node.send("put", "/a", b"2", envelope=other)
+    node.send("put", "/a", b"2", envelope=other_envelope)
     node.settle()
     assert node.take(watch) == [], "nothing follows the lost frame"
     node.advance(NOTIFY_RETRY_MS)
     assert [reply[2] for reply in node.take(watch)] == [errors.Overloaded.code]
     node.advance(10 * NOTIFY_RETRY_MS)
     assert node.take(watch) == []
-    again = node.send("watch", "/a", 2)
+    new_watch = node.send("watch", "/a", 2)
     node.settle()
-    assert [revision for *_, revision in node.events(again)] == [2, 3]
+    assert [revision for *_, revision in node.events(new_watch)] == [2, 3]
 
 
-def test_a_watch_resumes_after_a_power_loss_without_a_gap():
+def test_watch_resumes_without_gap_after_power_loss():
     node = SteppedNode()
     for value in range(5):
         node.ask("put", "/a", b"%d" % value)
@@ -358,7 +358,7 @@ def test_a_watch_resumes_after_a_power_loss_without_a_gap():
     assert [revision for *_, revision in node.events(watch)] == [4, 5, 6]
 
 
-def test_history_is_compacted_by_the_leader_and_old_watches_are_told():
+def test_watch_before_compaction_gets_compacted_error():
     node = SteppedNode(replace(Config(), history_max_events=20))
     for value in range(60):
         node.ask("put", "/a", b"%d" % value)
@@ -371,13 +371,13 @@ def test_history_is_compacted_by_the_leader_and_old_watches_are_told():
     assert "compacted" in message
 
 
-def test_a_long_poll_waits_for_an_event_or_its_time():
+def test_long_poll_waits_for_event_or_timeout():
     node = SteppedNode()
-    empty = node.send("watch_poll", "/a", 1, 500)
+    empty_poll = node.send("watch_poll", "/a", 1, 500)
     node.settle()
-    assert node.take(empty) == []
+    assert node.take(empty_poll) == []
     node.advance(501)
-    ((*_, events, after, more),) = node.take(empty)
+    ((*_, events, after, more),) = node.take(empty_poll)
     assert (events, after, more) == ((), 1, False)
     number = node.send("watch_poll", "/a", 1, 500)
     node.settle()
@@ -392,15 +392,15 @@ def test_a_long_poll_waits_for_an_event_or_its_time():
 # ---------------------------------------------------------------- bad input
 
 
-def test_garbage_is_refused_counted_and_harmless():
+def test_garbage_requests_are_rejected_and_counted():
     node = SteppedNode()
-    chance = random.Random(1)
-    good = pack_request("put", 1, "/a", b"1")
+    rng = random.Random(1)
+    valid_request = pack_request("put", 1, "/a", b"1")
     for _ in range(2_000):
-        damaged = bytearray(good)
-        damaged[chance.randrange(len(good))] = chance.randrange(256)
-        node.kv.receive(CLIENTS, FromClient((b"noise", b""), bytes(damaged)), node.now)
-        node.kv.receive(CLIENTS, FromClient((b"noise", b""), chance.randbytes(chance.randrange(60))), node.now)
+        corrupted = bytearray(valid_request)
+        corrupted[rng.randrange(len(valid_request))] = rng.randrange(256)
+        node.kv.receive(CLIENTS, FromClient((b"noise", b""), bytes(corrupted)), node.now)
+        node.kv.receive(CLIENTS, FromClient((b"noise", b""), rng.randbytes(rng.randrange(60))), node.now)
     node.settle()
     counters = node.ask("status")[2]["counters"]
     assert counters["client_bodies_malformed"] > 500
@@ -439,7 +439,7 @@ def test_each_kind_of_bad_request_gets_its_error(body, error):
 
 
 @pytest.mark.parametrize("item", [b"\x01", b"\xc0", b"\x90", b"\x93\x01\xa0\xa0"])
-def test_a_body_full_of_things_that_are_no_requests_costs_one_answer(item):
+def test_body_of_non_requests_gets_one_error(item):
     """Rejecting each item separately meant two million responses to one message, and no progress in the meantime."""
     node = SteppedNode()
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, item * (1_000_000 // len(item))), node.now)
@@ -448,7 +448,7 @@ def test_a_body_full_of_things_that_are_no_requests_costs_one_answer(item):
     assert node.ask("status")[2]["counters"]["client_bodies_malformed"] == 1
 
 
-def test_a_bug_while_serving_is_not_taken_for_a_bad_request(monkeypatch):
+def test_internal_value_error_is_not_a_bad_request(monkeypatch):
     """Decoding raises ValueError for bad bytes, but a ValueError from our own code must stop the node."""
     node = SteppedNode()
 
@@ -461,7 +461,7 @@ def test_a_bug_while_serving_is_not_taken_for_a_bad_request(monkeypatch):
         node.settle()
 
 
-def test_a_body_holds_so_many_requests_and_no_more():
+def test_requests_per_body_are_limited():
     node = SteppedNode(replace(Config(), body_max_requests=3))
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 3), node.now)
     node.settle()
@@ -472,7 +472,7 @@ def test_a_body_holds_so_many_requests_and_no_more():
     assert node.ask("get", "/a")[0] == 0
 
 
-def test_one_body_holds_many_requests_and_a_bad_one_spoils_only_what_follows():
+def test_malformed_request_drops_only_rest_of_body():
     node = SteppedNode()
     body = pack_request("put", 1, "/a", b"1") + pack_request("get", 2, "/a") + b"\xc1" + pack_request("get", 3, "/a")
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), node.now)
@@ -480,7 +480,7 @@ def test_one_body_holds_many_requests_and_a_bad_one_spoils_only_what_follows():
     assert sorted((reply[1], reply[2]) for reply in node.replies[ENVELOPE]) == [(0, 2), (1, 0), (2, 0)]
 
 
-def test_peers_that_are_none_are_refused_and_counted():
+def test_messages_from_non_members_are_rejected_and_counted():
     node = SteppedNode()
     for header in (peer.Header(5, 2, NODE_ID, 9, 1), peer.Header(CLUSTER_ID, 2, NODE_ID, 9, 1),
                    peer.Header(CLUSTER_ID, 2, 3, 9, 1), peer.Header(CLUSTER_ID, NODE_ID, NODE_ID, 9, 1)):  # fmt: skip
@@ -491,21 +491,21 @@ def test_peers_that_are_none_are_refused_and_counted():
     assert (status["role"], status["term"]) == ("leader", 2)
 
 
-def test_a_node_answers_who_it_is_and_joins_no_other_cluster():
+def test_member_replies_to_probe_and_rejects_prepare_init():
     node = SteppedNode()
-    asking = peer.Header(0, 8, 0, 0, 1)
-    node.peer_message(FromPeer((b"p", b""), asking, peer.GetNodeInfo(41)))
-    node.peer_message(FromPeer((b"p", b""), asking, peer.PrepareInit(5, b"", 0)))
+    header = peer.Header(0, 8, 0, 0, 1)
+    node.peer_message(FromPeer((b"p", b""), header, peer.GetNodeInfo(41)))
+    node.peer_message(FromPeer((b"p", b""), header, peer.PrepareInit(5, b"", 0)))
     node.settle()
-    (_, info), (_, promise) = [(envelope, peer.unpack(body)[1]) for envelope, body in node.peer_answers]
+    (_, info), (_, prepare_reply) = [(envelope, peer.unpack(body)[1]) for envelope, body in node.peer_answers]
     assert (info.node_id, info.cluster_id, info.initialised, info.nonce) == (NODE_ID, CLUSTER_ID, True, 41)
-    assert not promise.promised
-    assert str(CLUSTER_ID) in promise.reason
+    assert not prepare_reply.promised
+    assert str(CLUSTER_ID) in prepare_reply.reason
 
 
-def test_too_much_at_once_is_refused_and_what_was_taken_is_done():
+def test_writes_beyond_queue_limit_get_overloaded():
     node = SteppedNode(replace(Config(), waiting_max_commands=10))
-    numbers = [node.send("put", f"/k{n}", b"v") for n in range(15)]
+    request_ids = [node.send("put", f"/k{n}", b"v") for n in range(15)]
     node.settle()
-    codes = [node.take(number)[0][2] for number in numbers]
+    codes = [node.take(number)[0][2] for number in request_ids]
     assert codes == [0] * 2 + [errors.Overloaded.code] * 13, "one client gets a quarter"

@@ -15,12 +15,12 @@ from danube_raft.storage.set_aside import NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration, unpack_configuration
 
-LOST = "the log ends with entry 7, but held entry 9 of term 3"
+LOSS_REASON = "the log ends with entry 7, but held entry 9 of term 3"
 SEED = "127.0.0.1:9"
 
 
 @pytest.fixture
-def held(tmp_path):
+def locked_dir(tmp_path):
     """The data directory of a node that has run before and is the only member in its log."""
     directory = DataDir(made(tmp_path / "data"))
     directory.acquire()
@@ -28,90 +28,90 @@ def held(tmp_path):
     directory.release()
 
 
-def settings(held, *seeds):
-    return Config(data_dir=str(held.path), raft_listen=MEMBER.raft_addr, seed_nodes=seeds)
+def make_config(locked_dir, *seeds):
+    return Config(data_dir=str(locked_dir.path), raft_listen=MEMBER.raft_addr, seed_nodes=seeds)
 
 
-def files(held):
-    return {str(file): file.read_bytes() for file in sorted(held.path.rglob("*")) if file.is_file()}
+def read_files(locked_dir):
+    return {str(file): file.read_bytes() for file in sorted(locked_dir.path.rglob("*")) if file.is_file()}
 
 
-def test_a_sound_node_keeps_its_id(held):
-    before, identity = files(held), held.identity()
-    ensure_identity(settings(held, SEED), held)
-    assert held.identity() == identity
-    assert files(held).keys() == before.keys()
+def test_intact_node_keeps_its_id(locked_dir):
+    before, identity = read_files(locked_dir), locked_dir.identity()
+    ensure_identity(make_config(locked_dir, SEED), locked_dir)
+    assert locked_dir.identity() == identity
+    assert read_files(locked_dir).keys() == before.keys()
 
 
-def test_a_node_with_a_seed_gets_a_new_id_and_one_line_names_the_reason(held, caplog):
+def test_new_id_is_assigned_and_logged_with_reason(locked_dir, caplog):
     with caplog.at_level(logging.INFO):
-        assign_new_id(settings(held, MEMBER.raft_addr, SEED), held, LOST)
-    found = held.identity()
-    assert found.replaces == (NODE,)
+        assign_new_id(make_config(locked_dir, MEMBER.raft_addr, SEED), locked_dir, LOSS_REASON)
+    new_identity = locked_dir.identity()
+    assert new_identity.replaces == (NODE,)
     (line,) = caplog.messages
-    assert line.startswith(LOST)
+    assert line.startswith(LOSS_REASON)
     assert f"node {NODE} " in line
-    assert line.endswith(f"as node {found.node_id}")
+    assert line.endswith(f"as node {new_identity.node_id}")
 
 
-def test_the_processes_learn_of_the_earlier_ids(held):
-    assign_new_id(settings(held, SEED), held, LOST)
-    boot = next_boot(settings(held, SEED), held)
+def test_boot_carries_earlier_ids(locked_dir):
+    assign_new_id(make_config(locked_dir, SEED), locked_dir, LOSS_REASON)
+    boot = next_boot(make_config(locked_dir, SEED), locked_dir)
     assert boot.replaces == (NODE,)
     assert Boot.from_line(boot.to_line()) == boot
     boot = boot._replace(keys=NodeKeys((ClusterKey(b"s" * 32, b"a" * 32),), b"o" * 32))
     assert Boot.from_line(boot.to_line()) == boot
 
 
-def test_members_that_the_node_knows_are_as_good_as_seeds(held):
+def test_known_members_allow_new_id_without_seeds(locked_dir):
     """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
     founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
-    held._write_founding(founding)
-    (held.path / "log" / "CURRENT").write_text("damaged")
-    assign_new_id(settings(held), held, LOST)
-    kept = held.founding()
-    assert unpack_configuration(kept.configuration) == members
+    locked_dir._write_founding(founding)
+    (locked_dir.path / "log" / "CURRENT").write_text("damaged")
+    assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
+    stored_founding = locked_dir.founding()
+    assert unpack_configuration(stored_founding.configuration) == members
 
 
 @pytest.mark.parametrize("seeds", [(), (MEMBER.raft_addr,)])
-def test_a_node_without_others_changes_nothing(held, seeds):
-    before = files(held)
-    with pytest.raises(Corrupt, match=f"^{LOST}.*danube-raft node recover --data-dir {held.path}"):
-        assign_new_id(settings(held, *seeds), held, LOST)
-    assert {name: files(held)[name] for name in before} == before
+def test_lone_node_fails_without_changing_files(locked_dir, seeds):
+    before = read_files(locked_dir)
+    with pytest.raises(Corrupt, match=f"^{LOSS_REASON}.*danube-raft node recover --data-dir {locked_dir.path}"):
+        assign_new_id(make_config(locked_dir, *seeds), locked_dir, LOSS_REASON)
+    assert {name: read_files(locked_dir)[name] for name in before} == before
 
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "node.key"])
-def test_a_damaged_file_costs_the_id_and_not_the_log(held, name):
-    (held.path / name).write_text("damaged")
-    ensure_identity(settings(held, SEED), held)
-    found = held.identity()
-    assert (found.cluster_id, found.replaces) == (CLUSTER, (NODE,))
-    assert (held.path / "log" / "CURRENT").exists()
+def test_corrupt_identity_file_changes_id_but_keeps_log(locked_dir, name):
+    (locked_dir.path / name).write_text("damaged")
+    ensure_identity(make_config(locked_dir, SEED), locked_dir)
+    new_identity = locked_dir.identity()
+    assert (new_identity.cluster_id, new_identity.replaces) == (CLUSTER, (NODE,))
+    assert (locked_dir.path / "log" / "CURRENT").exists()
 
 
-def test_what_nothing_proves_is_set_aside(held, caplog):
+def test_log_of_unknown_identity_is_set_aside(locked_dir, caplog):
     """After a recovery, two clusters may have entries with the same index and term."""
     for name in ("identity.json", "mark"):
-        (held.path / name).write_text("damaged")
+        (locked_dir.path / name).write_text("damaged")
     with pytest.raises(Corrupt, match="node recover"):
-        ensure_identity(settings(held), held)
-    ensure_identity(settings(held, SEED), held)
-    found = held.identity()
-    assert found == SavedIdentity(found.node_id, key=found.key)
-    assert not (held.path / "log").exists()
-    assert (held.path / NAME / "log").is_dir()
-    assert f"starts empty as new node {found.node_id}" in caplog.messages[-1]
+        ensure_identity(make_config(locked_dir), locked_dir)
+    ensure_identity(make_config(locked_dir, SEED), locked_dir)
+    new_identity = locked_dir.identity()
+    assert new_identity == SavedIdentity(new_identity.node_id, key=new_identity.key)
+    assert not (locked_dir.path / "log").exists()
+    assert (locked_dir.path / NAME / "log").is_dir()
+    assert f"starts empty as new node {new_identity.node_id}" in caplog.messages[-1]
 
 
-def test_a_disk_that_cannot_be_read_changes_nothing(held, monkeypatch):
-    def refuse(*_):
+def test_unreadable_disk_changes_no_files(locked_dir, monkeypatch):
+    def fail(*_):
         raise OSError(5, "Input/output error")
 
-    before = files(held)
+    before = read_files(locked_dir)
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "open", refuse)
+        patch.setattr(Path, "open", fail)
         with pytest.raises(DiskFailed):
-            ensure_identity(settings(held, SEED), held)
-    assert files(held) == before
+            ensure_identity(make_config(locked_dir, SEED), locked_dir)
+    assert read_files(locked_dir) == before

@@ -19,7 +19,7 @@ from danube_raft.node.start import _check_port, ensure_cluster, locked_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 
 
-def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_own(tmp_path, monkeypatch, caplog):
+def test_misspelt_environment_variable_logs_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODE", "a:1,b:1")
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])
@@ -33,20 +33,20 @@ def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_ow
     assert record.message.endswith("did you mean DANUBE_RAFT_SEED_NODES?")
 
 
-def test_a_stop_in_the_first_moment_is_logged_as_any_other(tmp_path):
+def test_stop_before_locking_data_dir_is_logged(tmp_path):
     """The embedding application exits before the node has locked its data directory."""
-    raft, client, nobody = (f"127.0.0.1:{port}" for port in free_ports(3))
+    raft, client, absent_seed = (f"127.0.0.1:{port}" for port in free_ports(3))
     config = load(
         flags={
             "data_dir": tmp_path / "data",
             "raft_listen": raft,
             "client_listen": client,
             "health_listen": "",
-            "seed_nodes": f"{raft},{nobody}",
+            "seed_nodes": f"{raft},{absent_seed}",
             "log_format": "json",
         }
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", "-m", "danube_raft.node.start"],
         input=f"{config.to_json()}\n",
         capture_output=True,
@@ -54,24 +54,24 @@ def test_a_stop_in_the_first_moment_is_logged_as_any_other(tmp_path):
         timeout=WAIT_S,
         check=True,
     )
-    messages = [json.loads(line)["message"] for line in done.stderr.splitlines()]
+    messages = [json.loads(line)["message"] for line in result.stderr.splitlines()]
     assert "stopping: the application that started the node has stopped it or exited" in messages
 
 
-@pytest.mark.parametrize(("taken", "is_free"), [("::1", True), ("127.0.0.1", False)])
-def test_a_port_is_checked_at_the_address_where_the_node_will_listen(monkeypatch, taken, is_free):
+@pytest.mark.parametrize(("occupied_host", "is_free"), [("::1", True), ("127.0.0.1", False)])
+def test_port_check_uses_the_listen_address(monkeypatch, occupied_host, is_free):
     if not has_ipv6():
         pytest.skip(NO_IPV6)
     FakeNames(monkeypatch).addresses["host1"] = ["::1", "127.0.0.1"]
-    family = socket.AF_INET6 if taken == "::1" else socket.AF_INET
+    family = socket.AF_INET6 if occupied_host == "::1" else socket.AF_INET
     with (
-        socket.create_server((taken, 0), family=family) as other,
+        socket.create_server((occupied_host, 0), family=family) as occupant,
         nullcontext() if is_free else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
-        _check_port("raft_listen", f"host1:{other.getsockname()[1]}")
+        _check_port("raft_listen", f"host1:{occupant.getsockname()[1]}")
 
 
-def create(directory, *names):
+def create_files(directory, *names):
     for name in names:
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).touch()
@@ -87,7 +87,7 @@ def create(directory, *names):
     ],
 )
 def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags):
-    create(tmp_path, file)
+    create_files(tmp_path, file)
     before = sorted(tmp_path.rglob("*"))
     config = load(flags={"data_dir": tmp_path / data_dir, **flags})
     with pytest.raises(ConfigInvalid) as raised, locked_data_dir(config, inheritable=False):
@@ -98,7 +98,7 @@ def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags
 
 @pytest.mark.parametrize("name", ["default", "default.etcd", "data"])
 def test_new_store_above_etcd_directory_is_rejected(tmp_path, name):
-    create(tmp_path, f"{name}/member/snap/db", "another/file")
+    create_files(tmp_path, f"{name}/member/snap/db", "another/file")
     before = sorted(tmp_path.rglob("*"))
     with (
         pytest.raises(ConfigInvalid, match=f"--from {tmp_path}/{name}/member/snap/db "),
@@ -142,7 +142,7 @@ def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
 def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
     config = load(flags={"data_dir": tmp_path})
     with locked_data_dir(config, inheritable=False):
-        create(tmp_path, "member/snap/db")
+        create_files(tmp_path, "member/snap/db")
     with (
         pytest.raises(ConfigInvalid, match="holds the data of etcd"),
         locked_data_dir(config, inheritable=False),
@@ -168,7 +168,7 @@ def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, ca
     with locked_data_dir(config, inheritable=False) as data_dir:
         assert ensure_cluster(config, data_dir, ())
         identity = data_dir.identity()
-    create(tmp_path, file)
+    create_files(tmp_path, file)
     with locked_data_dir(config, inheritable=False) as data_dir:
         assert data_dir.identity() == identity
     assert caplog.text.count("holds the data of etcd") == warnings

@@ -34,7 +34,7 @@ ALLOWED = {
 }
 
 
-class Matrix:
+class PermissionMatrix:
     """Sends all requests as all users. `etcd_nodes` get an etcd port from their next start on."""
 
     def __init__(self, directory, etcd_nodes):
@@ -44,23 +44,27 @@ class Matrix:
         for name in ("host1", *ALLOWED):
             issue(directory, name, "ca")
         for node, port in zip(etcd_nodes, self._ports, strict=True):
-            given = {"etcd_listen": f"127.0.0.1:{port}", **settings(directory)}
-            node.environment |= {f"DANUBE_RAFT_{name.upper()}": value for name, value in given.items()}
+            node_settings = {"etcd_listen": f"127.0.0.1:{port}", **settings(directory)}
+            node.environment |= {f"DANUBE_RAFT_{name.upper()}": value for name, value in node_settings.items()}
 
     def check(self, nodes, has_etcd_ports):
         """Each node allows exactly `ALLOWED`."""
         for name, allowed in ALLOWED.items():
             for node in nodes:
                 with node.store(key_file=str(self._directory / f"{name}.key")) as store:
-                    assert {each for each in REQUESTS if _by_key(store, *each.split())} == allowed, node.name
+                    assert {each for each in REQUESTS if _is_allowed_with_key(store, *each.split())} == allowed, (
+                        node.name
+                    )
             context = client_context(self._directory, name)
             for port in self._ports if has_etcd_ports else ():
                 with closing(HTTPSConnection("localhost", port, context=context, timeout=START_S)) as connection:
-                    until(lambda: _connects(connection), "the etcd port", START_S)
-                    assert {each for each in REQUESTS if _by_certificate(connection, *each.split())} == allowed
+                    until(lambda: _try_connect(connection), "the etcd port", START_S)
+                    assert {
+                        each for each in REQUESTS if _is_allowed_with_certificate(connection, *each.split())
+                    } == allowed
 
 
-def _by_key(store, op, key):
+def _is_allowed_with_key(store, op, key):
     calls = {
         "get": store.get, "put": lambda key: store.put(key, 1), "delete": store.delete, "list": store.get_prefix,
         "compact": lambda _: store.compact(1),
@@ -72,7 +76,7 @@ def _by_key(store, op, key):
     return True
 
 
-def _connects(connection):
+def _try_connect(connection):
     try:
         connection.connect()
     except ConnectionRefusedError:
@@ -80,7 +84,7 @@ def _connects(connection):
     return True
 
 
-def _by_certificate(connection, op, key):
+def _is_allowed_with_certificate(connection, op, key):
     start, end = (base64.b64encode(each.encode()).decode() for each in (key, prefix_end(key)))
     path, fields = {
         "get": ("range", {"key": start}),

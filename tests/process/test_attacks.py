@@ -23,7 +23,7 @@ def node(tmp_path_factory):
         yield node
 
 
-def test_a_flood_of_large_bodies_waits_at_its_sender(node):
+def test_flood_of_large_bodies_keeps_memory_bounded(node):
     """1,280 MiB before, 70 after."""
     with attack(node, requests("get", "/t/000001" + "x" * 180, count=9_000)) as (attacker,):
         until(lambda: attacker.sent > 40, "the node to answer a few bodies")
@@ -40,7 +40,7 @@ def test_a_flood_of_large_bodies_waits_at_its_sender(node):
     ],
     ids=["ranges", "status", "polls"],
 )
-def test_a_greedy_client_does_not_keep_out_an_honest_one(node, body):
+def test_greedy_client_does_not_starve_others(node, body):
     """Beside two of them, requests failed after 5 s. Then the worst took 0.5, 0.3 and 1.1 s."""
     with attack(node, body, connections=2), node.store() as store:
         assert worst_ms(lambda: store.get("/t/000001"), 1) < 4_000
@@ -48,7 +48,7 @@ def test_a_greedy_client_does_not_keep_out_an_honest_one(node, body):
     assert peak_mib(node) < 200
 
 
-def test_a_client_that_reads_no_answer_fills_no_memory(node):
+def test_client_that_never_reads_keeps_memory_bounded(node):
     """580 MiB before, 200 after."""
     with attack(node, requests("range", "/t/"), reads=False) as (attacker,):
         until(lambda: attacker.sent > 2_000, "the node to answer many requests")

@@ -20,33 +20,33 @@ pytestmark = pytest.mark.process
 needs_strace = pytest.mark.skipif(bool(why_not()), reason=why_not() or "it works")
 
 
-def pid(node):
+def log_writer_pid(node):
     return int(until(lambda: node.child("log-writer"), "a log-writer").pid)
 
 
-def was_replaced(node, first):
-    """Whether another log-writer runs than the one with the pid `first`."""
-    now = node.child("log-writer")
-    return now is not None and now.pid != first
+def was_replaced(node, old_pid):
+    """Whether another log-writer runs than the one with the pid `old_pid`."""
+    log_writer = node.child("log-writer")
+    return log_writer is not None and log_writer.pid != old_pid
 
 
-def write_in_vain(node):
+def attempt_write(node):
     """One write that the disk refuses; its client learns that it may have been applied, or it is applied later."""
     with node.store(timeout_ms=1_000) as store, contextlib.suppress(DanubeRaftError):
         store.put("/in-vain", 1)
 
 
 @needs_strace
-def test_after_an_io_error_the_node_starts_once_more_and_has_everything(tmp_path):
+def test_node_restarts_after_io_error_without_data_loss(tmp_path):
     """The log is opened and proven again under a new boot epoch; nothing that was acknowledged is lost."""
     with RealNode(tmp_path / "data") as node, node.store(timeout_ms=15_000) as store:
         for number in range(20):
             store.put(f"/k{number}", number)
         before = store.status()
-        first = pid(node)
+        old_pid = log_writer_pid(node)
         with failing_sync(node):
-            write_in_vain(node)
-            until(lambda: was_replaced(node, first), "another log-writer")
+            attempt_write(node)
+            until(lambda: was_replaced(node, old_pid), "another log-writer")
         assert [store.get(f"/k{number}").value for number in range(20)] == list(range(20))
         store.put("/after", 1)
         after = store.status()
@@ -62,45 +62,45 @@ def test_after_an_io_error_the_node_starts_once_more_and_has_everything(tmp_path
 
 
 @needs_strace
-def test_a_disk_that_fails_again_keeps_the_node_down_with_its_exit_code(tmp_path):
+def test_second_io_error_exits_with_disk_exit_code(tmp_path):
     with RealNode(tmp_path / "data") as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
             store.put("/before", number)
-            first = pid(node)
+            old_pid = log_writer_pid(node)
             with failing_sync(node):
-                write_in_vain(node)
+                attempt_write(node)
                 until(
                     # The node may be about to end, and then no log-writer comes any more.
-                    lambda first=first: node.process.poll() is not None or was_replaced(node, first),
+                    lambda old_pid=old_pid: node.process.poll() is not None or was_replaced(node, old_pid),
                     "the log-writer to end",
                 )
         assert node.process.wait(WAIT_S) == 12
-        last = node.log_path.read_text().strip().splitlines()[-1]
-        assert re.match(r"error: cannot write the (log|durable mark)", last)
-        assert "so the node stays down" in last
+        last_line = node.log_path.read_text().strip().splitlines()[-1]
+        assert re.match(r"error: cannot write the (log|durable mark)", last_line)
+        assert "so the node stays down" in last_line
         assert node.survivors() == []
 
 
 @needs_strace
-def test_a_disk_that_fails_again_much_later_gets_another_chance(tmp_path):
+def test_io_error_after_stable_period_restarts_again(tmp_path):
     """Here "much later" is at once."""
     with RealNode(tmp_path / "data", disk_stable_ms=0) as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
-            first = pid(node)
+            old_pid = log_writer_pid(node)
             with failing_sync(node):
-                write_in_vain(node)
-                until(lambda first=first: was_replaced(node, first), "another log-writer")
+                attempt_write(node)
+                until(lambda old_pid=old_pid: was_replaced(node, old_pid), "another log-writer")
             store.put("/after", number)
         assert node.logged("restarting the core processes") == 2
 
 
-def test_consensus_has_no_file_that_could_fail(tmp_path):
+def test_consensus_opens_no_data_files(tmp_path):
     """Beside the lock of the directory, which all processes of a node hold and nobody writes, and its own output."""
     with RealNode(tmp_path / "data") as node, node.store() as store:
         store.put("/k", 1)
-        held = {
+        open_files = {
             name: {Path(file.path) for file in until(lambda name=name: node.child(name), name).open_files()}
             for name in ("consensus", "log-writer")
         }
-        assert held["consensus"] <= {node.data_dir / "lock", node.log_path}
-        assert not held["log-writer"] <= {node.data_dir / "lock", node.log_path}, "or this sees no files"
+        assert open_files["consensus"] <= {node.data_dir / "lock", node.log_path}
+        assert not open_files["log-writer"] <= {node.data_dir / "lock", node.log_path}, "or this sees no files"

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(60, method="signal")]
 
 
 @contextmanager
-def family(directory, count=3):
+def seeded_nodes(directory, count=3):
     """Nodes that have each other as seeds; none is started. Whatever happens, nothing of them is left."""
     guard = Guard()
     ports = iter(free_ports(2 * count))
@@ -37,111 +37,111 @@ def family(directory, count=3):
         yield nodes
 
 
-def small_file(node, name):
+def read_json(node, name):
     return json.loads((node.data_dir / name).read_text())
 
 
-def says(node, pattern):
+def await_log(node, pattern):
     until(
         lambda: node.log_path.exists() and node.logged(pattern),
         f"{pattern!r} in the log of {node.raft_endpoint}",
     )
 
 
-def serves(node):
+def await_serving(node):
     process = node.process
     until(lambda: node.logged("supervisor ready ") or process.poll() is not None, "a node that serves")
     assert process.poll() is None, node.log_path.read_text()
 
 
-def test_three_nodes_wait_for_each_other_by_name_and_found_one_cluster(tmp_path):
-    with family(tmp_path) as nodes:
+def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
+    with seeded_nodes(tmp_path) as nodes:
         one, two, three = nodes
         one.spawn()
-        says(one, f"waiting for {two.raft_endpoint} and {three.raft_endpoint} to respond")
+        await_log(one, f"waiting for {two.raft_endpoint} and {three.raft_endpoint} to respond")
         two.spawn()
-        says(two, f"waiting for {three.raft_endpoint} to respond")
-        says(one, f"waiting for {three.raft_endpoint} to respond")
+        await_log(two, f"waiting for {three.raft_endpoint} to respond")
+        await_log(one, f"waiting for {three.raft_endpoint} to respond")
         assert not any((node.data_dir / "founding.json").exists() for node in nodes)
         assert [len(node.family()) for node in (one, two)] == [1, 1]
         three.spawn()
         for node in nodes:
-            serves(node)
+            await_serving(node)
             assert node.logged("joined cluster") == 1
             assert not node.logged("Traceback|cannot listen")
-        foundings = [small_file(node, "founding.json") for node in nodes]
+        foundings = [read_json(node, "founding.json") for node in nodes]
         assert foundings[0] == foundings[1] == foundings[2]
-        identities = [small_file(node, "identity.json") for node in nodes]
+        identities = [read_json(node, "identity.json") for node in nodes]
         assert {identity["cluster_id"] for identity in identities} == {foundings[0]["cluster_id"]}
         assert foundings[0]["initialiser"] == min(identity["node_id"] for identity in identities)
         # The same disks with other seeds: what is on them counts.
         assert one.stop()[0] == 0
         one.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{one.raft_endpoint}"
         one.start()
-        assert small_file(one, "identity.json") == identities[0]
+        assert read_json(one, "identity.json") == identities[0]
 
 
-def test_a_stop_during_the_wait_is_quick_and_no_error(tmp_path):
-    with family(tmp_path) as nodes:
+def test_stop_during_bootstrap_is_quick_and_clean(tmp_path):
+    with seeded_nodes(tmp_path) as nodes:
         nodes[0].spawn()
-        says(nodes[0], "waiting for")
-        code, took = nodes[0].stop(signal.SIGINT)
+        await_log(nodes[0], "waiting for")
+        code, elapsed_s = nodes[0].stop(signal.SIGINT)
         assert (code, nodes[0].survivors()) == (0, [])
-        assert took < 2
+        assert elapsed_s < 2
         assert not nodes[0].logged("Traceback")
 
 
-def test_a_waiting_node_that_is_killed_starts_again_and_takes_part(tmp_path):
-    with family(tmp_path) as nodes:
+def test_node_killed_during_bootstrap_restarts_and_joins(tmp_path):
+    with seeded_nodes(tmp_path) as nodes:
         for node in nodes[:2]:
             node.spawn()
-        says(nodes[0], f"waiting for {nodes[2].raft_endpoint} to respond")
-        identity = small_file(nodes[0], "identity.json")
+        await_log(nodes[0], f"waiting for {nodes[2].raft_endpoint} to respond")
+        identity = read_json(nodes[0], "identity.json")
         nodes[0].kill_all()
         nodes[2].spawn()
         # Whatever it waits for: the one that initialises may have heard the killed one just before.
-        says(nodes[2], "waiting for ")
+        await_log(nodes[2], "waiting for ")
         nodes[0].spawn()
         for node in nodes:
-            serves(node)
-        assert small_file(nodes[0], "identity.json")["node_id"] == identity["node_id"]
-        assert len({small_file(node, "identity.json")["cluster_id"] for node in nodes}) == 1
+            await_serving(node)
+        assert read_json(nodes[0], "identity.json")["node_id"] == identity["node_id"]
+        assert len({read_json(node, "identity.json")["cluster_id"] for node in nodes}) == 1
 
 
-def test_the_directory_is_held_and_a_taken_port_is_told_during_the_wait_too(tmp_path):
-    with family(tmp_path) as (first, second, other):
+def test_bootstrap_reports_locked_directory_and_busy_port(tmp_path):
+    with seeded_nodes(tmp_path) as (first, second, other):
         other.data_dir = first.data_dir
         first.spawn()
-        says(first, "waiting for")
+        await_log(first, "waiting for")
         assert other.spawn().wait(WAIT_S) == 10
         host, port = second.raft_endpoint.split(":")
-        with socket.socket() as taken:
-            taken.bind((host, int(port)))
-            taken.listen()
+        with socket.socket() as occupant:
+            occupant.bind((host, int(port)))
+            occupant.listen()
             assert second.spawn().wait(WAIT_S) == 15
         assert second.raft_endpoint in second.log_path.read_text().strip().splitlines()[-1]
 
 
 @pytest.mark.parametrize("threads", [False, True])
-def test_an_embedded_node_that_waits_ends_when_its_program_wants_it_to(tmp_path, threads):
-    raft, client, nobody = (f"127.0.0.1:{port}" for port in free_ports(3))
+def test_embedded_node_times_out_waiting_for_seeds(tmp_path, threads):
+    raft, client, absent_seed = (f"127.0.0.1:{port}" for port in free_ports(3))
     node = Node(
         data_dir=str(tmp_path / "data"),
         raft_listen=raft,
         client_listen=client,
-        seed_nodes=(raft, nobody),
+        seed_nodes=(raft, absent_seed),
         threads=threads,
     )
-    begun = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(errors.Timeout):
         node.start(1.5)
-    assert time.monotonic() - begun < 1.5 + 3
+    assert time.monotonic() - started_at < 1.5 + 3
     # Nothing of it is left that holds the directory: it starts again, alone, since nothing was promised.
     with Node(data_dir=str(tmp_path / "data"), raft_listen=raft, client_listen=client):
         pass
 
 
-def test_three_nodes_in_threads_found_a_cluster(tmp_path):
+def test_three_threaded_nodes_bootstrap_a_cluster(tmp_path):
     ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
     nodes = [
         Node(
@@ -153,16 +153,16 @@ def test_three_nodes_in_threads_found_a_cluster(tmp_path):
         )
         for n in range(3)
     ]
-    starting = [threading.Thread(target=node.start, args=(WAIT_S,)) for node in nodes]
+    threads = [threading.Thread(target=node.start, args=(WAIT_S,)) for node in nodes]
     try:
-        for thread in starting:
+        for thread in threads:
             thread.start()
-        for thread in starting:
+        for thread in threads:
             thread.join(WAIT_S)
             assert not thread.is_alive()
-        found = [json.loads((tmp_path / str(n) / "identity.json").read_text())["cluster_id"] for n in range(3)]
-        assert found[0]
-        assert len(set(found)) == 1
+        cluster_ids = [json.loads((tmp_path / str(n) / "identity.json").read_text())["cluster_id"] for n in range(3)]
+        assert cluster_ids[0]
+        assert len(set(cluster_ids)) == 1
     finally:
         for node in nodes:
             node.stop()

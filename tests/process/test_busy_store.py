@@ -25,7 +25,7 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-class Race:
+class KillScenario:
     """Kills a follower when every writer has begun, and ends when every writer has written `PUTS` times since."""
 
     def __init__(self, cluster, writers):
@@ -33,39 +33,39 @@ class Race:
         self._victim = cluster.follower()
         others = [node.endpoint for node in cluster.nodes if node is not self._victim]
         self.endpoints = [self._victim.endpoint, *others]
-        self._done = [0] * writers
+        self._put_counts = [0] * writers
         self._killed_at = 0.0
-        self._one_kills = threading.Lock()
+        self._kill_lock = threading.Lock()
 
-    def wrote(self, writer):
+    def record_put(self, writer):
         """Count one more; False: it is over."""
-        self._done[writer] += 1
-        if min(self._done) >= 5 and self._one_kills.acquire(blocking=False):
+        self._put_counts[writer] += 1
+        if min(self._put_counts) >= 5 and self._kill_lock.acquire(blocking=False):
             self._victim.kill_all()
-            self._done = [0] * len(self._done)
+            self._put_counts = [0] * len(self._put_counts)
             self._killed_at = time.monotonic()
         if self._killed_at:
-            late = time.monotonic() - self._killed_at > LIMIT_S
-            assert not late, f"{sum(self._done)} puts in the {LIMIT_S:g} s after the kill"
-        return not self._killed_at or min(self._done) < PUTS
+            is_late = time.monotonic() - self._killed_at > LIMIT_S
+            assert not is_late, f"{sum(self._put_counts)} puts in the {LIMIT_S:g} s after the kill"
+        return not self._killed_at or min(self._put_counts) < PUTS
 
-    def end(self, cluster):
+    def restart_victim(self, cluster):
         """Start the victim again."""
         assert self._killed_at
         cluster.restart(self._victim)
 
 
-def test_two_hundred_tasks_go_on_when_their_node_dies(cluster):
-    race = Race(cluster, 200)
+def test_concurrent_tasks_continue_after_their_node_dies(cluster):
+    scenario = KillScenario(cluster, 200)
 
     async def work():
-        async with AsyncMetadataStore(race.endpoints) as store:
+        async with AsyncMetadataStore(scenario.endpoints) as store:
 
             async def write(task):
-                while race.wrote(task):
+                while scenario.record_put(task):
                     await store.put(f"/tasks/{task}", task)
 
             await asyncio.gather(*(write(task) for task in range(200)))
 
     asyncio.run(work())
-    race.end(cluster)
+    scenario.restart_victim(cluster)

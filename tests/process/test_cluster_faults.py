@@ -2,7 +2,7 @@
 
 Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster. A round waits until the cluster is healthy, injects the
 fault, waits until writes are acknowledged again, removes the fault, and waits until every node accepts writes. By
-default, each `SMOKE` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
+default, each `SMOKE_CASES` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
 `lasting_cases.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed right
 after it restarts eventually detects a crash loop (`node/supervisor/restarts.py`).
 
@@ -31,14 +31,14 @@ from real_cluster import RealCluster, waited
 
 pytestmark = [pytest.mark.process]
 
-ASKED = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
-ROUNDS = int(ASKED or "1")
-TABLE = os.environ.get("DANUBE_RAFT_TEST_TABLE")
+REQUESTED_ROUNDS = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
+ROUNDS = int(REQUESTED_ROUNDS or "1")
+TABLE_PATH = os.environ.get("DANUBE_RAFT_TEST_TABLE")
 WAIT_S = 30
 LIMIT_S = 150
 """Beside the rounds: a client that never comes back is waited for twice, when all are told to end and at the end."""
 WARM_WRITES = 50
-SMOKE = (
+SMOKE_CASES = (
     "leader-log-writer",
     "leader-stopped",
     "all-at-once",
@@ -48,10 +48,10 @@ SMOKE = (
 """One of each kind. The others differ in the process that dies, which takes the rest of its node along, or in the direction of a
 cut, which the simulator tries in every world. Restarts, transfers and new addresses have tests of their own in this
 folder."""
-CHOSEN = {name: CASES[name] for name in SMOKE} if ASKED is None else CASES | LASTING_CASES
+SELECTED_CASES = {name: CASES[name] for name in SMOKE_CASES} if REQUESTED_ROUNDS is None else CASES | LASTING_CASES
 
 
-class Took(NamedTuple):
+class RecoveryTimes(NamedTuple):
     """Seconds."""
 
     next_write: float
@@ -59,7 +59,7 @@ class Took(NamedTuple):
     all_nodes: float
 
 
-class Clusters:
+class ClusterPool:
     """One cluster for all cases that want the same of it; a case that failed leaves none behind."""
 
     def __init__(self, directory):
@@ -69,14 +69,14 @@ class Clusters:
 
     def get(self, case):
         """A running one."""
-        wanted = (case.proxied, case.settings)
-        if wanted not in self._running:
+        pool_key = (case.proxied, case.settings)
+        if pool_key not in self._running:
             self._started += 1
             directory = self._directory / f"cluster{self._started}"
             directory.mkdir()
             cluster = RealCluster(directory, proxied=case.proxied, **dict(case.settings)).__enter__()
-            self._running[wanted] = cluster
-        return self._running[wanted]
+            self._running[pool_key] = cluster
+        return self._running[pool_key]
 
     def discard(self, case):
         """Whatever it is in now, the next case starts with a new one."""
@@ -93,24 +93,24 @@ class Clusters:
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory):
-    running = Clusters(tmp_path_factory.mktemp("faults"))
+    pool = ClusterPool(tmp_path_factory.mktemp("faults"))
     try:
-        yield running
+        yield pool
     finally:
-        running.close()
+        pool.close()
 
 
 @pytest.mark.parametrize(
     "name",
     [
         pytest.param(name, marks=pytest.mark.timeout(LIMIT_S + case.round_s * ROUNDS, method="signal"))
-        for name, case in CHOSEN.items()
+        for name, case in SELECTED_CASES.items()
     ],
 )
-def test_a_fault_loses_nothing_doubles_nothing_and_is_soon_over(name, clusters):
-    case = CHOSEN[name]
+def test_cluster_recovers_from_fault_with_valid_history(name, clusters):
+    case = SELECTED_CASES[name]
     try:
-        run(name, case, clusters.get(case))
+        run_case(name, case, clusters.get(case))
     except BaseException:
         clusters.discard(case)
         raise
@@ -118,70 +118,72 @@ def test_a_fault_loses_nothing_doubles_nothing_and_is_soon_over(name, clusters):
         clusters.discard(case)
 
 
-def run(name, case, cluster):
-    history, by_hand = History(name, cluster.endpoints), cluster.started_by_hand
+def run_case(name, case, cluster):
+    history, manual_starts = History(name, cluster.endpoints), cluster.started_by_hand
     try:
         history.start()
-        faults, took = zip(*(strike(case, cluster, history) for _ in range(ROUNDS)), strict=True)
+        faults, recovery_times = zip(*(run_round(case, cluster, history) for _ in range(ROUNDS)), strict=True)
         history.finish()
     finally:
         history.close()
-    report(name, took, history, cluster.started_by_hand - by_hand)
+    append_table_row(name, recovery_times, history, cluster.started_by_hand - manual_starts)
     check_history(history, faults)
     assert history.errors() == []
     assert history.given_up() or not case.new_term, "nobody noticed that there was no leader"
     if case.next_write_max_s is not None:
-        assert max(one.next_write for one in took) <= case.next_write_max_s, took
+        assert max(item.next_write for item in recovery_times) <= case.next_write_max_s, recovery_times
 
 
-def strike(case, cluster, history):
+def run_round(case, cluster, history):
     """One round."""
     cluster.await_whole()
-    write_on(cluster, history)
+    await_more_writes(cluster, history)
     term = cluster.term()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     undo = case.strike(cluster)
-    struck = time.monotonic()
-    cluster.until(lambda: history.next_write(struck), "a write after the fault", WAIT_S)
-    waited(max(0.0, struck + case.lasts_s - time.monotonic()))
-    lifted = time.monotonic()
+    injected_at = time.monotonic()
+    cluster.until(lambda: history.next_write(injected_at), "a write after the fault", WAIT_S)
+    waited(max(0.0, injected_at + case.lasts_s - time.monotonic()))
+    repair_started_at = time.monotonic()
     undo()
-    undone = time.monotonic()
-    cluster.until(lambda: history.all_wrote(history.roamers, struck), "a write of every roamer", WAIT_S)
-    cluster.until(lambda: history.all_wrote(history.residents, undone), "a write through every node", WAIT_S)
-    write_on(cluster, history)
-    now = cluster.term()
-    assert case.new_term is None or (now > term) is case.new_term, f"term {now} after {term}"
-    first = history.next_write(struck)
-    roamers = history.all_wrote(history.roamers, struck)
-    nodes = history.all_wrote(history.residents, undone)
-    return Fault(begun, lifted, undone), Took(first - begun, roamers - begun, nodes - lifted)
+    repaired_at = time.monotonic()
+    cluster.until(lambda: history.all_wrote(history.roamers, injected_at), "a write of every roamer", WAIT_S)
+    cluster.until(lambda: history.all_wrote(history.residents, repaired_at), "a write through every node", WAIT_S)
+    await_more_writes(cluster, history)
+    new_term = cluster.term()
+    assert case.new_term is None or (new_term > term) is case.new_term, f"term {new_term} after {term}"
+    first_write_at = history.next_write(injected_at)
+    roamers_wrote_at = history.all_wrote(history.roamers, injected_at)
+    all_nodes_wrote_at = history.all_wrote(history.residents, repaired_at)
+    return Fault(started_at, repair_started_at, repaired_at), RecoveryTimes(
+        first_write_at - started_at, roamers_wrote_at - started_at, all_nodes_wrote_at - repair_started_at
+    )
 
 
-def write_on(cluster, history):
+def await_more_writes(cluster, history):
     """Clients are at work, with a watcher or client that broke down told at once."""
-    wanted = len(history.operations()) + WARM_WRITES
+    target_count = len(history.operations()) + WARM_WRITES
 
-    def enough():
+    def has_enough_writes():
         history.fail_if_broken()
-        return len(history.operations()) >= wanted
+        return len(history.operations()) >= target_count
 
-    cluster.until(enough, "clients to go on", WAIT_S)
+    cluster.until(has_enough_writes, "clients to go on", WAIT_S)
 
 
-def report(name, took, history, by_hand):
-    if TABLE is None:
+def append_table_row(name, recovery_times, history, manual_starts):
+    if TABLE_PATH is None:
         return
-    fields = [name, len(took)]
-    for measured in zip(*took, strict=True):
-        fields += [f"{statistics.median(measured):.2f}", f"{max(measured):.2f}"]
-    unsure = sum(one.outcome == UNCERTAIN for one in history.given_up())
+    fields = [name, len(recovery_times)]
+    for durations in zip(*recovery_times, strict=True):
+        fields += [f"{statistics.median(durations):.2f}", f"{max(durations):.2f}"]
+    uncertain_count = sum(item.outcome == UNCERTAIN for item in history.given_up())
     counts = (
         len(history.operations()),
         len(history.errors()),
-        len(history.given_up()) - unsure,
-        unsure,
-        by_hand,
+        len(history.given_up()) - uncertain_count,
+        uncertain_count,
+        manual_starts,
     )
-    with Path(TABLE).open("a") as table:
+    with Path(TABLE_PATH).open("a") as table:
         print(*fields, *counts, sep="\t", file=table)

@@ -12,7 +12,7 @@ from real_node import WAIT_S, runs, until
 pytestmark = [pytest.mark.process, pytest.mark.timeout(90, method="signal")]
 
 
-def test_nodes_do_not_outlive_a_test_run_that_was_killed(tmp_path):
+def test_nodes_do_not_outlive_killed_test_run(tmp_path):
     """Stopped processes among them, which hear no signal but this one."""
     code = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
@@ -24,32 +24,32 @@ def test_nodes_do_not_outlive_a_test_run_that_was_killed(tmp_path):
         "print(*[process.pid for process in family], flush=True)\n"
         "sys.stdin.read()\n"
     )
-    run = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stdin=subprocess.PIPE)
+    test_run = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stdin=subprocess.PIPE)
     nodes = []
     try:
-        nodes += [psutil.Process(int(pid)) for pid in run.stdout.readline().split()]
+        nodes += [psutil.Process(int(pid)) for pid in test_run.stdout.readline().split()]
         assert len(nodes) >= 4
-        run.send_signal(signal.SIGKILL)
+        test_run.send_signal(signal.SIGKILL)
         until(lambda: not any(map(runs, nodes)), "the nodes to end")
     finally:
         for process in filter(runs, nodes):
             process.kill()
-        run.kill()
-        run.wait(WAIT_S)
-        run.stdin.close()
-        run.stdout.close()
+        test_run.kill()
+        test_run.wait(WAIT_S)
+        test_run.stdin.close()
+        test_run.stdout.close()
 
 
-def test_a_test_that_fails_leaves_no_process(tmp_path):
-    family = []
+def test_failing_test_leaves_no_process(tmp_path):
+    processes = []
 
-    def broken():
+    def failing_test():
         with RealCluster(tmp_path, nodes=1) as cluster:
-            family.extend(cluster.nodes[0].family())
+            processes.extend(cluster.nodes[0].family())
             cluster.nodes[0].stop_all()
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        broken()
-    assert len(family) >= 4
-    assert not any(map(runs, family))
+        failing_test()
+    assert len(processes) >= 4
+    assert not any(map(runs, processes))

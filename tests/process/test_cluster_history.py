@@ -10,7 +10,7 @@ from history_checks import Applied, check_all, check_registers
 from danube_raft import Event, Record
 from danube_raft.client.value import JSON
 
-FIRST, LAST = 10, 16
+FIRST_REVISION, LAST_REVISION = 10, 16
 
 
 def value(client, number):
@@ -36,7 +36,7 @@ def changes():
 
 
 def operations():
-    """What two clients did meanwhile, one after the other but for `lost`, `unanswered` and `second id`."""
+    """What two clients did meanwhile, one after the other but for `lost`, `uncertain_allocation` and `second id`."""
     put, swap = value("c1", 1), value("c2", 1)
     return {
         "put": Operation("c1", PUT, "/a", 1, 2, OK, put, put, 10, 1),
@@ -55,16 +55,16 @@ def operations():
     }
 
 
-def check(changed, *watched):
-    check_all(list(changed.values()), watched or (changes(), changes()), FIRST, LAST)
+def check(history, *watch_logs):
+    check_all(list(history.values()), watch_logs or (changes(), changes()), FIRST_REVISION, LAST_REVISION)
 
 
-def test_the_truth_passes():
+def test_checker_accepts_valid_history():
     check(operations())
 
 
 @pytest.mark.parametrize(
-    ("name", "change", "noticed"),
+    ("name", "change", "expected_error"),
     [
         ("put", {"revision": 9}, "is there at"),
         ("put", {"version": 2}, "not that version"),
@@ -94,52 +94,52 @@ def test_the_truth_passes():
         ("vanished", {"kind": READ}, "no effect"),
     ],
 )
-def test_a_lie_is_noticed(name, change, noticed):
-    changed = operations()
-    changed[name] = changed[name]._replace(**change)
-    with pytest.raises(AssertionError, match=noticed):
-        check(changed)
+def test_checker_rejects_falsified_operation(name, change, expected_error):
+    history = operations()
+    history[name] = history[name]._replace(**change)
+    with pytest.raises(AssertionError, match=expected_error):
+        check(history)
 
 
-def without(place):
-    return [events for number, events in enumerate(changes()) if number != place]
+def changes_without(index):
+    return [events for number, events in enumerate(changes()) if number != index]
 
 
 @pytest.mark.parametrize(
-    ("told", "noticed"),
+    ("watch_log", "expected_error"),
     [
-        (without(2), "missed"),
-        (without(6), "missed"),
+        (changes_without(2), "missed"),
+        (changes_without(6), "missed"),
         ([*changes()[:2], *changes()[1:]], "twice or out of order"),
         ([changes()[1], changes()[0], *changes()[2:]], "twice or out of order"),
         ([*changes()[:3], [event(13, "/b", 1, ("c1", 9))], *changes()[4:]], "different changes"),
     ],
 )
-def test_a_watcher_that_lies_is_noticed(told, noticed):
-    for watched in ((changes(), told), (told, changes())):
-        with pytest.raises(AssertionError, match=noticed):
-            check(operations(), *watched)
+def test_checker_rejects_wrong_watch_events(watch_log, expected_error):
+    for watch_logs in ((changes(), watch_log), (watch_log, changes())):
+        with pytest.raises(AssertionError, match=expected_error):
+            check(operations(), *watch_logs)
 
 
-def test_a_write_that_happened_twice_is_noticed():
-    told = [*changes()[:3], [event(13, "/a", 3, ("c2", 1))], *changes()[4:]]
-    told[4] = [event(14, "/a", 4, ("c2", 3))]
+def test_checker_rejects_duplicated_write():
+    watch_log = [*changes()[:3], [event(13, "/a", 3, ("c2", 1))], *changes()[4:]]
+    watch_log[4] = [event(14, "/a", 4, ("c2", 3))]
     with pytest.raises(AssertionError, match="written twice"):
-        check(operations(), told, told)
+        check(operations(), watch_log, watch_log)
 
 
-@pytest.mark.parametrize("again", [8, 9])
-def test_an_allocation_that_happened_twice_is_noticed(again):
-    told = [*changes()[:6], [event(16, "/counters/h", 3, again)], [event(17, "/end", 1, ("end", 1))]]
+@pytest.mark.parametrize("repeated_id", [8, 9])
+def test_checker_rejects_duplicated_id_allocation(repeated_id):
+    watch_log = [*changes()[:6], [event(16, "/counters/h", 3, repeated_id)], [event(17, "/end", 1, ("end", 1))]]
     with pytest.raises(AssertionError, match="h moved 3 times for 2 to 2 ids"):
-        check_all(list(operations().values()), [told], FIRST, LAST + 1)
-    unanswered = Operation("c1", TAKE_ID, "h", 18, 20, UNCERTAIN, error="Uncertain")
-    asked = [*operations().values(), unanswered]
-    if again == 8:
+        check_all(list(operations().values()), [watch_log], FIRST_REVISION, LAST_REVISION + 1)
+    uncertain_allocation = Operation("c1", TAKE_ID, "h", 18, 20, UNCERTAIN, error="Uncertain")
+    all_operations = [*operations().values(), uncertain_allocation]
+    if repeated_id == 8:
         with pytest.raises(AssertionError, match="id 8 of h was told, and allocated 2 times"):
-            check_all(asked, [told], FIRST, LAST + 1)
+            check_all(all_operations, [watch_log], FIRST_REVISION, LAST_REVISION + 1)
     else:
-        check_all(asked, [told], FIRST, LAST + 1)
+        check_all(all_operations, [watch_log], FIRST_REVISION, LAST_REVISION + 1)
 
 
 @pytest.mark.parametrize(
@@ -152,10 +152,10 @@ def test_an_allocation_that_happened_twice_is_noticed(again):
         ("unanswered", {"begun": 16}),
     ],
 )
-def test_values_alone_give_a_lie_away(name, change):
+def test_register_check_rejects_non_linearizable_values(name, change):
     applied = Applied(changes())
     check_registers(list(operations().values()), applied)
-    changed = operations()
-    changed[name] = changed[name]._replace(**change)
+    history = operations()
+    history[name] = history[name]._replace(**change)
     with pytest.raises(AssertionError, match="no order explains"):
-        check_registers(list(changed.values()), applied)
+        check_registers(list(history.values()), applied)

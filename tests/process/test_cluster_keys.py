@@ -17,18 +17,18 @@ from danube_raft.errors import Unauthenticated
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180, method="signal")]
 
 CHANGE_MS = 30_000
-REMOVED = 17
+REMOVED_EXIT_CODE = 17
 
 
 @pytest.fixture
 def keys(tmp_path, monkeypatch):
     """All stores of the test are the admin's."""
-    made = ClusterKeys(tmp_path / "cluster.key")
-    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(made.write_admin(tmp_path / "admin.key")))
-    return made
+    cluster_keys = ClusterKeys(tmp_path / "cluster.key")
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(cluster_keys.write_admin(tmp_path / "admin.key")))
+    return cluster_keys
 
 
-def test_a_node_in_threads_has_doors_too(tmp_path, keys):
+def test_threaded_node_requires_access_key(tmp_path, keys):
     """Both ports are in one process then."""
     with own_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
         with MetadataStore(node.endpoint) as store:
@@ -37,11 +37,11 @@ def test_a_node_in_threads_has_doors_too(tmp_path, keys):
             store.put("/a", 2)
 
 
-def ends_removed(node):
-    assert node.process.wait(WAIT_S) == REMOVED, node.log_path.read_text()
+def assert_exits_as_removed(node):
+    assert node.process.wait(WAIT_S) == REMOVED_EXIT_CODE, node.log_path.read_text()
 
 
-def test_members_come_and_go(tmp_path, keys):
+def test_joining_requires_admin_even_for_former_member(tmp_path, keys):
     """Another node needs an admin, even if it was a member once.
 
     What a lost disk and new addresses take, test_containers.py tries.
@@ -49,7 +49,7 @@ def test_members_come_and_go(tmp_path, keys):
     with closing(RealCluster(tmp_path, 4, cluster_key_file=keys.path)) as cluster:
         *first, last = cluster.nodes
         for node in first:
-            node.arguments = ("--seed-nodes", ",".join(each.raft_endpoint for each in first))
+            node.arguments = ("--seed-nodes", ",".join(seed.raft_endpoint for seed in first))
         cluster.restart(*first)
         cluster.await_voters(first)
         with cluster.store(timeout_ms=CHANGE_MS) as store:
@@ -61,7 +61,7 @@ def test_members_come_and_go(tmp_path, keys):
             cluster.await_voters(cluster.nodes)
 
             store.remove_member(last.raft_endpoint)
-            ends_removed(last)
+            assert_exits_as_removed(last)
             shutil.rmtree(last.data_dir)
             last.log_path.unlink()
             last.spawn()

@@ -16,7 +16,7 @@ SILENCE_S = 0.3
 """Long enough for bytes that pass: over loopback they take less than a millisecond."""
 
 
-class Echo:
+class EchoServer:
     """Sends back what it gets."""
 
     def __init__(self):
@@ -56,31 +56,31 @@ class Echo:
 
 @pytest.fixture
 def echo():
-    server = Echo()
+    server = EchoServer()
     yield server
     server.close()
 
 
-def connected(proxy):
+def connect(proxy):
     host, port = proxy.endpoint.split(":")
     connection = socket.create_connection((host, int(port)), timeout=5)
     connection.settimeout(5)
     return connection
 
 
-def said(connection, text):
+def round_trip(connection, text):
     """What comes back."""
     connection.sendall(text)
-    answer = b""
-    while len(answer) < len(text):
-        data = connection.recv(len(text) - len(answer))
+    response = b""
+    while len(response) < len(text):
+        data = connection.recv(len(text) - len(response))
         if not data:
             raise ConnectionResetError
-        answer += data
-    return answer
+        response += data
+    return response
 
 
-def silent(connection):
+def is_silent(connection):
     connection.settimeout(SILENCE_S)
     try:
         connection.recv(1)
@@ -91,69 +91,69 @@ def silent(connection):
     return False
 
 
-def ended(connection):
+def is_closed(connection):
     try:
         return connection.recv(1) == b""
     except ConnectionResetError:
         return True
 
 
-def test_cut_resets_what_is_there_and_what_comes_until_healed(echo):
+def test_cut_resets_old_and_new_connections_until_healed(echo):
     with Proxy(echo.endpoint) as proxy:
-        with connected(proxy) as one:
-            assert said(one, b"x") == b"x"
+        with connect(proxy) as one:
+            assert round_trip(one, b"x") == b"x"
             proxy.cut()
-            assert ended(one)
-        with connected(proxy) as two:
-            assert ended(two)
+            assert is_closed(one)
+        with connect(proxy) as two:
+            assert is_closed(two)
         assert echo.received == 1
         proxy.heal()
-        with connected(proxy) as three:
-            assert said(three, b"x") == b"x"
+        with connect(proxy) as three:
+            assert round_trip(three, b"x") == b"x"
 
 
-def test_a_black_hole_keeps_the_connection_and_delivers_when_it_heals(echo):
-    with Proxy(echo.endpoint) as proxy, connected(proxy) as one:
-        assert said(one, b"x") == b"x"
+def test_black_hole_holds_data_until_healed(echo):
+    with Proxy(echo.endpoint) as proxy, connect(proxy) as one:
+        assert round_trip(one, b"x") == b"x"
         proxy.black_hole()
         one.sendall(b"later")
-        with connected(proxy) as two:
+        with connect(proxy) as two:
             two.sendall(b"new")
-            assert silent(two)
-            assert silent(one)
+            assert is_silent(two)
+            assert is_silent(one)
             assert echo.received == 1
             proxy.heal()
             assert (one.recv(5), two.recv(3)) == (b"later", b"new")
 
 
 @pytest.mark.parametrize(("direction", "received"), [(TO_TARGET, 1), (FROM_TARGET, 2)])
-def test_one_direction_alone_can_be_black_holed(echo, direction, received):
-    with Proxy(echo.endpoint) as proxy, connected(proxy) as one:
-        assert said(one, b"x") == b"x"
+def test_black_hole_can_block_one_direction(echo, direction, received):
+    with Proxy(echo.endpoint) as proxy, connect(proxy) as one:
+        assert round_trip(one, b"x") == b"x"
         proxy.black_hole(direction=direction)
         one.sendall(b"y")
-        assert silent(one)
+        assert is_silent(one)
         assert echo.received == received
         proxy.heal()
         assert one.recv(1) == b"y"
 
 
-def test_a_fault_for_one_source_leaves_the_others_alone(echo):
+def test_fault_affects_only_its_source(echo):
     ports = {}
 
     def source_of(port):
         return str(until(lambda: ports.get(port), "the test to name the source"))
 
-    with Proxy(echo.endpoint, source_of) as proxy, connected(proxy) as one, connected(proxy) as two:
+    with Proxy(echo.endpoint, source_of) as proxy, connect(proxy) as one, connect(proxy) as two:
         ports.update({one.getsockname()[1]: "one", two.getsockname()[1]: "two"})
-        assert (said(one, b"1"), said(two, b"2")) == (b"1", b"2")
+        assert (round_trip(one, b"1"), round_trip(two, b"2")) == (b"1", b"2")
         proxy.black_hole("one")
         one.sendall(b"held")
-        assert said(two, b"passes") == b"passes"
-        assert silent(one)
+        assert round_trip(two, b"passes") == b"passes"
+        assert is_silent(one)
         assert (proxy.connections("one"), proxy.connections("two")) == (1, 1)
         proxy.cut("one")
-        assert ended(one)
-        assert said(two, b"passes") == b"passes"
+        assert is_closed(one)
+        assert round_trip(two, b"passes") == b"passes"
         assert (proxy.connections("one"), proxy.connections("two")) == (0, 1)
         assert proxy.passed_bytes(TO_TARGET, "one") == 1

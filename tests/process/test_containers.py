@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120, method="signal")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
 PREFIX = "DANUBE_RAFT_"
-ANY = "0.0.0.0"
+WILDCARD_HOST = "0.0.0.0"
 
 
 class Pod(ClusterNode):
@@ -38,9 +38,9 @@ class Pod(ClusterNode):
         self.host = f"{self.pod}.{service['metadata']['name']}"
         (container,) = pods["spec"]["template"]["spec"]["containers"]
         self._settings = {
-            each["name"]: each["value"].replace("$(POD)", self.pod).replace("/keys", str(directory))
-            for each in container["env"]
-            if each["name"].startswith(PREFIX)
+            variable["name"]: variable["value"].replace("$(POD)", self.pod).replace("/keys", str(directory))
+            for variable in container["env"]
+            if variable["name"].startswith(PREFIX)
         }
         super().__init__(number, directory / self.pod, guard)
         self.address = ""
@@ -48,7 +48,7 @@ class Pod(ClusterNode):
     def schedule(self, host):
         """Start at another address."""
         self.address = f"127.0.{host}.{self.number + 1}"
-        settings = {name: value.replace(ANY, self.address) for name, value in self._settings.items()}
+        settings = {name: value.replace(WILDCARD_HOST, self.address) for name, value in self._settings.items()}
         self.environment.update(settings)
         self.endpoint, self.raft_endpoint = (settings[f"{PREFIX}{role}_LISTEN"] for role in ("CLIENT", "RAFT"))
         self.node_id = 0
@@ -56,13 +56,13 @@ class Pod(ClusterNode):
 
     def is_ready(self):
         """What its readiness probe finds."""
-        return self._obstacle() == ""
+        return self._unready_reason() == ""
 
-    def waits(self):
+    def is_waiting_for_peers(self):
         """Whether it is not ready because it cannot find the others."""
-        return "to respond" in (self._obstacle() or "")
+        return "to respond" in (self._unready_reason() or "")
 
-    def _obstacle(self):
+    def _unready_reason(self):
         """Why it is not ready; empty: it is, None: it does not answer yet."""
         try:
             with urlopen(f"http://{self.address}:7850/ready", timeout=WAIT_S):
@@ -75,59 +75,59 @@ class Pod(ClusterNode):
 
 
 @needs_namespaces
-def test_pods_find_each_other_whenever_their_names_appear_and_wherever_they_return(tmp_path):
+def test_pods_find_each_other_despite_late_and_changing_dns(tmp_path):
     print(run_inside(__file__, tmp_path, 110))
 
 
-def _serve(pods, hosts, what):
+def _await_all_ready(pods, hosts, step_name):
     """The names have the addresses of all pods now, so all must become ready, as healthy voters."""
     hosts.write({pod.host: pod.address for pod in pods})
-    began = time.monotonic()
+    started_at = time.monotonic()
     for pod in pods:
         if not pod.node_id:
             pod.await_ready()
         until(pod.is_ready, f"{pod.pod} to be ready")
-    wanted = {f"{pod.host}:7650": pod.node_id for pod in pods}
-    until(lambda: has_voters([f"{pod.host}:7750" for pod in pods], wanted), f"the voters {wanted}")
-    print(f"{what}: {time.monotonic() - began:.1f} s")
+    expected_voters = {f"{pod.host}:7650": pod.node_id for pod in pods}
+    until(lambda: has_voters([f"{pod.host}:7750" for pod in pods], expected_voters), f"the voters {expected_voters}")
+    print(f"{step_name}: {time.monotonic() - started_at:.1f} s")
 
 
-def _inside(directory):
+def _run_in_namespace(directory):
     hosts, guard = enter(directory), Guard()
     subprocess.run([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
     pods = [Pod(number, directory, guard) for number in range(4)]
-    first = pods[:3]
+    initial_pods = pods[:3]
     with ExitStack() as stack:
         stack.callback(guard.close)
         for pod in pods:
             stack.callback(pod.__exit__, None, None, None)
 
-        for pod in first:
+        for pod in initial_pods:
             pod.schedule(1)
-        for pod in first:
-            until(pod.waits, f"{pod.pod} to wait for the others")
-        _serve(first, hosts, "names appeared")
-        with MetadataStore([f"{pod.host}:7750" for pod in first]) as store:
+        for pod in initial_pods:
+            until(pod.is_waiting_for_peers, f"{pod.pod} to wait for the others")
+        _await_all_ready(initial_pods, hosts, "names appeared")
+        with MetadataStore([f"{pod.host}:7750" for pod in initial_pods]) as store:
             store.put("/k", 1)
 
-            for pod in first:
+            for pod in initial_pods:
                 pod.kill_all()
-            for pod in first:
+            for pod in initial_pods:
                 pod.schedule(2)
-            _serve(first, hosts, "all returned with other addresses")
+            _await_all_ready(initial_pods, hosts, "all returned with other addresses")
             record = store.get("/k", consistency="linearizable")
             assert record.value == 1
 
-        first[0].kill_all()
-        shutil.rmtree(first[0].data_dir)
-        for pod in (first[0], pods[3]):
+        initial_pods[0].kill_all()
+        shutil.rmtree(initial_pods[0].data_dir)
+        for pod in (initial_pods[0], pods[3]):
             pod.schedule(3)
         hosts.write({pod.host: pod.address for pod in pods})
-        with MetadataStore([f"{pod.host}:7750" for pod in first], timeout_ms=int(WAIT_S * 1_000)) as store:
+        with MetadataStore([f"{pod.host}:7750" for pod in initial_pods], timeout_ms=int(WAIT_S * 1_000)) as store:
             store.add_member(f"{pods[3].host}:7650")
-        _serve(pods, hosts, "one lost its volume and another address, and a fourth was added")
+        _await_all_ready(pods, hosts, "one lost its volume and another address, and a fourth was added")
 
 
 if __name__ == "__main__":
-    _inside(Path(sys.argv[1]))
+    _run_in_namespace(Path(sys.argv[1]))

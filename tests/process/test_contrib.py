@@ -22,7 +22,7 @@ from scripts.reference.metrics import declared, exported
 CONTRIB = Path(__file__).parent.parent.parent / "contrib"
 ALERTS = CONTRIB / "prometheus-alerts.yaml"
 
-OF_ETCDS_MIXIN = """
+ETCD_MIXIN_METRICS = """
     etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
     etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
     etcd_network_peer_received_bytes_total etcd_network_peer_round_trip_time_seconds_bucket etcd_network_peer_sent_bytes_total
@@ -47,7 +47,7 @@ def panels():
 
 
 @pytest.fixture(scope="module")
-def reported(tmp_path_factory):
+def reports(tmp_path_factory):
     """The metrics page and the reports of a leader that has served a write, an error and a watch, and has backups and certificates."""
     directory = tmp_path_factory.mktemp("contrib")
     issue(directory, "host1")
@@ -57,7 +57,7 @@ def reported(tmp_path_factory):
         for name in ("HEALTH", "ETCD"):
             node.environment[f"DANUBE_RAFT_{name}_LISTEN"] = f"127.0.0.1:{next(ports)}"
 
-    def scraped():
+    def scrape():
         leader = cluster.await_leader()
         with leader.store() as store, store.watch("/a") as watch, pytest.raises(LeaseNotFound):
             store.put("/a", 1)
@@ -66,60 +66,64 @@ def reported(tmp_path_factory):
         with urllib.request.urlopen(f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics") as response:
             page = response.read().decode()
         with leader.store() as store:
-            found = SimpleNamespace(
+            scraped_reports = SimpleNamespace(
                 page=page, status=store.status(), diagnostics=store.diagnostics(), members=store.members()
             )
         # The processes report independently, so some samples and keys may arrive later.
         has_samples = all(text in page for text in ("{error=", "{peer=", "danube_raft_etcd_"))
-        return found if has_samples and "etcd_certificate_expiry_seconds" in found.diagnostics else None
+        return (
+            scraped_reports
+            if has_samples and "etcd_certificate_expiry_seconds" in scraped_reports.diagnostics
+            else None
+        )
 
     with cluster:
-        return until(scraped, "the error, the follower and the etcd port in the reports")
+        return until(scrape, "the error, the follower and the etcd port in the reports")
 
 
 @pytest.fixture(scope="module")
-def samples(reported):
-    return [each for family in text_string_to_metric_families(reported.page) for each in family.samples]
+def samples(reports):
+    return [item for family in text_string_to_metric_families(reports.page) for item in family.samples]
 
 
 @pytest.mark.process
-def test_a_node_exports_every_declared_metric_and_no_other(reported):
+def test_node_exports_exactly_the_declared_metrics(reports):
     """The reference page lists `declared()`. A metric whose key no process reports would be missing here."""
-    found, wanted = exported(reported.page), declared()
+    actual, expected = exported(reports.page), declared()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
-    found = [each._replace(labels=("kind",)) if each.name == "danube_raft_refused_total" else each for each in found]
-    assert found == wanted
+    actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]
+    assert actual == expected
 
 
 @pytest.mark.process
-def test_a_node_reports_every_declared_key_and_no_other(reported):
+def test_node_reports_exactly_the_declared_keys(reports):
     """mypy cannot tell that no producer sets an optional key."""
-    assert reported.status.keys() == NodeStatus.__annotations__.keys()
-    assert reported.members[0].keys() == MemberStatus.__annotations__.keys()
-    after_failures = {*JobFailures.__annotations__, "etcd_reload_error"}
-    assert reported.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - after_failures
+    assert reports.status.keys() == NodeStatus.__annotations__.keys()
+    assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
+    failure_only_keys = {*JobFailures.__annotations__, "etcd_reload_error"}
+    assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys
 
 
 @pytest.mark.process
-def test_a_node_has_every_metric_and_label_that_the_dashboard_and_the_alerts_name(samples):
-    queries = [json.dumps(each) for each in (*alerts(), *panels())]
+def test_dashboard_and_alerts_use_only_exported_metrics(samples):
+    queries = [json.dumps(item) for item in (*alerts(), *panels())]
     assert len(queries) > 30
     for query in queries:
         metrics = set(re.findall(r"danube_raft_\w+", query))
-        assert metrics <= {each.name for each in samples}, query
+        assert metrics <= {item.name for item in samples}, query
         labels = {
             *re.findall(r"\{\{ ?(?!end )(?:\$labels\.)?(\w+) ?\}\}", query),
             *re.findall(r"(\w+)(?:=~|!~|=)\\", query),
         }
         labels.update(label for group in re.findall(r"by \((.*?)\)", query) for label in group.split(", "))
-        known = {label for each in samples if each.name in metrics for label in each.labels}
-        assert labels <= known | {"job", "instance"}, query
+        known_labels = {label for item in samples if item.name in metrics for label in item.labels}
+        assert labels <= known_labels | {"job", "instance"}, query
 
 
 @pytest.mark.process
-def test_a_node_has_the_metrics_of_etcds_dashboard_and_alerts(samples):
-    assert set(OF_ETCDS_MIXIN.split()) <= {each.name for each in samples}
-    value = {(each.name, each.labels.get("grpc_code")): each.value for each in samples}
+def test_node_exports_metrics_of_etcd_mixin(samples):
+    assert set(ETCD_MIXIN_METRICS.split()) <= {item.name for item in samples}
+    value = {(item.name, item.labels.get("grpc_code")): item.value for item in samples}
     assert value["etcd_server_has_leader", None] == 1
     assert value["etcd_mvcc_db_total_size_in_bytes", None] == value["danube_raft_state_bytes", None] > 0
     assert value["grpc_server_handled_total", "OK"] > 0
@@ -127,14 +131,14 @@ def test_a_node_has_the_metrics_of_etcds_dashboard_and_alerts(samples):
 
 
 @needs_promtool
-def test_prometheus_understands_all_queries(tmp_path):
+def test_promtool_accepts_all_queries(tmp_path):
     rules = [
-        {"record": f"panel{at}", "expr": each["expr"].replace("$__rate_interval", "1m")}
-        for at, each in enumerate(panels())
+        {"record": f"panel{index}", "expr": item["expr"].replace("$__rate_interval", "1m")}
+        for index, item in enumerate(panels())
     ]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
-    done = ran("promtool", "check", "rules", ALERTS, tmp_path / "panels.yaml")
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = ran("promtool", "check", "rules", ALERTS, tmp_path / "panels.yaml")
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @needs_promtool
@@ -179,9 +183,9 @@ def test_prometheus_understands_all_queries(tmp_path):
         ),
     ],
 )
-def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing):
+def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
     series = [
-        {"series": series_of(name, host), "values": f"{value}+0x15"}
+        {"series": series_name(name, host), "values": f"{value}+0x15"}
         for name, values in metrics.items()
         for host, value in enumerate(values)
     ]
@@ -190,14 +194,14 @@ def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing)
         "eval_time": "15m",
         "exp_samples": [{"labels": f'{{alertname="DanubeRaft{name}"}}', "value": 1} for name in firing],
     }
-    assert_promtool_finds(tmp_path, series, query)
+    assert_promtool_passes(tmp_path, series, query)
 
 
 @needs_promtool
-def test_the_restart_alert_has_the_cause_if_the_node_exports_it(tmp_path):
-    series = [{"series": series_of("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
+def test_restart_alert_includes_cause_if_exported(tmp_path):
+    series = [{"series": series_name("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
     cause = 'process="etcd",cause="PortInUse"'
-    series.append({"series": series_of(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})
+    series.append({"series": series_name(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})
     query = {
         "expr": 'count by (instance, process, cause) (ALERTS{alertname="DanubeRaftRestarts"})',
         "eval_time": "15m",
@@ -206,19 +210,19 @@ def test_the_restart_alert_has_the_cause_if_the_node_exports_it(tmp_path):
             {"labels": '{instance="host1"}', "value": 1},
         ],
     }
-    assert_promtool_finds(tmp_path, series, query)
+    assert_promtool_passes(tmp_path, series, query)
 
 
-def series_of(metric, host):
+def series_name(metric, host):
     name, _, labels = metric.removesuffix("}").partition("{")
     return f'{name}{{job="danube-raft",instance="host{host}",{labels}}}'
 
 
-def assert_promtool_finds(tmp_path, series, query):
+def assert_promtool_passes(tmp_path, series, query):
     case = {
         "rule_files": [str(ALERTS)],
         "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}],
     }
     (tmp_path / "case.yaml").write_text(yaml.safe_dump(case))
-    done = ran("promtool", "test", "rules", tmp_path / "case.yaml")
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = ran("promtool", "test", "rules", tmp_path / "case.yaml")
+    assert result.returncode == 0, result.stdout + result.stderr

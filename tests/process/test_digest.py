@@ -23,7 +23,7 @@ SETTINGS = {
 }
 
 
-WAITS_FOR_LEADER = "diverged at or before entry .*: this node serves no clients until"
+DIVERGED_LOG_LINE = "diverged at or before entry .*: this node serves no clients until"
 
 
 def write(cluster, count):
@@ -32,7 +32,7 @@ def write(cluster, count):
             store.put(f"/k{number % 10}", {"n": number, "padding": "x" * 200})
 
 
-def digest(cluster):
+def run_digest(cluster):
     node = cluster.nodes[0]
     return node.run("digest", "--endpoints", ",".join(cluster.endpoints), "--wait", "30s")
 
@@ -45,16 +45,16 @@ def status(cluster, node):
     return cluster.until(lambda: cluster.status(node), f"the status of {node.name}")
 
 
-def falsified(cluster, node):
+def restart_with_falsified_state(cluster, node):
     """Stop it, change what it has, start it again."""
     cluster_id = status(cluster, node)["cluster_id"]
     node.stop()
-    changed = falsify(SnapshotDir(node.data_dir / "snapshots", cluster_id))
-    assert changed == len(snapshots(node)) > 0
+    falsified_count = falsify(SnapshotDir(node.data_dir / "snapshots", cluster_id))
+    assert falsified_count == len(snapshots(node)) > 0
     cluster.restart(node)
 
 
-def check_not_wrong(node):
+def assert_serves_no_wrong_value(node):
     """It refuses even a stale read until it has loaded a right state, which may be soon."""
     with MetadataStore(node.endpoint, raw=True, timeout_ms=2_000) as store:
         try:
@@ -73,7 +73,7 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def with_snapshots(cluster):
+def follower_with_purged_log(cluster):
     """A follower whose log is purged."""
     victim = cluster.follower()
 
@@ -85,32 +85,32 @@ def with_snapshots(cluster):
     return victim
 
 
-def check_right(cluster, victim):
+def assert_states_agree(cluster, victim):
     """All are whole, and have the same state."""
     cluster.await_whole()
-    agreed = digest(cluster)
-    assert agreed.returncode == 0, agreed
-    assert agreed.stdout.count(" agrees") == 3
+    result = run_digest(cluster)
+    assert result.returncode == 0, result
+    assert result.stdout.count(" agrees") == 3
     with MetadataStore(victim.endpoint, raw=True) as store:
         record = store.get("/truth", consistency="stale")
         assert record.raw == RIGHT
 
 
-def test_a_node_with_a_wrong_state_is_named_and_loads_the_leaders(cluster):
-    victim = with_snapshots(cluster)
-    falsified(cluster, victim)
-    found = digest(cluster)
-    assert found.returncode == 1, found
-    diverged = [line for line in found.stdout.splitlines() if "DIFFERS" in line]
+def test_diverged_node_is_reported_and_loads_leader_state(cluster):
+    victim = follower_with_purged_log(cluster)
+    restart_with_falsified_state(cluster, victim)
+    result = run_digest(cluster)
+    assert result.returncode == 1, result
+    diverged = [line for line in result.stdout.splitlines() if "DIFFERS" in line]
     assert len(diverged) == 1
-    assert diverged[0].startswith(f"{victim.node_id} "), found
-    cluster.until(lambda: victim.logged(WAITS_FOR_LEADER), "a start without the wrong state")
+    assert diverged[0].startswith(f"{victim.node_id} "), result
+    cluster.until(lambda: victim.logged(DIVERGED_LOG_LINE), "a start without the wrong state")
     assert (
         victim.logged(
             "the state of this node has diverged: its digest at index .*; restarting the core processes in 0 ms"
         )
         == 1
     )
-    check_not_wrong(victim)
-    check_right(cluster, victim)
+    assert_serves_no_wrong_value(victim)
+    assert_states_agree(cluster, victim)
     assert list((victim.data_dir / "set-aside" / "snapshots").glob("*.snap"))

@@ -18,20 +18,20 @@ from danube_raft_cli.diagnostics.survey import Surveyor
 pytestmark = pytest.mark.process
 
 
-def text64(text):
+def to_base64(text):
     return base64.b64encode(text.encode()).decode()
 
 
-def ask(port, files, path, **fields):
+def post(port, directory, path, **fields):
     """What the JSON gateway answers to somebody with this certificate: the HTTP status, and the first JSON value."""
-    context = client_context(files, "broker")
+    context = client_context(directory, "broker")
     with closing(HTTPSConnection("localhost", port, context=context, timeout=20)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(fields))
-        answer = connection.getresponse()
-        return answer.status, json.loads(answer.readline())
+        response = connection.getresponse()
+        return response.status, json.loads(response.readline())
 
 
-def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
+def test_client_certificate_gets_its_users_permissions(tmp_path):
     as_documented(tmp_path)
     (port,) = free_ports(1)
     node = RealNode(
@@ -46,30 +46,30 @@ def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
         with node.store(key_file=tmp_path / "admin.key") as store:
             store.put("/other/a", 1)
 
-            def asked(path, **fields):
-                return ask(port, tmp_path, path, **fields)
+            def post_as_broker(path, **fields):
+                return post(port, tmp_path, path, **fields)
 
-            put = {"key": text64("/topics/a"), "value": text64("1")}
-            assert asked("kv/put", **put)[0] == 403  # there is no such user yet
+            put = {"key": to_base64("/topics/a"), "value": to_base64("1")}
+            assert post_as_broker("kv/put", **put)[0] == 403  # there is no such user yet
             store.set_user("broker", write=["/topics"])
-            assert asked("kv/put", **put)[0] == 200
+            assert post_as_broker("kv/put", **put)[0] == 200
             assert store.get("/topics/a").value == 1
-            assert asked("kv/range", key=text64("/other/a"))[0] == 403
+            assert post_as_broker("kv/range", key=to_base64("/other/a"))[0] == 403
             # The right to a key is enough to watch it, and not to watch /topics2.
-            for end, refused in (("", None), ("/topics\0", None), ("/topict", True)):
-                create = {"key": text64("/topics"), "range_end": text64(end)}
-                assert asked("watch", create_request=create)[1]["result"].get("canceled") is refused
-            assert asked("kv/compaction", revision=2)[0] == 403
-        bare = client_context(tmp_path)
+            for end, is_canceled in (("", None), ("/topics\0", None), ("/topict", True)):
+                create = {"key": to_base64("/topics"), "range_end": to_base64(end)}
+                assert post_as_broker("watch", create_request=create)[1]["result"].get("canceled") is is_canceled
+            assert post_as_broker("kv/compaction", revision=2)[0] == 403
+        anonymous_context = client_context(tmp_path)
         with (
-            closing(HTTPSConnection("localhost", port, context=bare, timeout=20)) as connection,
+            closing(HTTPSConnection("localhost", port, context=anonymous_context, timeout=20)) as connection,
             pytest.raises((ssl.SSLError, ConnectionError)),
         ):
             connection.request("GET", "/version")
             connection.getresponse()
 
 
-def test_admin_certificates_metrics_and_a_rotation_on_a_running_node(tmp_path):
+def test_admin_certificate_expiry_metric_and_rotation(tmp_path):
     issue(tmp_path, "ca", is_ca=True)
     issue(tmp_path, "broker", "ca")
     issue(tmp_path, "host1", "ca", days=3)
@@ -91,18 +91,18 @@ def test_admin_certificates_metrics_and_a_rotation_on_a_running_node(tmp_path):
             connection.request("GET", path)
             return connection.sock.getpeercert()["subject"][0][0][1], connection.getresponse().read()
 
-    def verdicts():
+    def check_levels():
         survey = Surveyor(store, node.endpoint).collect()
-        return [each.level for each in checks.check_certificates(survey)]
+        return [result.level for result in checks.check_certificates(survey)]
 
     with node, node.store(key_file=tmp_path / "admin.key") as store:
-        status, put = ask(port, tmp_path, "kv/put", key=text64("/a"), value=text64("1"))
+        status, put = post(port, tmp_path, "kv/put", key=to_base64("/a"), value=to_base64("1"))
         assert status == 200
-        assert ask(port, tmp_path, "kv/compaction", revision=put["header"]["revision"])[0] == 200
+        assert post(port, tmp_path, "kv/compaction", revision=put["header"]["revision"])[0] == 200
         until(lambda: b"\ndanube_raft_etcd_certificate_expiry_seconds " in get("/metrics")[1], "the metrics")
-        until(lambda: verdicts() == ["warning"], "the warning of doctor")
+        until(lambda: check_levels() == ["warning"], "the warning of doctor")
         issue(tmp_path, "host2", "ca")
         for name in ("host2.pem", "host2-key.pem"):
             shutil.copy(tmp_path / name, tmp_path / name.replace("2", "1"))
         until(lambda: get("/version")[0] == "host2", "the new certificate")
-        until(lambda: verdicts() == ["ok"], "the end of the warning")
+        until(lambda: check_levels() == ["ok"], "the end of the warning")

@@ -11,13 +11,13 @@ from real_node import WAIT_S, until
 pytestmark = pytest.mark.process
 
 
-def listens(port):
+def is_listening(port):
     with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port), WAIT_S):
         return True
     return False
 
 
-def test_the_port_listens_after_a_restart_without_a_quorum(tmp_path):
+def test_etcd_port_listens_after_restart_without_quorum(tmp_path):
     cluster, (port,) = RealCluster(tmp_path, nodes=2), free_ports(1)
     node, other = cluster.nodes
     node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{port}"
@@ -27,4 +27,4 @@ def test_the_port_listens_after_a_restart_without_a_quorum(tmp_path):
         other.stop()
         node.stop()
         node.spawn()
-        until(lambda: listens(port), "the etcd port")
+        until(lambda: is_listening(port), "the etcd port")

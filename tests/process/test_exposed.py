@@ -15,7 +15,7 @@ from danube_raft.storage.auth_marker import AuthMarker
 
 pytestmark = pytest.mark.process
 
-STEPS = "danube-raft key new"
+REMEDY = "danube-raft key new"
 
 
 @pytest.fixture
@@ -31,30 +31,30 @@ def add_root(store):
 
 def check_start_is_rejected(node):
     """The test holds the port, so a node that tried to open it would fail with another error."""
-    with socket.create_server(("127.0.0.1", 0)) as held:
-        port = held.getsockname()[1]
-        done = node.run(
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        port = occupant.getsockname()[1]
+        result = node.run(
             "node", "start", "--data-dir", str(node.data_dir), "--raft-listen", node.raft_endpoint, "--insecure",
             "--client-listen", f"0.0.0.0:{port}", "--client-advertise", f"127.0.0.1:{port}",
         )  # fmt: skip
-    assert (done.returncode, STEPS in done.stderr) == (ConfigInvalid.exit_code, True), done.stderr
+    assert (result.returncode, REMEDY in result.stderr) == (ConfigInvalid.exit_code, True), result.stderr
 
 
-def test_an_exposed_node_rejects_enabling(tmp_path, expose):
+def test_exposed_node_rejects_enabling_auth(tmp_path, expose):
     expose()
     with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
-        with pytest.raises(InvalidArgument, match=STEPS):
+        with pytest.raises(InvalidArgument, match=REMEDY):
             store.enable_auth()
 
 
-def test_an_exposed_node_does_not_start_on_such_data_or_on_its_snapshot(tmp_path):
+def test_exposed_node_does_not_start_on_auth_enabled_data(tmp_path):
     node, recovered = RealNode(tmp_path / "data"), RealNode(tmp_path / "recovered")
-    saved = str(tmp_path / "saved.snap")
+    snapshot_path = str(tmp_path / "saved.snap")
     with node, node.store() as store:
         add_root(store)
         node.run("auth", "enable", "--endpoints", node.endpoint, check=True)
-        node.run("snapshot", "save", saved, "--endpoints", node.endpoint, check=True)
+        node.run("snapshot", "save", snapshot_path, "--endpoints", node.endpoint, check=True)
         node.kill_all()
     check_start_is_rejected(node)
     node.run("node", "verify", "--data-dir", str(node.data_dir), check=True)
@@ -62,7 +62,7 @@ def test_an_exposed_node_does_not_start_on_such_data_or_on_its_snapshot(tmp_path
         "node",
         "recover",
         "--from",
-        saved,
+        snapshot_path,
         "--data-dir",
         str(recovered.data_dir),
         "--yes",
@@ -72,19 +72,19 @@ def test_an_exposed_node_does_not_start_on_such_data_or_on_its_snapshot(tmp_path
     check_start_is_rejected(recovered)
 
 
-def test_without_the_marker_the_node_exits_when_it_has_caught_up(tmp_path, expose):
+def test_exposed_node_without_marker_exits_after_replay(tmp_path, expose):
     marker = AuthMarker(tmp_path / "data")
     with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         store.enable_auth()
     marker.path.unlink()
     expose()
-    with pytest.raises(ConfigInvalid, match=STEPS), own_node(tmp_path / "data"):
+    with pytest.raises(ConfigInvalid, match=REMEDY), own_node(tmp_path / "data"):
         pass
     assert marker.read()
 
 
-def test_a_log_that_enables_and_then_disables_does_not_stop_the_node(tmp_path, expose):
+def test_exposed_node_starts_if_auth_was_disabled_again(tmp_path, expose):
     with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         store.enable_auth()
@@ -94,11 +94,11 @@ def test_a_log_that_enables_and_then_disables_does_not_stop_the_node(tmp_path, e
         assert list(store.users()) == ["root"]
 
 
-def test_a_joining_node_exits(tmp_path, expose):
+def test_exposed_node_exits_on_joining_auth_cluster(tmp_path, expose):
     with RealNode(tmp_path / "first") as first, first.store() as store:
         add_root(store)
         store.enable_auth()
         expose()
         joining = own_node(tmp_path / "joining", seed_nodes=[first.raft_endpoint], join=True)
-        with pytest.raises(ConfigInvalid, match=STEPS), joining:
+        with pytest.raises(ConfigInvalid, match=REMEDY), joining:
             pass

@@ -19,28 +19,28 @@ pytestmark = pytest.mark.process
 
 MIB = 1 << 20
 SIZE_MIB = 80
-BALLAST = 8 * MIB
+BALLAST_BYTES = 8 * MIB
 
 
 @pytest.fixture
-def small(tmp_path):
+def small_disk(tmp_path):
     """A file system of its own, where nothing else uses or frees space."""
-    place = tmp_path / "small"
-    place.mkdir()
-    made = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={SIZE_MIB}m", "tmpfs", str(place)],
+    mount_point = tmp_path / "small"
+    mount_point.mkdir()
+    result = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", f"size={SIZE_MIB}m", "tmpfs", str(mount_point)],
         capture_output=True,
         timeout=WAIT_S,
         check=False,
     )
-    if re.search(rb"permission denied|superuser|not permitted", made.stderr, re.IGNORECASE):
+    if re.search(rb"permission denied|superuser|not permitted", result.stderr, re.IGNORECASE):
         pytest.skip(NO_MOUNT)
-    assert made.returncode == 0, made.stderr
-    yield place
-    subprocess.run(["umount", "-l", str(place)], timeout=WAIT_S, check=True)
+    assert result.returncode == 0, result.stderr
+    yield mount_point
+    subprocess.run(["umount", "-l", str(mount_point)], timeout=WAIT_S, check=True)
 
 
-def ready(node):
+def unready_reasons(node):
     """The reasons of /ready; "" if the node is ready."""
     host, port = node.environment["DANUBE_RAFT_HEALTH_LISTEN"].rsplit(":", 1)
     connection = HTTPConnection(host, int(port), timeout=10)
@@ -53,14 +53,14 @@ def ready(node):
         connection.close()
 
 
-def fill(place):
+def fill_disk(mount_point):
     """Another program uses up the free space."""
-    with contextlib.suppress(OSError), (place / "other").open("wb", buffering=0) as file:
+    with contextlib.suppress(OSError), (mount_point / "other").open("wb", buffering=0) as file:
         while True:
             file.write(bytes(64 << 10))
 
 
-def put_until_refused(store):
+def put_until_rejected(store):
     """Write until the node refuses a write; the number of the last acknowledged one."""
     for number in range(10, 10_000):
         try:
@@ -70,7 +70,7 @@ def put_until_refused(store):
     raise AssertionError("the disk is never full")
 
 
-def written(store):
+def try_put(store):
     """Whether the node takes a write now."""
     try:
         store.put("/new", 1)
@@ -79,85 +79,87 @@ def written(store):
     return True
 
 
-def test_a_full_disk_makes_a_node_read_only_until_there_is_room(small, tmp_path):
+def test_full_disk_makes_node_read_only_until_space_frees(small_disk, tmp_path):
     (port,) = free_ports(1)
-    node = RealNode(small / "data", low_space_bytes=0, ballast_bytes=BALLAST, health_listen=f"127.0.0.1:{port}")
+    node = RealNode(
+        small_disk / "data", low_space_bytes=0, ballast_bytes=BALLAST_BYTES, health_listen=f"127.0.0.1:{port}"
+    )
     node.log_path = tmp_path / "node.log"
     with node, node.store(timeout_ms=2_000) as store:
         for number in range(10):
             store.put(f"/k{number}", number)
-        assert (node.data_dir / "ballast").stat().st_size == BALLAST
-        fill(small)
-        acknowledged = put_until_refused(store)
+        assert (node.data_dir / "ballast").stat().st_size == BALLAST_BYTES
+        fill_disk(small_disk)
+        acknowledged = put_until_rejected(store)
         until(lambda: "read-only" in node.log_path.read_text(), "the node to notice")
-        until(lambda: "the disk is full" in ready(node), "/ready to say so")
+        until(lambda: "the disk is full" in unready_reasons(node), "/ready to say so")
         assert not (node.data_dir / "ballast").exists()
         assert until(lambda: store.get("/k3", consistency="stale"), "a read").value == 3
         assert store.get(f"/k{acknowledged}", consistency="stale") is not None
-        for refused in (lambda: store.put("/new", 1), lambda: store.delete("/k1")):
+        for rejected_write in (lambda: store.put("/new", 1), lambda: store.delete("/k1")):
             with pytest.raises(NoSpace):
-                refused()
+                rejected_write()
         epoch = store.status()["boot_epoch"]
         assert store.status()["read_only"] is True
-        (small / "other").unlink()
-        until(lambda: ready(node) == "", "the node to be ready again")
+        (small_disk / "other").unlink()
+        until(lambda: unready_reasons(node) == "", "the node to be ready again")
         assert store.get("/k3").value == 3
         store.put("/new", 1)
         assert store.status()["boot_epoch"] > epoch
-        assert (node.data_dir / "ballast").stat().st_size == BALLAST
+        assert (node.data_dir / "ballast").stat().st_size == BALLAST_BYTES
         assert not node.logged("Traceback")
 
 
-def test_a_node_starts_read_only_on_a_disk_that_is_full_already(small, tmp_path):
+def test_node_starts_read_only_on_full_disk(small_disk, tmp_path):
     """Until the node deletes its ballast, it cannot even write its boot epoch."""
-    node = RealNode(small / "data", low_space_bytes=0, ballast_bytes=BALLAST)
+    node = RealNode(small_disk / "data", low_space_bytes=0, ballast_bytes=BALLAST_BYTES)
     node.log_path = tmp_path / "node.log"
     with node, node.store() as store:
         store.put("/k", 1)
         node.stop()
-    fill(small)
+    fill_disk(small_disk)
     with node, node.store() as store:
         assert until(lambda: store.get("/k", consistency="stale"), "a read").value == 1
         assert store.status()["read_only"] is True
         assert not (node.data_dir / "ballast").exists()
-        (small / "other").unlink()
+        (small_disk / "other").unlink()
         until(lambda: store.status()["read_only"] is False, "the node to write again")
         store.put("/k", 2)
 
 
 @contextlib.contextmanager
-def filling(place):
+def keep_disk_full(mount_point):
     """Another program takes all space as soon as there is some. It ends at the end, and its file is gone."""
-    done = threading.Event()
+    stop_event = threading.Event()
 
-    def go_on():
-        while not done.wait(0.001):
-            with contextlib.suppress(OSError), (place / "other").open("ab", buffering=0) as file:
+    def keep_filling():
+        while not stop_event.wait(0.001):
+            with contextlib.suppress(OSError), (mount_point / "other").open("ab", buffering=0) as file:
                 while True:
                     file.write(bytes(4 << 10))
 
-    thread = threading.Thread(target=go_on)
+    thread = threading.Thread(target=keep_filling)
     thread.start()
     try:
         yield
     finally:
-        done.set()
+        stop_event.set()
         thread.join()
-        (place / "other").unlink()
+        (mount_point / "other").unlink()
 
 
-def test_a_node_survives_a_program_that_takes_all_space_again_and_again(small, tmp_path):
+def test_node_survives_disk_that_is_refilled_continuously(small_disk, tmp_path):
     """It takes that of the ballast, too, so that not even a read-only node can start."""
-    node = RealNode(small / "data", low_space_bytes=0, ballast_bytes=BALLAST)
+    node = RealNode(small_disk / "data", low_space_bytes=0, ballast_bytes=BALLAST_BYTES)
     node.log_path = tmp_path / "node.log"
     with node, node.store(timeout_ms=2_000) as store:
         store.put("/k", 1)
-        with filling(small):
-            put_until_refused(store)
+        with keep_disk_full(small_disk):
+            put_until_rejected(store)
             until(
                 lambda: node.logged(f"restarting the core processes in {NO_SPACE_RETRY_MS} ms"),
                 "a node without any room",
             )
         assert node.process.poll() is None
-        until(lambda: written(store), "the node to write again")
+        until(lambda: try_put(store), "the node to write again")
         assert store.get("/k").value == 1

@@ -25,7 +25,7 @@ SERVICES = [
     {"name": f"service-{n}", "port": 8000 + n, "tls": n % 3 == 0, "owner": None, "zones": ["eu-1", "eu-2"]}
     for n in range(4_267)
 ]
-LARGE = json.dumps({"id": 12345678901234567890, "services": SERVICES}, separators=(",", ":")).encode()
+LARGE_JSON = json.dumps({"id": 12345678901234567890, "services": SERVICES}, separators=(",", ":")).encode()
 
 pytestmark = [
     pytest.mark.process,
@@ -35,7 +35,7 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory):
+def web_ui(tmp_path_factory):
     with (
         own_node(tmp_path_factory.mktemp("browser") / "data") as node,
         MetadataStore(node.endpoint, raw=True) as store,
@@ -47,8 +47,8 @@ def served(tmp_path_factory):
 
 
 @pytest.fixture
-def store(served):
-    return served[0]
+def store(web_ui):
+    return web_ui[0]
 
 
 @pytest.fixture(scope="module")
@@ -59,12 +59,12 @@ def browser():
 
 
 @pytest.fixture
-def page(browser, served):
+def page(browser, web_ui):
     errors = []
     with browser.new_page(viewport=WIDE) as page:
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
-        page.goto(served[1])
+        page.goto(web_ui[1])
         yield page
     assert not errors
 
@@ -115,14 +115,14 @@ def check_layouts(page, name):
 
 
 def test_large_json_is_formatted_edited_compared_and_restored(page, store):
-    assert round(len(LARGE) / 1024) == 354
+    assert round(len(LARGE_JSON) / 1024) == 354
     for name in ("limits", "regions/eu", "regions/us", "tenants"):
         store.put(f"/config/{name}", b"{}")
-    store.put("/config/services", LARGE)
+    store.put("/config/services", LARGE_JSON)
     visit(page, "/config/", "services")
     expect(page.locator(".painted .t-number").first).to_have_text("12345678901234567890")
     lines = editor(page).input_value().split("\n")
-    assert lines[3:-2] == [f"    {json.dumps(each)}{',' * (each is not SERVICES[-1])}" for each in SERVICES]
+    assert lines[3:-2] == [f"    {json.dumps(service)}{',' * (service is not SERVICES[-1])}" for service in SERVICES]
     box = editor(page).bounding_box()
     assert box["height"] > 300
     assert WIDE["height"] - (box["y"] + box["height"]) < 100
@@ -133,7 +133,7 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
     retype(page, '"port": 8002', '"port": 443,\n"path": "/v2"')
     retype(page, "service-4000", "gateway")
     save(page)
-    edited = LARGE.replace(b'"port":8002', b'"port":443,"path":"/v2"').replace(b"service-4000", b"gateway")
+    edited = LARGE_JSON.replace(b'"port":8002', b'"port":443,"path":"/v2"').replace(b"service-4000", b"gateway")
     assert store.get("/config/services").raw == edited
     expect(page.locator(".painted")).to_contain_text('"gateway"')
 
@@ -145,15 +145,15 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
     page.once("dialog", lambda dialog: dialog.accept())
     click(page, "Restore this version")
     expect(page.get_by_role("alert")).to_have_text("Restored.")
-    assert store.get("/config/services").raw == LARGE
+    assert store.get("/config/services").raw == LARGE_JSON
 
 
 def test_saving_changes_only_the_edited_bytes(page, store):
-    odd = '\ufeff { "z" :1.10,\r\n\t"a":  "\\u00e4\\/",  "a" : 1e400 , "n":[ ] }\r\n'
+    irregular = '\ufeff { "z" :1.10,\r\n\t"a":  "\\u00e4\\/",  "a" : 1e400 , "n":[ ] }\r\n'
     pretty = '{\r\n\t"a": 1,\r\n\t"b": 2\r\n}'
-    for number, (stored, old, new, wanted) in enumerate([
-        (odd, "1.10", "2.50", odd.replace("1.10", "2.50")),
-        (odd, "1e400", "{}", odd.replace("1e400", "{}")),
+    for number, (stored, old, new, expected) in enumerate([
+        (irregular, "1.10", "2.50", irregular.replace("1.10", "2.50")),
+        (irregular, "1e400", "{}", irregular.replace("1e400", "{}")),
         (pretty, "2", '2, "c": [3]', pretty.replace("2", '2,\r\n\t"c": [\r\n\t\t3\r\n\t]')),
         (pretty, '1,\n  "b": 2', "1", '{\r\n\t"a": 1\r\n}'),
         ("a=1\r\nb=2\nc=3\rd=4\r\n", "2", "5", "a=1\r\nb=5\nc=3\rd=4\r\n"),
@@ -163,7 +163,7 @@ def test_saving_changes_only_the_edited_bytes(page, store):
         visit(page, "/exact/", str(number))
         retype(page, old, new)
         save(page)
-        assert store.get(f"/exact/{number}").raw.decode() == wanted
+        assert store.get(f"/exact/{number}").raw.decode() == expected
 
 
 def test_json_is_formatted_densely_only_above_the_line_limit(page):
@@ -180,23 +180,25 @@ def test_json_is_formatted_densely_only_above_the_line_limit(page):
 
 
 def test_random_edits_of_irregular_json_keep_all_whitespace(page):
-    chance, cases = random.Random(1), []
+    rng, cases = random.Random(1), []
     for _ in range(300):
-        old = [chance.choice(["1", "1.0", '"a, b"', "[ ]", '{"a" :1}']) for _ in range(chance.randint(1, 12))]
-        gaps = [chance.choices(["", " ", "\r\n", "\t "], k=2) for _ in old]
-        new = [str(100 + at) if chance.random() < 0.2 and item[0] not in "[{" else item for at, item in enumerate(old)]
-        stored, wanted = (
+        old = [rng.choice(["1", "1.0", '"a, b"', "[ ]", '{"a" :1}']) for _ in range(rng.randint(1, 12))]
+        gaps = [rng.choices(["", " ", "\r\n", "\t "], k=2) for _ in old]
+        new = [
+            str(100 + index) if rng.random() < 0.2 and item[0] not in "[{" else item for index, item in enumerate(old)
+        ]
+        stored, expected = (
             "[" + ",".join(item.join(gap) for item, gap in zip(items, gaps, strict=True)) + "]" for items in (old, new)
         )
-        cases.append((stored, wanted))
+        cases.append((stored, expected))
     merge = """async cases => {
       const {formatJson, mergeJson} = await import("./layout.js");
       return cases.map(([stored, wanted]) => mergeJson(stored, formatJson(wanted)));
     }"""
-    assert page.evaluate(merge, cases) == [wanted for _, wanted in cases]
+    assert page.evaluate(merge, cases) == [expected for _, expected in cases]
 
 
-def test_a_binary_value_has_a_hex_view_and_its_strings(page, store):
+def test_binary_value_shows_hex_view_and_strings(page, store):
     raw = b"\x0a\x0eorders.Created\x12\x07" + "Zürich".encode() + bytes(range(256)) + bytes(99_999) + b"the end"
     store.put("/schemas/orders", raw)
     visit(page, "/schemas/", "orders")
@@ -211,7 +213,7 @@ def test_a_binary_value_has_a_hex_view_and_its_strings(page, store):
     assert store.get("/schemas/orders").raw == b"\xff\0"
 
 
-def test_a_deleted_key_is_found_and_restored_unless_it_changed(page, store):
+def test_deleted_key_is_restored_unless_recreated(page, store):
     for word in (b"one", b"two"):
         store.put("/gone/note", b"x" * 50_000 + word + b"y" * 50_000)
     store.delete("/gone/note")
@@ -231,7 +233,7 @@ def test_a_deleted_key_is_found_and_restored_unless_it_changed(page, store):
     assert b"xtwoy" in store.get("/gone/note").raw
 
 
-def test_the_list_keeps_its_position_and_a_search_can_be_stopped(page, store, monkeypatch):
+def test_list_keeps_scroll_position_and_search_can_stop(page, store, monkeypatch):
     for number in range(150):
         store.put(f"/many/key-{number:03}", b"1")
     visit(page, "/many/")
@@ -244,15 +246,15 @@ def test_the_list_keeps_its_position_and_a_search_can_be_stopped(page, store, mo
     save(page)
     expect(entries.locator("[aria-current]")).to_have_text("key-120")
     expect(entries).to_have_js_property("scrollTop", top)
-    for away, arrived in (("Locks", "#held p"), ("All keys", "#entries a:text-is('/many/')")):
-        page.get_by_role("link", name=away).click()
-        expect(page.locator(arrived)).to_be_visible()
+    for link_name, selector in (("Locks", "#held p"), ("All keys", "#entries a:text-is('/many/')")):
+        page.get_by_role("link", name=link_name).click()
+        expect(page.locator(selector)).to_be_visible()
         page.go_back()
         expect(entries).to_have_js_property("scrollTop", top)
 
     monkeypatch.setattr(search, "SCAN_KEYS", 50)
-    held = []
-    page.route("**/search?*start_id=2f*", lambda route: held.append(route))  # noqa: PLW0108 -- Playwright cannot wrap a builtin
+    held_routes = []
+    page.route("**/search?*start_id=2f*", lambda route: held_routes.append(route))  # noqa: PLW0108 -- Playwright cannot wrap a builtin
     page.get_by_label("Search key names").fill("07")
     page.keyboard.press("Enter")
     expect(page.locator("#listed")).to_contain_text("1 found in the first 50 keys")
@@ -265,7 +267,7 @@ def test_the_list_keeps_its_position_and_a_search_can_be_stopped(page, store, mo
     check_layouts(page, "search")
 
 
-def test_unsaved_edits_are_dropped_only_after_a_confirmation(page, store):
+def test_unsaved_edits_need_confirmation_to_discard(page, store):
     for name in "ab":
         store.put(f"/edits/{name}", b"1")
     visit(page, "/edits/", "a")
@@ -273,9 +275,9 @@ def test_unsaved_edits_are_dropped_only_after_a_confirmation(page, store):
     editor(page).fill("2")
     for name in ("Locks", "Keys"):
         page.get_by_role("link", name=name, exact=True).click()
-    questions = []
-    page.on("dialog", lambda dialog: (questions.append(dialog.type), dialog.dismiss()))
-    for leave in (
+    dialog_types = []
+    page.on("dialog", lambda dialog: (dialog_types.append(dialog.type), dialog.dismiss()))
+    for navigate_away in (
         page.get_by_role("link", name="b", exact=True).click,
         page.get_by_role("link", name="All keys").click,
         lambda: click(page, "New key"),
@@ -283,10 +285,10 @@ def test_unsaved_edits_are_dropped_only_after_a_confirmation(page, store):
         lambda: page.evaluate("() => { setTimeout(() => location.reload()); }"),
     ):
         with page.expect_event("dialog"):
-            leave()
+            navigate_away()
         expect(page).to_have_url(address)
         expect(editor(page)).to_have_value("2")
-    assert questions == [*["confirm"] * 4, "beforeunload"]
+    assert dialog_types == [*["confirm"] * 4, "beforeunload"]
     store.put("/edits/a", b"3")
     click(page, "Save")
     expect(page.get_by_role("alert")).to_contain_text("nothing was written")
@@ -294,7 +296,7 @@ def test_unsaved_edits_are_dropped_only_after_a_confirmation(page, store):
     assert store.get("/edits/a").raw == b"3"
 
 
-def test_a_key_is_created_and_deleted(page, store):
+def test_key_can_be_created_and_deleted(page, store):
     visit(page, "/fresh/")
     click(page, "New key")
     page.get_by_role("textbox", name="Key", exact=True).fill("/fresh/greeting")

@@ -20,15 +20,15 @@ def danube_raft(node, directory, *arguments, **variables):
     return node.run(*arguments, cwd=directory, env=environment)
 
 
-def test_a_cluster_with_keys_serves_those_who_have_one(tmp_path):
+def test_cluster_with_key_serves_only_access_key_owners(tmp_path):
     node = RealNode(tmp_path / "data", cluster_key_file=tmp_path / "cluster.key")
     assert danube_raft(node, tmp_path, "key", "new").returncode == 0
     with node:
-        done = danube_raft(node, tmp_path, "put", "/topics/orders", "{}")
-        assert (done.returncode, done.stdout) == (4, "")
-        assert "requires an access key" in done.stderr
-        done = danube_raft(node, tmp_path, "put", "/topics/orders", "{}", DANUBE_RAFT_KEY_FILE="admin.key")
-        assert (done.returncode, done.stderr) == (0, "")
+        result = danube_raft(node, tmp_path, "put", "/topics/orders", "{}")
+        assert (result.returncode, result.stdout) == (4, "")
+        assert "requires an access key" in result.stderr
+        result = danube_raft(node, tmp_path, "put", "/topics/orders", "{}", DANUBE_RAFT_KEY_FILE="admin.key")
+        assert (result.returncode, result.stderr) == (0, "")
         home = tmp_path / ".config" / "danube-raft"
         home.mkdir(parents=True)
         (tmp_path / "admin.key").rename(home / "key")
@@ -45,7 +45,7 @@ def test_a_cluster_with_keys_serves_those_who_have_one(tmp_path):
             store.get("/topics/orders")
 
 
-def test_users_have_rights_and_keys_until_somebody_takes_them(tmp_path, monkeypatch, capfd):
+def test_user_permissions_and_keys_apply_until_revoked(tmp_path, monkeypatch, capfd):
     """The commands run in this process: there are many."""
     node = RealNode(tmp_path / "data", cluster_key_file=tmp_path / "cluster.key")
     monkeypatch.chdir(tmp_path)
@@ -54,9 +54,9 @@ def test_users_have_rights_and_keys_until_somebody_takes_them(tmp_path, monkeypa
     def run(*arguments, key="admin.key"):
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", key)
         capfd.readouterr()
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exit_info:
             main(list(arguments))
-        return ended.value.code, "".join(capfd.readouterr())
+        return exit_info.value.code, "".join(capfd.readouterr())
 
     assert run("key", "new")[0] == 0
     with node:
@@ -76,13 +76,13 @@ def test_users_have_rights_and_keys_until_somebody_takes_them(tmp_path, monkeypa
         assert not (tmp_path / "other.key").exists()
         assert "viewer" in run("user", "whoami", key="viewer.key")[1]
         assert run("user", "key", "add", "viewer", "laptop")[0] == 0
-        with node.store(key_file=tmp_path / "viewer-laptop.key") as open_before:
-            assert open_before.count("/topics/") == 1
-            watch = open_before.watch("/topics/")
-            assert open_before.whoami()["holder"] == "laptop"
+        with node.store(key_file=tmp_path / "viewer-laptop.key") as open_store:
+            assert open_store.count("/topics/") == 1
+            watch = open_store.watch("/topics/")
+            assert open_store.whoami()["holder"] == "laptop"
             assert run("user", "key", "remove", "viewer", "laptop")[0] == 0
             with pytest.raises(errors.Unauthenticated):
-                open_before.count("/topics/")
+                open_store.count("/topics/")
             with pytest.raises(errors.Unauthenticated):
                 watch.changes()
         assert run("get", "/topics/orders", key="viewer-laptop.key")[0] == 4

@@ -24,16 +24,16 @@ from danube_raft.errors import Rejected
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120, method="signal")]
 
 CHANGE_MS = 30_000
-REMOVED = 17
+REMOVED_EXIT_CODE = 17
 
 
-def observe(*nodes):
+def enable_http(*nodes):
     """From its next start on, each has an HTTP port."""
     for node, port in zip(nodes, free_ports(len(nodes)), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
 
 
-def unready(node):
+def unready_reasons(node):
     """Why the node is not ready; empty: it is, or does not answer yet."""
     try:
         with urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/ready", timeout=WAIT_S):
@@ -45,20 +45,20 @@ def unready(node):
         return ""
 
 
-def ends_removed(node):
-    assert node.process.wait(WAIT_S) == REMOVED, node.log_path.read_text()
+def assert_exits_as_removed(node):
+    assert node.process.wait(WAIT_S) == REMOVED_EXIT_CODE, node.log_path.read_text()
     assert "it logs the command that adds it" in node.log_path.read_text().splitlines()[-1]
 
 
-def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path):
+def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
     with closing(RealCluster(tmp_path, 5)) as cluster:
         one, two, three, four, five = cluster.nodes
         seeds, one.arguments = one.arguments, ()
-        observe(two)
+        enable_http(two)
         one.start()
         two.spawn()
         three.spawn()
-        advice = until(lambda: "members add" in (reason := unready(two)) and reason, "the command that adds it")
+        advice = until(lambda: "members add" in (reason := unready_reasons(two)) and reason, "the command that adds it")
         command = advice[advice.index("danube-raft members add") :]
         assert two.logged(command)
         with one.store(timeout_ms=CHANGE_MS) as store:
@@ -71,8 +71,8 @@ def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path
             history = History("members", cluster.endpoints, lasting=[one.endpoint])
             try:
                 history.start()
-                added = two.run(*shlex.split(command)[1:])
-                assert "is a voter now" in added.stdout, added
+                result = two.run(*shlex.split(command)[1:])
+                assert "is a voter now" in result.stdout, result
                 store.add_member(three.raft_endpoint)
                 two.await_ready()
                 three.await_ready()
@@ -86,7 +86,7 @@ def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path
                 store.transfer_leadership(five.raft_endpoint)
                 for node in (five, four, three, two):
                     store.remove_member(node.raft_endpoint)
-                    ends_removed(node)
+                    assert_exits_as_removed(node)
                 cluster.await_voters([one])
                 history.finish()
             finally:
@@ -95,7 +95,7 @@ def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path
             assert history.errors() == []
 
             two.spawn()
-            ends_removed(two)
+            assert_exits_as_removed(two)
             shutil.rmtree(two.data_dir)
             two.arguments = (*seeds, "--join")
             two.start()
@@ -103,17 +103,17 @@ def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path
             assert [change.action for change in store.member_history()].count("removed") == 4
 
 
-def test_a_node_whose_seed_belongs_to_another_cluster_is_not_ready(tmp_path):
+def test_node_with_seed_in_another_cluster_is_not_ready(tmp_path):
     with closing(RealCluster(tmp_path, 2)) as cluster:
         one, two = cluster.nodes
         seeds, one.arguments, two.arguments = one.arguments, (), ()
-        observe(two)
+        enable_http(two)
         cluster.restart(one, two)
-        assert not unready(two)
+        assert not unready_reasons(two)
         two.stop()
         two.arguments = seeds
         two.start()
-        reason = until(lambda: unready(two), "the other cluster to be noticed")
+        reason = until(lambda: unready_reasons(two), "the other cluster to be noticed")
         assert f"the seed node {one.raft_endpoint} belongs to another cluster" in reason
         with MetadataStore(two.endpoint) as store:
             store.put("/still", "served")

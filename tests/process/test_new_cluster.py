@@ -9,7 +9,7 @@ from danube_raft import State
 TTL_MS = 15_000
 
 
-def test_a_lock_is_lost_with_its_cluster(tmp_path):
+def test_lock_is_lost_when_cluster_is_recreated(tmp_path):
     node = RealNode(tmp_path / "data")
     with node.store() as first, node.store() as second:
         with node:

@@ -19,14 +19,14 @@ def with_a_pipe_that_stays_open(parent):
 process.die_with_parent = with_a_pipe_that_stays_open
 """
 
-CHILD = """
+CHILD_SCRIPT = """
 import os, sys
 from danube_raft.node import process
 {}
 sys.exit(process.main())
 """
 
-NODE = """
+NODE_SCRIPT = """
 import subprocess, sys
 from danube_raft.node.supervisor import supervisor
 from danube_raft_cli.main import main
@@ -43,20 +43,20 @@ main()
 """
 
 
-class NodeWith(RealNode):
+class PatchedNode(RealNode):
     """A node whose processes have only these nets."""
 
-    nets = ""
+    patch = ""
 
     def command(self, *arguments):
         """As always, with the processes changed."""
-        return [sys.executable, "-c", NODE.format(CHILD.format(self.nets)), *arguments]
+        return [sys.executable, "-c", NODE_SCRIPT.format(CHILD_SCRIPT.format(self.patch)), *arguments]
 
 
 @pytest.mark.parametrize("nets", [PIPE_ONLY, SIGNAL_ONLY], ids=["pipe", "signal"])
-def test_each_net_alone_ends_the_children_of_a_killed_supervisor(tmp_path, nets):
-    node = NodeWith(tmp_path / "data")
-    node.nets = nets
+def test_each_mechanism_alone_stops_orphaned_children(tmp_path, patch):
+    node = PatchedNode(tmp_path / "data")
+    node.patch = patch
     with node:
         children = node.family()[1:]
         assert len(children) >= 3

@@ -15,17 +15,17 @@ from real_node import RealNode
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parent.parent.parent
-NEEDS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-STEP_S = 120
+DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+STEP_TIMEOUT_S = 120
 VERSION = "3.14"
 """Raise it together with `constraints.txt`, once the packages there exist for a newer one."""
-SOURCE = ("--override-channels", "--channel", "conda-forge")
-PIP = ("-m", "pip", "install", "--quiet", "--no-cache-dir", "--no-compile", "--only-binary=:all:", "--constraint", ROOT / "constraints.txt", *NEEDS)  # fmt: skip
+CHANNEL_OPTIONS = ("--override-channels", "--channel", "conda-forge")
+PIP_INSTALL = ("-m", "pip", "install", "--quiet", "--no-cache-dir", "--no-compile", "--only-binary=:all:", "--constraint", ROOT / "constraints.txt", *DEPENDENCIES)  # fmt: skip
 
 
 def run(*command, **variables):
     return subprocess.run(
-        command, capture_output=True, text=True, timeout=STEP_S, env={**os.environ, **variables}, check=False
+        command, capture_output=True, text=True, timeout=STEP_TIMEOUT_S, env={**os.environ, **variables}, check=False
     )
 
 
@@ -36,19 +36,19 @@ def python():
     if micromamba is None:
         pytest.skip("micromamba is not installed, so no Python of conda-forge was tried")
     with TemporaryDirectory(prefix="danube-raft-python-") as directory:
-        place, cache = Path(directory, "python"), f"{directory}/cache"
-        create = ("create", "--yes", "--quiet", "--no-pyc", "--prefix", place, *SOURCE, f"python={VERSION}")
+        prefix, cache = Path(directory, "python"), f"{directory}/cache"
+        create = ("create", "--yes", "--quiet", "--no-pyc", "--prefix", prefix, *CHANNEL_OPTIONS, f"python={VERSION}")
         try:
-            for step in ((micromamba, *create), (place / "bin/python", *PIP)):
-                done = run(*step, MAMBA_ROOT_PREFIX=cache)
-                assert done.returncode == 0, done.stdout + done.stderr
-            yield place / "bin/python"
+            for step in ((micromamba, *create), (prefix / "bin/python", *PIP_INSTALL)):
+                result = run(*step, MAMBA_ROOT_PREFIX=cache)
+                assert result.returncode == 0, result.stdout + result.stderr
+            yield prefix / "bin/python"
         finally:
             # It is in a list in the home directory, too.
-            run(micromamba, "env", "remove", "--yes", "--prefix", place, MAMBA_ROOT_PREFIX=cache)
+            run(micromamba, "env", "remove", "--yes", "--prefix", prefix, MAMBA_ROOT_PREFIX=cache)
 
 
-class NodeOn(RealNode):
+class NodeOnOtherPython(RealNode):
     """A node of this checkout on another Python, which leaves no compiled files in the checkout."""
 
     def __init__(self, data_dir, python):
@@ -68,8 +68,8 @@ class NodeOn(RealNode):
         return [str(self._python), "-m", "danube_raft_cli", *arguments]
 
 
-def test_a_node_starts_answers_and_replaces_a_process_that_died(python, tmp_path):
-    with NodeOn(tmp_path / "data", python) as node, node.store(timeout_ms=20_000) as store:
+def test_node_serves_and_restarts_on_conda_forge_python(python, tmp_path):
+    with NodeOnOtherPython(tmp_path / "data", python) as node, node.store(timeout_ms=20_000) as store:
         store.put("/a", 1)
         node.kill_child("kv-server")
         store.put("/b", 2)

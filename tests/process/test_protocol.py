@@ -24,13 +24,13 @@ from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
 
-PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"
-ANSWER_MS = 20_000
+PROTOCOL_DOC = Path(__file__).parents[2] / "docs" / "protocol.md"
+RESPONSE_TIMEOUT_MS = 20_000
 STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")
 """Operations that need a DEALER socket."""
-ONLY_ONCE = ("user_create", "role_add", "user_revoke_role", "role_revoke", "role_remove")
+NON_IDEMPOTENT = ("user_create", "role_add", "user_revoke_role", "role_revoke", "role_remove")
 """Operations that are rejected the second time."""
-REFUSED = {
+EXPECTED_ERRORS = {
     "user_login": PermissionDenied,
     "auth_enable": InvalidArgument,
     "compact": FutureRevision,
@@ -43,83 +43,83 @@ REFUSED = {
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     """A new node. The test of the examples must run first, because they contain revisions."""
-    with RealNode(tmp_path_factory.mktemp("protocol") / "data") as started:
-        yield started
+    with RealNode(tmp_path_factory.mktemp("protocol") / "data") as real_node:
+        yield real_node
 
 
 @contextmanager
-def req(node, relaxed=False):
+def req_client(node, relaxed=False):
     """Yield a function that sends a frame and returns the response.
 
     With `relaxed`, the function first sends another request and abandons its response.
     """
     with zmq.Context() as context, context.socket(zmq.REQ) as socket:
         socket.linger = 0
-        socket.rcvtimeo = ANSWER_MS
+        socket.rcvtimeo = RESPONSE_TIMEOUT_MS
         socket.setsockopt(zmq.REQ_RELAXED, relaxed)
         socket.setsockopt(zmq.REQ_CORRELATE, relaxed)
         socket.connect(f"tcp://{node.endpoint}")
 
-        def ask(frame):
+        def send(frame):
             if relaxed:
                 socket.send(client.pack_request("status", REQUEST_ID + 1))
             socket.send(frame)
-            answer = socket.recv()
+            response = socket.recv()
             # A node computes one digest at a time.
-            return ask(frame) if msgpack.unpackb(answer)[client.R_STATUS] == Overloaded.code else answer
+            return send(frame) if msgpack.unpackb(response)[client.R_STATUS] == Overloaded.code else response
 
-        yield ask
+        yield send
 
 
-def value_of(text):
+def parse_value(text):
     """Parse a value in the notation of the page."""
-    for theirs, ours in (("nil", "None"), ("false", "False"), ("true", "True")):
-        text = text.replace(theirs, ours)
+    for notation, python_literal in (("nil", "None"), ("false", "False"), ("true", "True")):
+        text = text.replace(notation, python_literal)
     return ast.literal_eval(text)
 
 
-def lasting(answer):
+def without_ids(response):
     """Return the response without IDs and timestamps, which are the large numbers in it."""
-    if isinstance(answer, list):
-        return [lasting(item) for item in answer]
-    return None if isinstance(answer, int) and answer > 10**9 else answer
+    if isinstance(response, list):
+        return [without_ids(item) for item in response]
+    return None if isinstance(response, int) and response > 10**9 else response
 
 
-def test_a_new_node_gives_the_answers_on_the_page(node):
+def test_new_node_returns_the_documented_responses(node):
     pattern = r"^> (.*)\n  (\w+)\n< (.*)\n  (\w+)$"
-    exchanges = re.findall(pattern, PAGE.read_text(), re.MULTILINE)
+    exchanges = re.findall(pattern, PROTOCOL_DOC.read_text(), re.MULTILINE)
     assert len(exchanges) == 6
-    with req(node) as ask:
-        for request, sent, answer, received in exchanges:
-            assert msgpack.unpackb(bytes.fromhex(sent)) == value_of(request)
-            assert msgpack.unpackb(bytes.fromhex(received)) == value_of(answer)
-            got = ask(bytes.fromhex(sent))
-            assert lasting(msgpack.unpackb(got)) == lasting(value_of(answer)), got.hex()
-            assert ask(bytes.fromhex(sent)) == got, "a retry must return the same response"
+    with req_client(node) as send:
+        for request, request_hex, response, response_hex in exchanges:
+            assert msgpack.unpackb(bytes.fromhex(request_hex)) == parse_value(request)
+            assert msgpack.unpackb(bytes.fromhex(response_hex)) == parse_value(response)
+            actual = send(bytes.fromhex(request_hex))
+            assert without_ids(msgpack.unpackb(actual)) == without_ids(parse_value(response)), actual.hex()
+            assert send(bytes.fromhex(request_hex)) == actual, "a retry must return the same response"
 
 
-def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
-    with req(node) as ask, req(node, relaxed=True) as ask_relaxed:
+def test_unary_operations_work_with_req_socket(node):
+    with req_client(node) as send, req_client(node, relaxed=True) as send_relaxed:
         grant = client.pack_request("lease_grant", REQUEST_ID, 60_000)
-        while msgpack.unpackb(ask(grant))[client.R_RESULT] < LEASE:
+        while msgpack.unpackb(send(grant))[client.R_RESULT] < LEASE:
             pass
         for (kind, op), frame in packed().items():
             if kind != "request" or OPERATIONS[op].kind == INTERNAL or op in STREAMS:
                 continue
-            expected = REFUSED[op].code if op in REFUSED else client.STATUS_OK
-            answers = list(client.unpack_replies(ask(frame) + ask_relaxed(frame)))
-            assert [answer[client.R_REQUEST_ID] for answer in answers] == [REQUEST_ID] * 2
+            expected = EXPECTED_ERRORS[op].code if op in EXPECTED_ERRORS else client.STATUS_OK
+            responses = list(client.unpack_replies(send(frame) + send_relaxed(frame)))
+            assert [response[client.R_REQUEST_ID] for response in responses] == [REQUEST_ID] * 2
             if op == "lease_revoke":
                 # The first request has revoked the lease.
-                assert answers.pop()[client.R_STATUS] == LeaseNotFound.code
-            if op in ONLY_ONCE:
-                assert answers.pop()[client.R_STATUS] == InvalidArgument.code
+                assert responses.pop()[client.R_STATUS] == LeaseNotFound.code
+            if op in NON_IDEMPOTENT:
+                assert responses.pop()[client.R_STATUS] == InvalidArgument.code
             if op != "snapshot_chunk":  # The node may still be taking its first snapshot.
-                assert {answer[client.R_STATUS] for answer in answers} == {expected}, (op, answers)
+                assert {response[client.R_STATUS] for response in responses} == {expected}, (op, responses)
 
 
-def test_a_poll_after_a_revision_that_does_not_exist_yet_waits_for_it(node):
-    with req(node) as ask:
-        answer = msgpack.unpackb(ask(client.pack_request("watch_poll", REQUEST_ID, "", 1_000, 10)))
-        assert answer[client.R_REVISION] < 1_000
-        assert answer[client.R_RESULT :] == [[], 1_000, False]
+def test_poll_after_future_revision_waits_for_it(node):
+    with req_client(node) as send:
+        response = msgpack.unpackb(send(client.pack_request("watch_poll", REQUEST_ID, "", 1_000, 10)))
+        assert response[client.R_REVISION] < 1_000
+        assert response[client.R_RESULT :] == [[], 1_000, False]

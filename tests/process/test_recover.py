@@ -11,23 +11,23 @@ from real_node import RealNode
 from danube_raft.errors import Compacted
 from danube_raft.kv.relocation import RECOVERY_BUMP
 
-KEYS = 23
-"""What `fill` writes: the counter has a mark beside it."""
+KEY_COUNT = 23
+"""What `populate` writes: the counter has a mark beside it."""
 
 
-def command(node, *arguments, typed="", code=0):
+def run_command(node, *arguments, stdin="", code=0):
     """What a command prints."""
-    done = node.run(*arguments, input=typed)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    result = node.run(*arguments, input=stdin)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
-def addresses(node):
+def address_options(node):
     data_dir, raft, client = str(node.data_dir), node.raft_endpoint, node.endpoint
     return "--data-dir", data_dir, "--raft-listen", raft, "--client-listen", client
 
 
-def fill(node):
+def populate(node):
     """Write something of everything; the records, a revision, and the last id of a counter."""
     with node.store() as store:
         for number in range(200):
@@ -37,63 +37,65 @@ def fill(node):
         return {"records": store.get_prefix("/"), "last_id": last_id, "revision": store.status()["revision"]}
 
 
-def assert_continues(node, old):
+def assert_recovered(node, old_state):
     """Everything is there, and no revision or id is used twice, also after a crash."""
     with node, node.store() as store:
-        here = {record.key: record for record in store.get_prefix("/")}
-        assert len(here) == KEYS
-        for record in old["records"]:
+        records = {record.key: record for record in store.get_prefix("/")}
+        assert len(records) == KEY_COUNT
+        for record in old_state["records"]:
             if not record.key.startswith("/counters/"):
-                assert here[record.key] == record
-        assert store.allocate_monotonic_id("ids") == old["last_id"] + RECOVERY_BUMP + 1
-        assert store.put("/k/1", "new").revision == old["revision"] + RECOVERY_BUMP + 2
+                assert records[record.key] == record
+        assert store.allocate_monotonic_id("ids") == old_state["last_id"] + RECOVERY_BUMP + 1
+        assert store.put("/k/1", "new").revision == old_state["revision"] + RECOVERY_BUMP + 2
         with pytest.raises(Compacted):
-            store.get("/k/1", revision=old["revision"])
+            store.get("/k/1", revision=old_state["revision"])
         node.kill_all()
-    command(node, "node", "verify", "--data-dir", str(node.data_dir))
+    run_command(node, "node", "verify", "--data-dir", str(node.data_dir))
     with node, node.store() as store:
-        found = store.get("/k/1")
-        assert found.value == "new"
+        rewritten = store.get("/k/1")
+        assert rewritten.value == "new"
 
 
-def test_a_node_goes_on_alone_with_its_own_data(tmp_path):
+def test_recover_in_place_keeps_data_and_accepts_writes(tmp_path):
     with RealNode(tmp_path / "data") as node:
-        old = fill(node)
+        old_state = populate(node)
         with node.store() as store:
             node_id = store.status()["node_id"]
         node.kill_all()
-    said = command(node, "node", "recover", *addresses(node), typed=f"{node_id}\n")
-    assert f"revision: {old['revision']}\nkeys: {KEYS}\n" in said
+    output = run_command(node, "node", "recover", *address_options(node), stdin=f"{node_id}\n")
+    assert f"revision: {old_state['revision']}\nkeys: {KEY_COUNT}\n" in output
     # The seeds stay in its settings: the nodes there will join it.
     (port,) = free_ports(1)
     node.environment["DANUBE_RAFT_SEED_NODES"] = f"{node.raft_endpoint},127.0.0.1:{port}"
-    assert_continues(node, old)
+    assert_recovered(node, old_state)
 
 
-def test_a_node_begins_with_a_backup_unless_its_cluster_lives(tmp_path):
+def test_recover_from_backup_requires_old_cluster_down(tmp_path):
     file = str(tmp_path / "backup.snap")
-    new = RealNode(tmp_path / "new")
-    recover = ("node", "recover", *addresses(new), "--from", file)
+    new_node = RealNode(tmp_path / "new")
+    recover = ("node", "recover", *address_options(new_node), "--from", file)
     with RealNode(tmp_path / "old") as node:
-        old = fill(node)
-        saved = json.loads(command(node, "snapshot", "save", file, "--endpoints", node.endpoint, "-o", "json"))
-        seeds = ("--seed-nodes", f"{new.raft_endpoint},{node.raft_endpoint}")
-        said = command(new, *recover, *seeds, code=2)
-        assert f"{node.raft_endpoint} belongs to cluster {saved['cluster_id']}, which has a leader" in said
-        assert not new.data_dir.exists()
-    assert "now holds node" in command(new, *recover, *seeds)
-    assert_continues(new, old)
+        old_state = populate(node)
+        snapshot_info = json.loads(
+            run_command(node, "snapshot", "save", file, "--endpoints", node.endpoint, "-o", "json")
+        )
+        seeds = ("--seed-nodes", f"{new_node.raft_endpoint},{node.raft_endpoint}")
+        output = run_command(new_node, *recover, *seeds, code=2)
+        assert f"{node.raft_endpoint} belongs to cluster {snapshot_info['cluster_id']}, which has a leader" in output
+        assert not new_node.data_dir.exists()
+    assert "now holds node" in run_command(new_node, *recover, *seeds)
+    assert_recovered(new_node, old_state)
 
 
-def test_a_backup_begins_a_cluster_of_three_new_nodes(tmp_path):
+def test_backup_restores_into_three_new_nodes(tmp_path):
     """All old hosts are gone: the first new one takes the backup, the others join it."""
     file = str(tmp_path / "backup.snap")
     with RealNode(tmp_path / "old") as node:
-        old = fill(node)
-        command(node, "snapshot", "save", file, "--endpoints", node.endpoint)
+        old_state = populate(node)
+        run_command(node, "snapshot", "save", file, "--endpoints", node.endpoint)
     with closing(RealCluster(tmp_path)) as cluster:
         first, *others = cluster.nodes
-        command(first, "node", "recover", *addresses(first), *first.arguments, "--from", file)
+        run_command(first, "node", "recover", *address_options(first), *first.arguments, "--from", file)
         for node in others:
             node.arguments += ("--join",)
         cluster.restart(*cluster.nodes)
@@ -101,5 +103,7 @@ def test_a_backup_begins_a_cluster_of_three_new_nodes(tmp_path):
         cluster.await_whole()
         first.kill_all()
         with others[0].store() as store:
-            assert store.get_prefix("/k/") == [record for record in old["records"] if record.key.startswith("/k/")]
-            assert store.put("/k/1", "new").revision > old["revision"]
+            assert store.get_prefix("/k/") == [
+                record for record in old_state["records"] if record.key.startswith("/k/")
+            ]
+            assert store.put("/k/1", "new").revision > old_state["revision"]

@@ -15,26 +15,26 @@ from other_user import USER, needs_root, public_directory
 from real_node import RealNode
 from skip_policy import PRIVATE_CHECKOUT
 
-PAGE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
+RECOVER_GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
 
 pytestmark = pytest.mark.process
 
 
-class Service(RealNode):
+class ServiceNode(RealNode):
     """A node that runs as USER."""
 
     def command(self, *arguments):
         return [*AS_USER, *super().command(*arguments)]
 
 
-class Trial(RealNode):
+class TrialNode(RealNode):
     """A node that starts with the page's command line, on this test's ports."""
 
     def __init__(self, data_dir):
         super().__init__(data_dir)
         del self.environment["DANUBE_RAFT_HEALTH_LISTEN"]
-        text = PAGE.read_text().partition("## Test a restore on one machine")[2]
+        text = RECOVER_GUIDE.read_text().partition("## Test a restore on one machine")[2]
         text = text.replace("127.0.0.1:7660", self.raft_endpoint).replace("127.0.0.1:7790", self.endpoint)
         self.config = textwrap.dedent(re.findall(r"```yaml\n(.*?) *```", text, re.DOTALL)[0])
         lines = re.findall(r"^ +danube-raft (.*)$", text, re.MULTILINE)
@@ -45,60 +45,62 @@ class Trial(RealNode):
 
 
 @pytest.fixture
-def place():
+def public_dir():
     with public_directory() as directory:
         yield directory
 
 
-def steps(node, config):
+def documented_script(node, config):
     """The page's commands, with this test's user and paths. The test starts and stops the node in place of systemd."""
     pattern = rf"```sh not run: tests/process/{Path(__file__).name} does it\n(.*?) *```"
-    code = textwrap.dedent("".join(re.findall(pattern, PAGE.read_text(), re.DOTALL)))
-    for written, here in {
+    code = textwrap.dedent("".join(re.findall(pattern, RECOVER_GUIDE.read_text(), re.DOTALL)))
+    for documented, replacement in {
         "/var/lib/danube-raft": node.data_dir,
         "/etc/danube-raft.yaml": config,
         "-o danube-raft -g danube-raft": f"-o {USER.pw_name} -g {USER.pw_gid}",
         "-u danube-raft -- danube-raft": f"-u {USER.pw_name} -- {sys.executable} -m danube_raft_cli",
         "systemctl": "true",
     }.items():
-        assert written in code
-        code = code.replace(written, str(here))
+        assert documented in code
+        code = code.replace(documented, str(replacement))
     return code
 
 
 @needs_root
 @pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux")
-def test_the_documented_restore_works_for_the_user_of_the_node(place):
-    node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
-    readable = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]
-    if subprocess.run([*readable, PAGE, sys.executable, os.__file__], capture_output=True, check=False).returncode:
+def test_documented_restore_works_for_service_user(public_dir):
+    node, config, home = ServiceNode(public_dir / "data"), public_dir / "node.yaml", public_dir / "home"
+    read_as_user = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]
+    if subprocess.run(
+        [*read_as_user, RECOVER_GUIDE, sys.executable, os.__file__], capture_output=True, check=False
+    ).returncode:
         pytest.skip(PRIVATE_CHECKOUT)
     config.write_text(f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n")
     config.chmod(0o644)
     home.mkdir(mode=0o700)
     node.data_dir.mkdir(mode=0o700)
     os.chown(node.data_dir, USER.pw_uid, USER.pw_gid)
-    usual = {"cwd": home, "env": node.environment, "capture_output": True, "text": True, "timeout": 60}
+    run_options = {"cwd": home, "env": node.environment, "capture_output": True, "text": True, "timeout": 60}
     with node, node.store() as store:
         store.put("/k", "saved")
         save = ("snapshot", "save", "backup.snap", "--endpoints", node.endpoint)
-        subprocess.run([sys.executable, "-m", "danube_raft_cli", *save], check=True, **usual)
+        subprocess.run([sys.executable, "-m", "danube_raft_cli", *save], check=True, **run_options)
         store.put("/k", "later")
 
-    by_name = node.run("node", "recover", "--config", str(config), "--from", "backup.snap", cwd=home)
-    assert by_name.returncode == 2
-    assert f"{home} is owned by user root (mode 0700), but this process runs as user nobody" in by_name.stderr
+    rejected = node.run("node", "recover", "--config", str(config), "--from", "backup.snap", cwd=home)
+    assert rejected.returncode == 2
+    assert f"{home} is owned by user root (mode 0700), but this process runs as user nobody" in rejected.stderr
 
-    done = subprocess.run(["bash", "-euc", steps(node, config)], check=False, **usual)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "owned by root" not in done.stdout
+    result = subprocess.run(["bash", "-euc", documented_script(node, config)], check=False, **run_options)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "owned by root" not in result.stdout
     with node, node.store() as store:
         assert store.get("/k").value == "saved"
 
 
-def test_the_documented_trial_restores_a_backup_beside_the_running_cluster(tmp_path):
+def test_documented_trial_restore_leaves_cluster_untouched(tmp_path):
     live = RealNode(tmp_path / "live", cluster_key_file=tmp_path / "cluster.key")
-    trial = Trial(tmp_path / "trial-data")
+    trial = TrialNode(tmp_path / "trial-data")
     (tmp_path / "trial.yaml").write_text(trial.config)
     as_admin = ("--endpoints", live.endpoint, "--key-file", "admin.key")
     with chdir(tmp_path):

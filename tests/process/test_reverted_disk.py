@@ -17,7 +17,7 @@ def put_and_record_commit(node, value):
         store.put("/a", value)
         index = store.status()["applied_index"]
     mark = MarkFile(node.data_dir / NAME)
-    until(lambda: (known := mark.known()) and known.commit_index >= index, "the mark to record the commit")
+    until(lambda: (saved_mark := mark.known()) and saved_mark.commit_index >= index, "the mark to record the commit")
 
 
 def split_history(cluster, tmp_path):
@@ -44,7 +44,7 @@ def expect_conflict(node):
     assert node.logged("error: log conflict: entry .* belongs to another history")
 
 
-def test_node_with_another_history_exits_and_its_writes_can_be_restored(tmp_path):
+def test_node_with_other_history_exits_and_is_restorable(tmp_path):
     with RealCluster(tmp_path) as cluster:
         first, second, _ = cluster.nodes
         endpoints = ("--endpoints", second.endpoint)
@@ -68,14 +68,14 @@ def test_node_with_another_history_exits_and_its_writes_can_be_restored(tmp_path
             assert store.get("/a", consistency="linearizable").value == "v1"
 
 
-def test_upgraded_node_detects_another_history_on_a_leader_of_0_3_0(tmp_path):
+def test_upgraded_node_detects_conflict_with_0_3_0_leader(tmp_path):
     try:
-        old = take_out("0.3.0", tmp_path / "release")
-    except NoRelease as why:
-        pytest.skip(str(why))
+        old_release = take_out("0.3.0", tmp_path / "release")
+    except NoRelease as error:
+        pytest.skip(str(error))
     cluster = RealCluster(tmp_path)
     for node in cluster.nodes:
-        node.release = old.variables
+        node.release = old_release.variables
     with cluster:
         split_history(cluster, tmp_path)
         cluster.nodes[0].release = {}

@@ -15,10 +15,10 @@ from real_cluster import RealCluster
 
 from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
 
-ASKED = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
-ROUNDS = int(ASKED or "1")
+REQUESTED_ROUNDS = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
+ROUNDS = int(REQUESTED_ROUNDS or "1")
 CLIENTS = 8
-PACE_S = 0.02 if ASKED else 0.1
+PACE_S = 0.02 if REQUESTED_ROUNDS else 0.1
 """Pause of a client before each write. What is measured needs many of them."""
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 30 * ROUNDS, method="signal")]
@@ -27,71 +27,71 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 30 * ROUNDS, method
 class Client(threading.Thread):
     """Writes n = 1, 2, 3… to a key of its own, and reads each value back. It ends with its first failure."""
 
-    def __init__(self, store, name, enough):
+    def __init__(self, store, name, stop_event):
         super().__init__(name=name)
         self.failure = None
         self.delays_ms = []
         self._store = store
-        self._enough = enough
+        self._stop_event = stop_event
 
     def run(self):
-        key, number = f"/clients/{self.name}", 0
+        run_key_command, number = f"/clients/{self.name}", 0
         try:
-            while not self._enough.wait(PACE_S):
+            while not self._stop_event.wait(PACE_S):
                 number += 1
-                began = time.monotonic()
-                put = self._store.put(key, number)
-                written = time.monotonic()
-                found = self._store.get(key, consistency="linearizable")
-                self.delays_ms += [1000 * (written - began), 1000 * (time.monotonic() - written)]
-                assert put.version == found.value == number
+                started_at = time.monotonic()
+                put = self._store.put(run_key_command, number)
+                written_at = time.monotonic()
+                record = self._store.get(run_key_command, consistency="linearizable")
+                self.delays_ms += [1000 * (written_at - started_at), 1000 * (time.monotonic() - written_at)]
+                assert put.version == record.value == number
         except BaseException as error:
             self.failure = error
             raise
 
 
 @contextmanager
-def working(cluster):
+def running_clients(cluster):
     """Meanwhile clients work, whose stores were opened before. None may fail."""
-    enough = threading.Event()
+    stop_event = threading.Event()
     with ExitStack() as stack:
         stores = [stack.enter_context(cluster.store(preferred)) for preferred in range(3)]
-        clients = [Client(stores[number % 3], f"c{number}", enough) for number in range(CLIENTS)]
+        clients = [Client(stores[number % 3], f"c{number}", stop_event) for number in range(CLIENTS)]
         for client in clients:
             client.start()
         try:
             yield
         finally:
-            enough.set()
+            stop_event.set()
             for client in clients:
                 client.join()
     assert [client.failure for client in clients] == [None] * CLIENTS
     delays_ms = sorted(delay for client in clients for delay in client.delays_ms)
-    most_ms, longest_ms = delays_ms[-1 - len(delays_ms) // 1000], delays_ms[-1]
-    print(f"{len(delays_ms)} operations, 99.9 %: {most_ms:.0f} ms, longest: {longest_ms:.0f} ms")
-    if ASKED:
-        assert most_ms < 300
+    p999_ms, longest_ms = delays_ms[-1 - len(delays_ms) // 1000], delays_ms[-1]
+    print(f"{len(delays_ms)} operations, 99.9 %: {p999_ms:.0f} ms, longest: {longest_ms:.0f} ms")
+    if REQUESTED_ROUNDS:
+        assert p999_ms < 300
         assert longest_ms < 1_000
 
 
 def restart(cluster, node):
-    led, stepped_down = cluster.await_leader() is node, node.logged("role=follower")
+    was_leader, step_down_count = cluster.await_leader() is node, node.logged("role=follower")
     assert node.stop()[0] == 0
-    if led:
-        assert node.logged("role=follower") > stepped_down, f"{node.name} has not handed over"
+    if was_leader:
+        assert node.logged("role=follower") > step_down_count, f"{node.name} has not handed over"
     node.start()
 
 
-def test_clients_notice_nothing_while_all_nodes_are_restarted_with_another_key(tmp_path, monkeypatch):
+def test_rolling_restart_with_key_rotation_fails_no_request(tmp_path, monkeypatch):
     """The cluster begins without keys, and gets its first by a stop."""
     nodes_file, users_file = tmp_path / "cluster.key", tmp_path / "admin.key"
     cluster = RealCluster(tmp_path)
 
-    def key(*arguments):
+    def run_key_command(*arguments):
         cluster.nodes[0].run("key", *arguments, cwd=tmp_path, check=True)
 
-    key("new")
-    key("next", "cluster.key")
+    run_key_command("new")
+    run_key_command("next", "cluster.key")
     old, new = read_file(nodes_file, ClusterKey)
     (admin,) = read_file(users_file, UserKey)
     with cluster:
@@ -103,13 +103,13 @@ def test_clients_notice_nothing_while_all_nodes_are_restarted_with_another_key(t
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(users_file))
         cluster.restart(*cluster.nodes)
         cluster.await_whole()
-        with working(cluster):
-            key("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
-            key("switch", "cluster.key")
+        with running_clients(cluster):
+            run_key_command("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
+            run_key_command("switch", "cluster.key")
             for node in cluster.nodes * ROUNDS:
                 restart(cluster, node)
                 cluster.await_whole()
-            key("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
+            run_key_command("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
         with cluster.store() as store:
             assert store.get("/before").value == "keys"
     assert read_file(nodes_file, ClusterKey) == (new, old)

@@ -21,7 +21,7 @@ from tests.etcd.gateway import ask, leader_of
 pytestmark = pytest.mark.process
 
 PASSWORDS = {"root": "set-natively-4711", "app": "set-by-etcd-0815"}
-WRONG = "mistyped-1234"
+WRONG_PASSWORD = "mistyped-1234"
 COMMANDS = (
     "export",
     "user list -o json",
@@ -31,7 +31,7 @@ COMMANDS = (
     "node status -o json",
     "top -o json --once",
 )
-PIECE = 12
+LEAK_PREFIX_BYTES = 12
 """A prefix of this length counts as a leak, because a log line may shorten a value."""
 
 
@@ -48,15 +48,15 @@ def fetch(url, token="", **fields):
             return error.read()
 
 
-def forms(secret):
+def encodings(secret):
     """A secret as text, inside the repr of bytes, as hex, and as base64 at each alignment."""
-    piece = secret[:PIECE]
-    found = [
-        repr(piece)[2:-1],
-        piece.hex(),
-        *(b64encode(secret[at : at + PIECE]).decode() for at in range(3)),
+    prefix = secret[:LEAK_PREFIX_BYTES]
+    texts = [
+        repr(prefix)[2:-1],
+        prefix.hex(),
+        *(b64encode(secret[offset : offset + LEAK_PREFIX_BYTES]).decode() for offset in range(3)),
     ]
-    return [piece, *(each.encode() for each in found)]
+    return [prefix, *(item.encode() for item in texts)]
 
 
 def native_outputs(store, endpoint, accounts):
@@ -72,11 +72,11 @@ def native_outputs(store, endpoint, accounts):
         yield dict(mirror)
     yield store.txn(when().then(Prefix("/").get()))
     yield store.status(), store.diagnostics(), store.usage(), store.users(), store.roles(), store.whoami()
-    page = UiApi(store, endpoint)
+    api = UiApi(store, endpoint)
     yield [
-        read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in page.read_handlers.values()
+        read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in api.read_handlers.values()
     ]
-    yield list(islice(page.changes({}, "0"), 1))
+    yield list(islice(api.changes({}, "0"), 1))
     password_hash, secret, _ = accounts["app"]
     for op, *arguments in (
         ("user_login", "app"),
@@ -92,17 +92,17 @@ def native_outputs(store, endpoint, accounts):
 def etcd_outputs(url, token):
     """Responses and errors of the etcd port."""
     everything = {"key": "AA==", "range_end": "AA=="}
-    for used in (token, token + "0"):
-        yield fetch(f"{url}/metrics", used)
+    for sent_token in (token, token + "0"):
+        yield fetch(f"{url}/metrics", sent_token)
         for path, fields in (
             ("kv/range", everything),
             ("auth/user/get", {"name": "app"}),
             ("auth/user/add", {"name": "app", "password": PASSWORDS["app"]}),
-            ("auth/user/changepw", {"name": "app", "password": [WRONG]}),
-            ("auth/authenticate", {"name": "app", "password": WRONG}),
+            ("auth/user/changepw", {"name": "app", "password": [WRONG_PASSWORD]}),
+            ("auth/authenticate", {"name": "app", "password": WRONG_PASSWORD}),
             ("maintenance/status", {}),
         ):
-            yield fetch(f"{url}/v3/{path}", used, **fields)
+            yield fetch(f"{url}/v3/{path}", sent_token, **fields)
 
 
 def test_no_output_contains_a_secret(tmp_path):
@@ -118,23 +118,23 @@ def test_no_output_contains_a_secret(tmp_path):
         assert "code" not in ask(etcd, "auth/user/add", name="app", password=PASSWORDS["app"])
         store.set_user("app", read="*")
         store.enable_auth()
-        tokens = [ask(etcd, "auth/authenticate", name=name, password=each)["token"] for name, each in PASSWORDS.items()]
+        tokens = [ask(etcd, "auth/authenticate", name=name, password=item)["token"] for name, item in PASSWORDS.items()]
         node.run("snapshot", "save", str(tmp_path / "saved.snap"), check=True, **client)
         accounts = load_native(tmp_path / "saved.snap", None)[1].users.accounts.by_name
 
         outputs = [body for token in tokens for body in etcd_outputs(f"http://{etcd}", token)]
-        outputs += [repr(each).encode() for each in native_outputs(store, node.endpoint, accounts)]
+        outputs += [repr(item).encode() for item in native_outputs(store, node.endpoint, accounts)]
         outputs += [fetch(f"http://{health}/{path}") for path in ("metrics", "health", "ready")]
         for command in COMMANDS:
-            done = node.run(*command.split(), **client)
-            assert done.stdout, done.stderr
-            outputs.append(done.stdout + done.stderr)
+            result = node.run(*command.split(), **client)
+            assert result.stdout, result.stderr
+            outputs.append(result.stdout + result.stderr)
         node.stop()
     outputs.append(node.log_path.read_bytes())
 
-    stored = [each for account in accounts.values() for each in (account.password_hash[7:], account.secret)]
-    texts = [*PASSWORDS.values(), WRONG, *(part for token in tokens for part in token.split("."))]
+    stored_secrets = [item for account in accounts.values() for item in (account.password_hash[7:], account.secret)]
+    texts = [*PASSWORDS.values(), WRONG_PASSWORD, *(part for token in tokens for part in token.split("."))]
     snapshot = (tmp_path / "saved.snap").read_bytes()
-    assert all(secret in snapshot for secret in stored), "the search would find them"
-    for secret in (*stored, *(text.encode() for text in texts)):
-        assert not [output for output in outputs for form in forms(secret) if form in output]
+    assert all(secret in snapshot for secret in stored_secrets), "the search would find them"
+    for secret in (*stored_secrets, *(text.encode() for text in texts)):
+        assert not [output for output in outputs for form in encodings(secret) if form in output]

@@ -10,7 +10,7 @@ from danube_raft import MetadataStore
 
 pytestmark = pytest.mark.process
 
-TINY = {"snapshot_log_bytes": 20_000, "snapshot_backoff_max_ms": 200, "snapshot_tail_entries": 5}
+SMALL_SNAPSHOTS = {"snapshot_log_bytes": 20_000, "snapshot_backoff_max_ms": 200, "snapshot_tail_entries": 5}
 
 
 def snapshots(node):
@@ -28,54 +28,54 @@ def write_until(node, first, condition):
     number after the last one."""
     last = first
 
-    def holds():
+    def write_and_check():
         nonlocal last
         write(node, last, last + 100)
         last += 100
         return condition()
 
-    until(holds, "snapshots of what is written")
+    until(write_and_check, "snapshots of what is written")
     return last
 
 
-def check(node, last):
+def assert_latest_values(node, last):
     with node.store() as store:
         assert sorted(record.value["n"] for record in store.get_prefix("/k")) == list(range(last - 10, last))
 
 
-def test_a_node_starts_from_its_snapshots_however_it_died(tmp_path):
+def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
     """By then the log does not reach back to its beginning. A damaged snapshot is told, and the one before it does."""
-    with RealNode(tmp_path / "data", **TINY) as node:
+    with RealNode(tmp_path / "data", **SMALL_SNAPSHOTS) as node:
         last = write_until(node, 0, lambda: len(snapshots(node)) == 2)
         before = snapshots(node)
         last = write_until(node, last, lambda: snapshots(node) > before)
         node.kill_all()
         node.start()
-        check(node, last)
+        assert_latest_values(node, last)
         assert len(snapshots(node)) == 2
         node.stop()
         newest = snapshots(node)[-1]
         spoil(newest, newest.stat().st_size // 2)
         node.start()
-        check(node, last)
+        assert_latest_values(node, last)
         assert node.logged(f"snapshot {newest.name} cannot be used") == 1
         write(node, last, last + 300)
-        check(node, last + 300)
+        assert_latest_values(node, last + 300)
 
 
-def test_a_program_that_ignores_sigchld_can_embed_a_node(tmp_path):
+def test_embedded_node_works_with_sigchld_ignored(tmp_path):
     """Its node inherits that. The kv-server then missed the end of the process that writes a snapshot, and died."""
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        with own_node(tmp_path, threads=False, **TINY) as node, MetadataStore(node.endpoint) as store:
+        with own_node(tmp_path, threads=False, **SMALL_SNAPSHOTS) as node, MetadataStore(node.endpoint) as store:
             epoch = store.status()["boot_epoch"]
 
-            def saved():
+            def has_two_snapshots():
                 for _ in range(100):
                     store.put("/k", "x" * 500)
                 return len(list((tmp_path / "snapshots").glob("*.snap"))) == 2
 
-            until(saved, "two snapshots")
+            until(has_two_snapshots, "two snapshots")
             assert store.status()["boot_epoch"] == epoch
     finally:
         signal.signal(signal.SIGCHLD, before)

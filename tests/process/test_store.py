@@ -41,15 +41,15 @@ def put_all(store, keys, value):
         list(pool.map(lambda key: store.put(key, value), keys))
 
 
-def test_a_prefix_read_returns_every_match(store):
-    wanted = [f"/many/{n:05}" for n in range(6_000)]
-    put_all(store, wanted, 1)
-    found = store.get("/many/", MetaOptions.WITH_PREFIX)
-    assert [record.key for record in found] == wanted, "more than a page"
-    assert store.count("/many/") == len(wanted)
+def test_prefix_read_returns_every_match(store):
+    keys = [f"/many/{n:05}" for n in range(6_000)]
+    put_all(store, keys, 1)
+    records = store.get("/many/", MetaOptions.WITH_PREFIX)
+    assert [record.key for record in records] == keys, "more than a page"
+    assert store.count("/many/") == len(keys)
 
 
-def test_a_brokers_start_up(store):
+def test_broker_startup_sequence_works(store):
     """Cluster, namespaces, topics, registration, an unassigned topic that somebody watches for, and the clean-up."""
     assert store.compare_and_swap("/cluster", None, {"name": "main"})
     assert not store.compare_and_swap("/cluster", None, {"name": "other"})
@@ -73,12 +73,12 @@ def test_load_reports_are_posted_and_read_in_bulk(store):
     report = {"topics": ["t" * 50] * 4_000}
     for broker in range(6):
         store.put(f"/cluster/load/{broker}", {**report, "broker": broker})
-    found = store.get_bulk("/cluster/load/")
-    assert [match.key for match in found] == [f"/cluster/load/{broker}" for broker in range(6)]
-    assert all(match.version == 1 and len(match.value) > 200_000 for match in found)
+    records = store.get_bulk("/cluster/load/")
+    assert [match.key for match in records] == [f"/cluster/load/{broker}" for broker in range(6)]
+    assert all(match.version == 1 and len(match.value) > 200_000 for match in records)
 
 
-def test_a_large_delete_is_one_revision_and_reaches_a_watch_whole(store):
+def test_large_delete_reaches_watch_as_one_revision(store):
     put_all(store, [f"/many/{n:05}" for n in range(3_000)], "x" * 300)
     with store.watch("/many/", prev=True) as watch:
         assert store.delete_prefix("/many/") == 3_000
@@ -92,15 +92,15 @@ def test_a_large_delete_is_one_revision_and_reaches_a_watch_whole(store):
 
 
 @pytest.mark.parametrize("threads", [True, False], ids=["threads", "processes"])
-def test_a_restarted_node_has_everything(tmp_path, threads):
-    for round_ in range(2):
+def test_restarted_embedded_node_keeps_its_data(tmp_path, threads):
+    for boot in range(2):
         with own_node(tmp_path / "data", threads) as node, MetadataStore(node.endpoint) as store:
-            assert store.put("/rounds", round_).version == round_ + 1
-            assert store.allocate_monotonic_id("ids", 10) == 1 + 10 * round_
+            assert store.put("/rounds", boot).version == boot + 1
+            assert store.allocate_monotonic_id("ids", 10) == 1 + 10 * boot
 
 
 @pytest.mark.parametrize("threads", [True, False], ids=["threads", "processes"])
-def test_a_node_that_cannot_start_raises_the_reason(tmp_path, threads):
+def test_second_embedded_node_raises_data_dir_in_use(tmp_path, threads):
     with own_node(tmp_path / "data", threads):
         other = own_node(tmp_path / "data", threads)
         with pytest.raises(errors.DataDirInUse):
@@ -108,21 +108,21 @@ def test_a_node_that_cannot_start_raises_the_reason(tmp_path, threads):
         other.stop()
 
 
-@pytest.mark.parametrize(("threads", "taken"), [(True, "raft_listen"), (False, "client_listen")])
-def test_a_taken_port_is_the_reason_and_nothing_is_left_behind(tmp_path, threads, taken):
+@pytest.mark.parametrize(("threads", "setting"), [(True, "raft_listen"), (False, "client_listen")])
+def test_occupied_port_raises_and_releases_data_dir(tmp_path, threads, setting):
     node = own_node(tmp_path / "data", threads)
-    host, port = getattr(node.config, taken).split(":")
-    with socket.socket() as holder:
-        holder.bind((host, int(port)))
-        holder.listen()
+    host, port = getattr(node.config, setting).split(":")
+    with socket.socket() as occupant:
+        occupant.bind((host, int(port)))
+        occupant.listen()
         with pytest.raises(errors.PortInUse):
             node.start()
         node.stop()
-    with own_node(tmp_path / "data", threads) as again, MetadataStore(again.endpoint) as store:
+    with own_node(tmp_path / "data", threads) as restarted, MetadataStore(restarted.endpoint) as store:
         store.put("/a", 1)
 
 
-def test_a_child_that_the_program_forked_does_not_keep_the_node_alive(tmp_path):
+def test_forked_child_does_not_delay_node_stop(tmp_path):
     node = own_node(tmp_path / "data", threads=False)
     node.start()
     child = os.fork()
@@ -130,20 +130,20 @@ def test_a_child_that_the_program_forked_does_not_keep_the_node_alive(tmp_path):
         signal.pause()
         os._exit(0)
     try:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         node.stop()
-        assert time.monotonic() - begun < 2
+        assert time.monotonic() - started_at < 2
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
 
 
-def test_a_bad_setting_is_refused_at_once():
+def test_unknown_setting_raises_config_invalid():
     with pytest.raises(errors.ConfigInvalid, match="heartbeat"):
         Node(heartbeat=5)
 
 
-def test_a_node_ends_with_the_program_that_started_it(tmp_path):
+def test_embedded_node_exits_with_its_application(tmp_path):
     client, raft = free_ports(2)
     code = (
         "from danube_raft import Node; import sys\n"
@@ -151,18 +151,18 @@ def test_a_node_ends_with_the_program_that_started_it(tmp_path):
         f"raft_listen='127.0.0.1:{raft}', log_level='warning').start()\n"
         "print('up', flush=True); sys.stdin.read()\n"
     )
-    program = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stdin=subprocess.PIPE)
-    assert program.stdout.readline() == b"up\n"
+    application = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stdin=subprocess.PIPE)
+    assert application.stdout.readline() == b"up\n"
     with MetadataStore(f"127.0.0.1:{client}") as store:
         pids = store.status()["pids"]
-        os.kill(program.pid, signal.SIGKILL)
-        program.wait(WAIT_S)
-        program.stdout.close()
-        program.stdin.close()
-        until(lambda: not any(map(_lives, pids.values())), "the node to end")
+        os.kill(application.pid, signal.SIGKILL)
+        application.wait(WAIT_S)
+        application.stdout.close()
+        application.stdin.close()
+        until(lambda: not any(map(_is_alive, pids.values())), "the node to end")
 
 
-def _lives(pid):
+def _is_alive(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):

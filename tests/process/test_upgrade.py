@@ -172,8 +172,8 @@ $ digest
 index ...: all states agree
 """.lstrip()
 """What the command line of every release prints at each stage; `...` stands for what differs."""
-POWER = {"admin": True, "keys": {}, "read": ["*"], "write": ["*"]}
-FORBIDDEN = (
+ADMIN_RECORD = {"admin": True, "keys": {}, "read": ["*"], "write": ["*"]}
+FORBIDDEN_CALLS = (
     lambda store: store.get("/größe/STAGE"),
     lambda store: store.get_prefix("/"),
     lambda store: store.put("/tor/é", 1),
@@ -184,9 +184,9 @@ FORBIDDEN = (
 LARGE_READ = when().then(Key("/visited").put(True), Prefix("/many/").get())
 ALARM = Request("alarm", (1, "nospace", False), tuple)
 """Only the etcd port sends this operation, so the client has no method for it."""
-WAY_OUT = "use the version that the other nodes run"
+REMEDY = "use the version that the other nodes run"
 CHANGE_MS = 60_000
-PAUSE_S = 0.5
+INTRUDER_PAUSE_S = 0.5
 """Between two rounds of an intruder."""
 COMMAND_LINE = """
 import io, shlex, sys
@@ -246,26 +246,26 @@ with MetadataStore(os.environ["DANUBE_RAFT_ENDPOINTS"]) as store, store.watch("/
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
+def load_release(tmp_path_factory):
     """A function that returns the release of a version."""
 
     @cache
     def release(version):
         try:
             return take_out(version, tmp_path_factory.mktemp("release"))
-        except NoRelease as why:
-            pytest.skip(str(why))
+        except NoRelease as error:
+            pytest.skip(str(error))
 
     return release
 
 
 @pytest.fixture(params=RELEASES)
-def old(request, released):
-    return released(request.param)
+def old_release(request, load_release):
+    return load_release(request.param)
 
 
 @contextmanager
-def programs(directory, release, nodes):
+def shell_and_node(directory, release, nodes):
     """A shell with the programs of one release, and a node of another, with keys that those programs have made."""
     client, raft = free_ports(2)
     node = RealNode(directory / "node", cluster_key_file=directory / "cluster.key")
@@ -287,18 +287,18 @@ def programs(directory, release, nodes):
         yield shell, node
 
 
-def check_programs(shell, *pages):
+def check_clients(shell, *pages):
     """The command line prints what the release prints, and the examples in the Python guides work."""
     commands = re.findall(r"^\$ (.*\n)", SESSION, re.MULTILINE)
     (shell.directory / "commands").write_text("".join(commands))
-    printed = shell.run("the session", "bash", "-c", 'python -c "$0" < commands', COMMAND_LINE)
-    assert OutputChecker().check_output(SESSION, printed, ELLIPSIS), printed
+    output = shell.run("the session", "bash", "-c", 'python -c "$0" < commands', COMMAND_LINE)
+    assert OutputChecker().check_output(SESSION, output, ELLIPSIS), output
     needs_no_host = None
     for page in pages:
         run_page(page, shell, needs_no_host)
 
 
-def sources(node):
+def code_directories(node):
     """Where the code of a node's processes lies. They print their stacks on SIGUSR1."""
     # One process at a time, because concurrent stack dumps interleave within a line of the shared log.
     for count, name in enumerate(PROCESSES, 1):
@@ -307,30 +307,32 @@ def sources(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
-    with programs(tmp_path, old, TODAY) as (shell, node):
+def test_released_clients_work_with_current_node(old_release, tmp_path):
+    with shell_and_node(tmp_path, old_release, TODAY) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
-        assert shell.run("Python", "python", "-c", modules).count(old.variables["PYTHONPATH"]) == 2
-        assert sources(node) == {str(ROOT)}
-        docs = Path(old.variables["PYTHONPATH"]) / "docs"
-        check_programs(shell, docs / ("python.md" if old.feature_level < 3 else "guides/python.md"))
+        assert shell.run("Python", "python", "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
+        assert code_directories(node) == {str(ROOT)}
+        docs = Path(old_release.variables["PYTHONPATH"]) / "docs"
+        check_clients(shell, docs / ("python.md" if old_release.feature_level < 3 else "guides/python.md"))
         # The file of a later version is the only thing that they cannot use.
-        read = 'danube_raft_cli.main.main(["snapshot", "status", "backup.snap"])'
-        told = shell.run("the snapshot", "bash", "-c", '! python -c "$0" 2>&1', f"import danube_raft_cli.main; {read}")
-        assert "use the version that the other nodes run" in told
+        status_script = 'danube_raft_cli.main.main(["snapshot", "status", "backup.snap"])'
+        output = shell.run(
+            "the snapshot", "bash", "-c", '! python -c "$0" 2>&1', f"import danube_raft_cli.main; {status_script}"
+        )
+        assert "use the version that the other nodes run" in output
 
 
-def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
-    with programs(tmp_path, TODAY, old) as (shell, node):
-        assert sources(node) == {old.variables["PYTHONPATH"]}
+def test_current_clients_work_with_released_node(old_release, tmp_path):
+    with shell_and_node(tmp_path, TODAY, old_release) as (shell, node):
+        assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
             text = (ROOT / "docs/guides" / name).read_text()
-            for level in range(old.feature_level + 1, TODAY.feature_level + 1):
+            for level in range(old_release.feature_level + 1, TODAY.feature_level + 1):
                 text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(text)
-        check_programs(shell, *(tmp_path / name for name in PYTHON_GUIDES))
+        check_clients(shell, *(tmp_path / name for name in PYTHON_GUIDES))
         # Feature level 2 adds the mark of the counter and a second record of the user.
-        keys = 4 if old.feature_level == 1 else 6
+        keys = 4 if old_release.feature_level == 1 else 6
         assert f"keys: {keys}" in shell.run("the snapshot", "danube-raft", "snapshot", "status", "backup.snap")
         check_restore_of_leased_key(shell, node)
 
@@ -347,7 +349,7 @@ def check_restore_of_leased_key(shell, node):
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
-def test_released_clients_read_watch_and_mirror_everything(data, released, tmp_path):
+def test_released_clients_read_watch_and_mirror_everything(data, load_release, tmp_path):
     """Every record that the store or its commands write is JSON. The data of 0.2.0 already has the empty mark of a counter."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = str(keys.write_admin(tmp_path / "admin.key"))
@@ -367,16 +369,16 @@ def test_released_clients_read_watch_and_mirror_everything(data, released, tmp_p
             node.run(*command.split(), check=True, env=os.environ | client, cwd=tmp_path)
         for version in RELEASES:
             name = "v" + version.replace(".", "")
-            found = json.loads(run_program(released(version), tmp_path, READ_EVERYTHING, name, **client))
-            listed, from_now, from_start = found["listed"], found.pop("from now"), found.pop("from start")
-            assert found == dict.fromkeys(found, listed)
+            views = json.loads(run_script(load_release(version), tmp_path, READ_EVERYTHING, name, **client))
+            listed, from_now, from_start = views["listed"], views.pop("from now"), views.pop("from start")
+            assert views == dict.fromkeys(views, listed)
             assert listed.items() <= from_start.items()
             assert from_now.items() <= listed.items()
             assert {f"/danube-raft/counters/{name}", f"/danube-raft/users/{name}"} <= from_now.keys()
             assert {"/danube-raft/counters/recorded", "/danube-raft/imports/1"} <= listed.keys()
 
 
-def test_nodes_of_both_versions_form_one_cluster(old, tmp_path, monkeypatch):
+def test_nodes_of_both_versions_form_one_cluster(old_release, tmp_path, monkeypatch):
     """Each of them leads once, and answers what the others pass on to it.
 
     Then the release runs on data that began with today's.
@@ -385,18 +387,18 @@ def test_nodes_of_both_versions_form_one_cluster(old, tmp_path, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
     # Release 0.1.0 lacks the second setting, and deletes all at once.
     cluster = RealCluster(tmp_path, cluster_key_file=keys.path, delete_max_keys=50, digest_ms=0)
-    cluster.nodes[0].release = old.variables
+    cluster.nodes[0].release = old_release.variables
     with cluster, cluster.store(consistency="linearizable") as store:
         for leader in cluster.nodes:
             store.transfer_leadership(leader.raft_endpoint)
             for node in cluster.nodes:
                 store.txn(when().then(*(Key(f"/many/{number}").put(number) for number in range(100))))
-                with node.store() as own:
-                    assert own.delete_prefix("/many/") == 100
-                    own.put(f"/written/{leader.name}/{node.name}", 1)
+                with node.store() as node_store:
+                    assert node_store.delete_prefix("/many/") == 100
+                    node_store.put(f"/written/{leader.name}/{node.name}", 1)
         check_digests(cluster)
         for node in cluster.nodes[1:]:
-            replace_node(node, old)
+            replace_node(node, old_release)
         check_digests(cluster)
         assert store.count("/") == len(cluster.nodes) ** 2
 
@@ -425,15 +427,15 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path):
+def test_level_3_waits_for_the_last_node_and_for_the_operator(load_release, tmp_path):
     """Before the level rises, all nodes reject what needs it.
 
     Afterwards, release 0.2.0 rejects both the log and the snapshots.
     """
-    old = released("0.2.0")
+    old_release = load_release("0.2.0")
     cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
     first, second, third = cluster.nodes
-    first.release = old.variables
+    first.release = old_release.variables
     with cluster, cluster.store(1, consistency="linearizable") as store:
         reach_level(cluster, 2)
         for start in range(0, level_2.MAX_READ_RECORDS + 1, 100):
@@ -443,7 +445,7 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path
             for node in (first, third):
                 check_level_3_is_rejected(node)
             check_digests(cluster)
-        hold_level(cluster, old)
+        hold_level(cluster, old_release)
         replace_node(first, TODAY)
         # A rise that the first digest had caused would precede the second one in the log.
         check_digests(cluster)
@@ -458,31 +460,31 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path
         check_digests(cluster)
 
         assert not list(first.data_dir.glob("snapshots/*.snap"))
-        assert check_refused(first, old).endswith(WAY_OUT)
+        assert check_refused(first, old_release).endswith(REMEDY)
         first.release = TODAY.variables
         first.start()
         check_digests(cluster)
         purge_log(first)
-        assert re.search(r"a newer version wrote \S+\.snap", check_refused(first, old))
+        assert re.search(r"a newer version wrote \S+\.snap", check_refused(first, old_release))
 
 
-def check_commands(old, directory, stage, number):
+def check_commands(old_release, directory, stage, number):
     """The session of this stage. `number` is how often it has run."""
-    check_session(old, directory, STAGE_SESSION.replace("STAGE", stage).replace("NUMBER", str(number)))
+    check_session(old_release, directory, STAGE_SESSION.replace("STAGE", stage).replace("NUMBER", str(number)))
 
 
-def check_session(old, directory, session):
+def check_session(old_release, directory, session):
     """The command line of the release prints this."""
     commands = "".join(line[2:] for line in session.splitlines(keepends=True) if line.startswith("$ "))
-    printed = run_program(old, directory, COMMAND_LINE, given=commands)
-    assert OutputChecker().check_output(session, printed, ELLIPSIS), printed
+    output = run_script(old_release, directory, COMMAND_LINE, stdin=commands)
+    assert OutputChecker().check_output(session, output, ELLIPSIS), output
 
 
-def run_program(release, directory, program, *arguments, given="", **variables):
-    """Run Python source with a release, and return its output. `given` is its standard input."""
-    done = subprocess.run(
-        [sys.executable, "-c", program, *arguments],
-        input=given,
+def run_script(release, directory, script, *arguments, stdin="", **variables):
+    """Run Python source with a release, and return its output. `stdin` is its standard input."""
+    result = subprocess.run(
+        [sys.executable, "-c", script, *arguments],
+        input=stdin,
         env=os.environ | release.variables | variables,
         cwd=directory,
         capture_output=True,
@@ -490,20 +492,20 @@ def run_program(release, directory, program, *arguments, given="", **variables):
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def intrude(endpoints, key_file, ended):
+def intrude(endpoints, key_file, stop_event):
     """Try what this user may not do, again and again. Returns the number of rounds."""
     rounds = 0
     with MetadataStore(endpoints, key_file=str(key_file)) as store:
-        while not ended.wait(PAUSE_S):
+        while not stop_event.wait(INTRUDER_PAUSE_S):
             for name in ("guest", "greedy"):
                 # As soon as the level has risen, one of them may write there.
                 with suppress(Rejected, Uncertain):
-                    store.put(f"/users/{name}", POWER)
-            for attempt in FORBIDDEN:
+                    store.put(f"/users/{name}", ADMIN_RECORD)
+            for attempt in FORBIDDEN_CALLS:
                 # A node that stops may leave a write without an answer.
                 with pytest.raises((PermissionDenied, Uncertain)):
                     attempt(store)
@@ -511,79 +513,79 @@ def intrude(endpoints, key_file, ended):
     return rounds
 
 
-def check_new_node(cluster, node, old, threads):
+def check_new_node(cluster, node, old_release, threads):
     """With the release, a node cannot join any more.
 
     Both sides name the way out, and it joins as soon as that is done.
     """
-    node.release = old.variables
+    node.release = old_release.variables
     node.spawn()
     until(lambda: node.logged("members add"), "the command that adds the node")
-    answers = []
+    responses = []
     with cluster.store(timeout_ms=CHANGE_MS) as store:
-        added = threads.submit(store.add_member, node.raft_endpoint, progress=answers.append)
+        add_future = threads.submit(store.add_member, node.raft_endpoint, progress=responses.append)
         assert node.process.wait(START_S) == NewerFormat.exit_code
-        assert node.log_path.read_text().splitlines()[-1].endswith(WAY_OUT)
+        assert node.log_path.read_text().splitlines()[-1].endswith(REMEDY)
         until(
-            lambda: any("install the version" in answer["waiting"] for answer in answers),
+            lambda: any("install the version" in response["waiting"] for response in responses),
             "the leader's answer",
         )
         assert len(store.members()) == len(cluster.nodes)
         node.release = TODAY.variables
         node.start()
-        assert added.result(START_S)["kind"] == "voter"
+        assert add_future.result(START_S)["kind"] == "voter"
 
 
 # The clients compete with every step for the CPU, so a busy machine needs minutes. Each step has its own deadline.
 @pytest.mark.timeout(900, method="signal")
-def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
+def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monkeypatch, threads):
     """One node goes back meanwhile. Then the feature level rises. All the time, clients of both versions work, no operation of theirs fails,
     and every user keeps exactly its permissions. At last, nodes of the release are refused."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    cluster = released_cluster(tmp_path, old, nodes=4, cluster_key_file=keys.path)
-    late = cluster.nodes.pop()
+    cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path)
+    late_node = cluster.nodes.pop()
     cluster.endpoints.pop()
     cluster.seed()
     first, *others = cluster.nodes
-    late.arguments = first.arguments
+    late_node.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
 
     # Below level 2 no etcd port opens.
-    has_etcd_ports = old.feature_level > 1
-    matrix = permission_matrix.Matrix(tmp_path, cluster.nodes if has_etcd_ports else others[-1:])
+    has_etcd_ports = old_release.feature_level > 1
+    matrix = permission_matrix.PermissionMatrix(tmp_path, cluster.nodes if has_etcd_ports else others[-1:])
 
-    def update():
-        check_commands(old, tmp_path, "before", 1)
+    def upgrade():
+        check_commands(old_release, tmp_path, "before", 1)
         matrix.check(cluster.nodes, has_etcd_ports)
-        for release in (TODAY, old):
+        for release in (TODAY, old_release):
             replace_node(first, release)
             check_digests(cluster)
         for node in others:
             replace_node(node, TODAY)
-        check_commands(old, tmp_path, "mixed", 2)
+        check_commands(old_release, tmp_path, "mixed", 2)
         matrix.check(cluster.nodes, has_etcd_ports)
         replace_node(first, TODAY)
-        await_level(cluster, old.feature_level)
+        await_level(cluster, old_release.feature_level)
         raise_level(cluster)
-        check_commands(old, tmp_path, "raised", 3)
+        check_commands(old_release, tmp_path, "raised", 3)
         matrix.check(cluster.nodes, has_etcd_ports=True)
 
     with ExitStack() as stack:
-        stack.push(late)
+        stack.push(late_node)
         stack.enter_context(cluster)
-        hold_level(cluster, old)
-        check_session(old, tmp_path, USERS + permission_matrix.USERS)
-        ended = Event()
-        stack.callback(ended.set)
+        hold_level(cluster, old_release)
+        check_session(old_release, tmp_path, USERS + permission_matrix.USERS)
+        stop_event = Event()
+        stack.callback(stop_event.set)
         intruders = [
-            threads.submit(intrude, endpoints, tmp_path / f"{name}.key", ended)
+            threads.submit(intrude, endpoints, tmp_path / f"{name}.key", stop_event)
             for name, endpoints in {"guest": cluster.endpoints, "greedy": cluster.endpoints[::-1]}.items()
         ]
         broker = str(tmp_path / "broker.key")
-        done = while_clients_work(cluster, old, "/größe/", update, DANUBE_RAFT_KEY_FILE=broker)
-        check_ids(done.ids)
-        ended.set()
+        result = while_clients_work(cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker)
+        check_ids(result.ids)
+        stop_event.set()
         assert min(intruder.result(START_S) for intruder in intruders) > 1
         with cluster.store() as store:
             assert store.get("/größe/first") is None
@@ -593,7 +595,7 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
         with cluster.store(key_file=str(tmp_path / "all.key")) as store:
             for name in ("all", "new"):
                 with pytest.raises(InvalidArgument):
-                    store.put(f"/danube-raft/users/{name}", POWER)
+                    store.put(f"/danube-raft/users/{name}", ADMIN_RECORD)
             assert not store.whoami()["admin"]
-        assert check_refused(first, old).endswith(WAY_OUT)
-        check_new_node(cluster, late, old, threads)
+        assert check_refused(first, old_release).endswith(REMEDY)
+        check_new_node(cluster, late_node, old_release, threads)

@@ -1,4 +1,4 @@
-"""`danube-raft ui`: access control and the JSON API. `tests/process/test_page.py` tests it in a browser."""
+"""`danube-raft ui`: access control and the JSON API. `tests/process/test_web_ui.py` tests it in a browser."""
 
 import http.client
 import json

@@ -18,7 +18,7 @@ from danube_raft.wire.entry import KIND_BATCH, Entry
 # ---------------------------------------------------------------- batches
 
 
-def test_a_follower_passes_a_batch_on_to_the_leader():
+def test_follower_forwards_batch_to_leader():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.Propose(3, b"batch"))
@@ -27,13 +27,13 @@ def test_a_follower_passes_a_batch_on_to_the_leader():
     assert not node.take(local.ProposeRejected)
 
 
-def test_without_a_leader_a_batch_surely_did_not_leave():
+def test_batch_without_leader_is_rejected_locally():
     node = SteppedConsensus()
     node.receive(KV, local.Propose(3, b"batch"))
     assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
 
 
-def test_a_batch_that_its_link_did_not_take_surely_did_not_leave():
+def test_unsendable_batch_is_rejected_locally():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.Propose(3, b"batch"))
@@ -42,7 +42,7 @@ def test_a_batch_that_its_link_did_not_take_surely_did_not_leave():
     assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
 
 
-def test_a_forwarded_batch_is_never_forwarded_again():
+def test_forwarded_batch_is_never_forwarded_again():
     """Two nodes that each consider the other the leader would forward it back and forth forever."""
     node = SteppedConsensus()
     node.follow(1)
@@ -51,7 +51,7 @@ def test_a_forwarded_batch_is_never_forwarded_again():
     assert node.to_peers(peer.ForwardRejected) == [(3, peer.ForwardRejected((3, 1, 1), "not-leader", 1))]
 
 
-def test_a_leader_appends_a_forwarded_batch_once_however_often_it_comes():
+def test_leader_appends_duplicate_forwarded_batch_once():
     node = SteppedConsensus()
     node.lead()
     for _ in range(3):
@@ -62,7 +62,7 @@ def test_a_leader_appends_a_forwarded_batch_once_however_often_it_comes():
     assert len(node.take(local.Write)) == 1, "a new boot epoch counts anew"
 
 
-def test_a_batch_that_speaks_for_another_node_is_refused():
+def test_batch_with_forged_origin_is_rejected():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.ForwardBatch((1, 1, 1), b"batch"))
@@ -70,7 +70,7 @@ def test_a_batch_that_speaks_for_another_node_is_refused():
     assert not node.take(local.Write)
 
 
-def test_a_refusal_of_the_leader_does_not_say_that_no_copy_is_under_way():
+def test_leader_rejection_is_marked_as_from_other_node():
     node = SteppedConsensus()
     node.follow(1)
     node.hear(1, peer.ForwardRejected((2, 4, 3), "overloaded", 0))
@@ -82,7 +82,7 @@ def test_a_refusal_of_the_leader_does_not_say_that_no_copy_is_under_way():
 # ---------------------------------------------------------------- reads
 
 
-def test_a_follower_asks_the_leader_for_a_read_index():
+def test_follower_forwards_read_index_to_leader():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
@@ -92,7 +92,7 @@ def test_a_follower_asks_the_leader_for_a_read_index():
     assert node.take(local.ReadReady) == [local.ReadReady(8, 17)]
 
 
-def test_a_read_index_is_refused_when_its_link_does_not_take_it_and_when_nobody_leads():
+def test_read_index_fails_without_leader_or_link():
     node = SteppedConsensus()
     node.receive(KV, local.ReadIndex(7))
     assert node.take(local.ReadReady) == [local.ReadReady(7, -1)]
@@ -104,14 +104,14 @@ def test_a_read_index_is_refused_when_its_link_does_not_take_it_and_when_nobody_
     assert node.take(local.ReadReady) == [local.ReadReady(8, -1)]
 
 
-def test_a_node_that_does_not_lead_confirms_no_read_of_another():
+def test_follower_rejects_forwarded_read():
     node = SteppedConsensus()
     node.follow(1)
     node.hear(3, peer.ForwardReadIndex((3, 1, 1)))
     assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), -1))]
 
 
-def test_a_leader_confirms_a_read_of_another_with_a_round_of_heartbeats():
+def test_leader_confirms_forwarded_read_with_heartbeats():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
@@ -121,7 +121,7 @@ def test_a_leader_confirms_a_read_of_another_with_a_round_of_heartbeats():
     assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
 
 
-def test_a_forwarded_read_of_the_current_term_needs_no_round_with_three_voters():
+def test_forwarded_read_of_current_term_skips_heartbeats():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
@@ -130,7 +130,7 @@ def test_a_forwarded_read_of_the_current_term_needs_no_round_with_three_voters()
     assert not node.to_peers(peer.Heartbeat)
 
 
-def test_a_forwarded_read_of_a_newer_term_does_not_confirm_the_leader():
+def test_forwarded_read_of_newer_term_is_not_confirmed():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
@@ -139,14 +139,14 @@ def test_a_forwarded_read_of_a_newer_term_does_not_confirm_the_leader():
     assert not node.to_peers(peer.ForwardReadReply)
 
 
-def test_a_passive_follower_is_no_witness_of_its_reads():
+def test_passive_follower_does_not_count_for_its_reads():
     node = SteppedConsensus(read_only=True)
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
     assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=False))]
 
 
-def test_status_is_answered_while_the_log_is_recovered():
+def test_status_is_served_during_log_recovery():
     """Recovering a few hundred thousand entries takes seconds, and an operator may check on the node."""
     boot = Boot(Config(), Identity(2, CLUSTER, 4), FOUNDING)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
@@ -164,14 +164,14 @@ def test_status_is_answered_while_the_log_is_recovered():
     [{"cluster_id": 8}, {"receiver": 3}, {"sender": 4}, {"sender": 2}],
     ids=["cluster", "receiver", "stranger", "self"],
 )
-def test_what_is_not_from_a_member_for_this_node_is_refused(header):
+def test_misaddressed_or_non_member_message_is_rejected(header):
     node = SteppedConsensus()
     node.hear(1, peer.Heartbeat(0, 0, 0), **header)
     assert node.refused == 1
     assert node.handler.report(node.now)["leader_id"] == 0
 
 
-def test_only_the_initialiser_begins_the_log():
+def test_only_initialiser_writes_first_entry():
     first, second = (SteppedConsensus(1, recovered=EMPTY), SteppedConsensus(2, recovered=EMPTY))
     (write, *_) = first.take(local.Write)
     assert [(entry.index, entry.payload) for entry in write.entries] == [(1, FOUNDING.configuration)]
@@ -180,7 +180,7 @@ def test_only_the_initialiser_begins_the_log():
     assert second.to_peers(peer.RequestPreVote) == [], "it knows no configuration"
 
 
-def test_a_founding_member_with_an_empty_log_hears_and_answers_the_others():
+def test_founding_member_with_empty_log_accepts_entries():
     node = SteppedConsensus(2, recovered=EMPTY)
     assert node.take(SetPeers) == [SetPeers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
     node.term = 2
@@ -190,13 +190,13 @@ def test_a_founding_member_with_an_empty_log_hears_and_answers_the_others():
     assert node.take(SetPeers) == [], "nothing has changed"
 
 
-def test_an_unreachable_peer_is_probed_again():
+def test_entries_are_resent_after_send_failure():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.Propose(1, b"x"))
-    lost = next(item for edge, item in node.sent if edge == LINKS and item.header.receiver == 3)
-    node.receive(LINKS, SendFailed(*lost))
+    failed_send = next(item for edge, item in node.sent if edge == LINKS and item.header.receiver == 3)
+    node.receive(LINKS, SendFailed(*failed_send))
     node.sent.clear()
     node.now += 100
     node.hear(3, peer.HeartbeatReply(0, 2, 2, True))
@@ -204,7 +204,7 @@ def test_an_unreachable_peer_is_probed_again():
     assert [entry.payload for entry in resent[0]] == [b"x"]
 
 
-def test_a_follower_whose_connection_to_the_leader_closes_soon_campaigns():
+def test_follower_campaigns_soon_after_leader_disconnects():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(LINKS, LinkDown(3))
@@ -215,7 +215,7 @@ def test_a_follower_whose_connection_to_the_leader_closes_soon_campaigns():
     assert [to for to, _ in node.to_peers(peer.RequestPreVote)] == [1, 3]
 
 
-def test_a_leader_that_stops_hands_over_to_a_member_that_replies():
+def test_stopping_leader_transfers_to_responsive_member():
     node = SteppedConsensus()
     node.receive(KV, local.TransferLeadership())
     assert node.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=False)]
@@ -226,38 +226,38 @@ def test_a_leader_that_stops_hands_over_to_a_member_that_replies():
     assert [to for to, _ in node.to_peers(peer.TimeoutNow)] == [3]
 
 
-def test_members_as_the_leader_and_as_a_follower_see_them():
+def test_member_status_on_leader_and_follower():
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.AppendReply(True, 1, 0, 0, True))
     rows = {row["node_id"]: row for row in node.handler.report(node.now)["members"]}
-    assert [rows[id_]["is_leader"] for id_ in (1, 2, 3)] == [False, True, False]
-    assert [rows[id_]["reachable"] for id_ in (1, 2, 3)] == [False, True, True]
-    assert [rows[id_]["lag_entries"] for id_ in (1, 2, 3)] == [2, 0, 1]
+    assert [rows[node_id]["is_leader"] for node_id in (1, 2, 3)] == [False, True, False]
+    assert [rows[node_id]["reachable"] for node_id in (1, 2, 3)] == [False, True, True]
+    assert [rows[node_id]["lag_entries"] for node_id in (1, 2, 3)] == [2, 0, 1]
     node.follow(1, 5)
     rows = {row["node_id"]: row for row in node.handler.report(node.now)["members"]}
-    assert [rows[id_]["reachable"] for id_ in (1, 2, 3)] == [True, True, None]
-    assert [rows[id_]["match_index"] for id_ in (1, 2, 3)] == [None, 2, None]
+    assert [rows[node_id]["reachable"] for node_id in (1, 2, 3)] == [True, True, None]
+    assert [rows[node_id]["match_index"] for node_id in (1, 2, 3)] == [None, 2, None]
 
 
-def seen_by(node, field):
+def member_field(node, field):
     return [row[field] for row in node.handler.report(node.now)["members"]]
 
 
-def test_only_a_reply_shows_the_leader_that_a_member_is_reachable():
+def test_vote_requests_do_not_make_member_reachable():
     """A member that receives nothing constantly sends vote requests."""
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.HeartbeatReply(0, 1, 1, True, low_space=True))
     node.wait(Config().election_min_ms, match=1)
     node.hear(3, peer.RequestPreVote(9, 9, 9))
-    assert seen_by(node, "reachable") == [True, True, True]
+    assert member_field(node, "reachable") == [True, True, True]
     node.wait(1, match=1)
-    assert seen_by(node, "reachable") == [True, True, False]
-    assert seen_by(node, "low_space") == [False, False, True]
+    assert member_field(node, "reachable") == [True, True, False]
+    assert member_field(node, "low_space") == [False, False, True]
 
 
-def test_a_member_that_lost_acknowledged_entries_is_named_by_its_address(caplog):
+def test_lost_ack_log_line_names_member_address(caplog):
     """Operators recognise hosts, not node IDs."""
     node = SteppedConsensus(2)
     node.lead()
@@ -266,17 +266,17 @@ def test_a_member_that_lost_acknowledged_entries_is_named_by_its_address(caplog)
     assert "127.0.0.1:3 (node 3) lost log entries that it had acknowledged (up to index 2)" in caplog.text
 
 
-def test_a_node_without_a_leader_says_for_whom_it_waits(caplog):
+def test_leaderless_node_logs_silent_members(caplog):
     """This also applies after bootstrapping: here the initialiser was lost immediately."""
     node = SteppedConsensus(2, recovered=EMPTY)
     with caplog.at_level(logging.INFO, logger="danube_raft.consensus"):
         for _ in range(40):
-            wake = node.handler.next_timer()
-            node.now = max(node.now + 1, wake)
+            wake_at = node.handler.next_timer()
+            node.now = max(node.now + 1, wake_at)
             node.hear(3, peer.PreVoteReply(9, False))
-    said = [record.getMessage() for record in caplog.records if "no leader" in record.getMessage()]
-    assert said
-    assert set(said) == {"no leader: waiting for 127.0.0.1:1 (node 1) to respond"}
+    messages = [record.getMessage() for record in caplog.records if "no leader" in record.getMessage()]
+    assert messages
+    assert set(messages) == {"no leader: waiting for 127.0.0.1:1 (node 1) to respond"}
     node.follow(1)
     assert node.handler.next_timer() != node.now
 
@@ -285,7 +285,7 @@ def entry(index, node_id):
     return Entry(index, 2, KIND_BATCH, 0, 0, (node_id, 4, index), b"")
 
 
-def test_entries_that_nothing_here_waits_for_are_handed_over_together():
+def test_unawaited_entries_are_delivered_in_one_batch():
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
     node.advance(APPLY_DELAY_MS - 1)
@@ -295,14 +295,14 @@ def test_entries_that_nothing_here_waits_for_are_handed_over_together():
     assert [message.entries[0].index for message in node.take(local.Committed)] == [21, 22]
 
 
-def test_an_own_entry_is_handed_over_at_once_with_all_before_it():
+def test_own_entry_is_delivered_without_delay():
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
     node.hear(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, node.node_id),)))
     assert [message.entries[0].index for message in node.take(local.Committed)] == [21, 22]
 
 
-def test_what_a_read_waits_for_is_handed_over_at_once():
+def test_entry_awaited_by_read_is_delivered_without_delay():
     node = led()
     node.hear(1, peer.ForwardReadReply((node.node_id, 4, 1), 22))
     node.hear(1, peer.AppendEntries(20, 2, 22, 0, (entry(21, 1), entry(22, 1))))

@@ -9,26 +9,26 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 
 
-def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is_committed():
+def test_restarted_removed_node_exits_without_commit_index():
     """Its log has the configuration that includes it, and no leader sends it the next configuration."""
     node = SteppedConsensus(recovered=recovered(last=9))
     one, two, three, _ = MEMBERS
-    removed = MemberChangeRecord(1, "removed", two.node_id, two.raft_addr, "by an operator")
-    members = pack_configuration(Configuration((one, three), (), (removed,)))
+    removal = MemberChangeRecord(1, "removed", two.node_id, two.raft_addr, "by an operator")
+    members = pack_configuration(Configuration((one, three), (), (removal,)))
     info = peer.NodeInfo(1, CLUSTER, one.raft_addr, one.client_addr, (), True, 1, 1, members, 20)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:2 \(node 2\) was removed"):
         node.receive(PROBES, FromPeer((one.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
 
 
-def test_a_removed_node_may_belong_to_another_cluster():
+def test_removed_node_in_another_cluster_is_no_rival():
     """It is still a seed of the other nodes, which does not indicate a problem with their cluster."""
-    *members, gone = MEMBERS
-    removed = MemberChangeRecord(1, "removed", gone.node_id, gone.raft_addr, "by an operator")
-    configuration = pack_configuration(Configuration(tuple(members), (), (removed,)))
+    *members, removed_member = MEMBERS
+    removal = MemberChangeRecord(1, "removed", removed_member.node_id, removed_member.raft_addr, "by an operator")
+    configuration = pack_configuration(Configuration(tuple(members), (), (removal,)))
     node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, configuration),)))
     node.lead()
     node.wait(1_000, match=2)
-    for address, is_rival in ((gone.raft_addr, False), ("127.0.0.1:99", True)):
+    for address, is_rival in ((removed_member.raft_addr, False), ("127.0.0.1:99", True)):
         info = peer.NodeInfo(9, CLUSTER + 1, address, "127.0.0.1:98", (), True, 9, 1)
         node.receive(PROBES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
         assert (address in node.handler.report(node.now)["other_cluster"]) == is_rival

@@ -11,7 +11,7 @@ from danube_raft.wire import local, peer
 HEARTBEAT = peer.Heartbeat(0, 0, 0)
 
 
-def lines(node):
+def election_lines(node):
     """The last `diagnostics` line for each event, with node names shortened to N1, N2 and N3."""
     node.receive(KV, local.StatusRequest(1, True))
     (reply,) = node.take(local.StatusReply)
@@ -21,29 +21,29 @@ def lines(node):
     }
 
 
-def cause(node, event):
-    return lines(node)[event].partition(": ")[2]
+def logged_cause(node, event):
+    return election_lines(node)[event].partition(": ")[2]
 
 
-def go_on(node, ms, *heard):
+def advance_with_messages(node, ms, *messages):
     """Advance time, delivering these (sender, message) pairs every 100 ms."""
     for _ in range(ms // 100):
         node.advance(100)
-        for sender, message in heard:
+        for sender, message in messages:
             node.hear(sender, message)
 
 
-def replies(node, *senders):
+def deliver_heartbeat_replies(node, *senders):
     """The followers' regular replies to this leader's heartbeats."""
     for _, message in node.to_peers(peer.Heartbeat)[-1:]:
         for sender in senders:
             node.hear(sender, peer.HeartbeatReply(message.round, 0, 0, True))
 
 
-def lead_on(node, ms, *senders):
+def advance_as_leader(node, ms, *senders):
     for _ in range(ms // 100):
         node.advance(100)
-        replies(node, *senders)
+        deliver_heartbeat_replies(node, *senders)
 
 
 def pause(node, ms):
@@ -62,94 +62,94 @@ def follower():
 def leader():
     node = SteppedConsensus()
     node.lead()
-    lead_on(node, 500, 1, 3)
+    advance_as_leader(node, 500, 1, 3)
     return node
 
 
-def test_a_silent_leader(follower, caplog):
+def test_election_line_names_silent_leader(follower, caplog):
     caplog.set_level("INFO")
     follower.advance(2_500)
     follower.follow(3, term=3)
-    line = lines(follower)["elected"]
+    line = election_lines(follower)["elected"]
     assert re.fullmatch(r"N3 was elected for term 3 within \S+ s: N1 was silent for [12]\.\d s", line)
     assert sum("was elected" in message for message in caplog.messages) == 1
 
 
-def test_a_leader_that_comes_back_in_time(follower):
+def test_returning_leader_is_logged_as_still_leader(follower):
     follower.advance(2_500)
     follower.follow(1)
-    assert lines(follower)["kept"].startswith("N1 is still the leader")
+    assert election_lines(follower)["kept"].startswith("N1 is still the leader")
     assert follower.handler.report(follower.now)["leader_changes"] == 1
 
 
-def test_a_closed_connection(follower):
+def test_election_line_names_closed_connection(follower):
     follower.advance(50)
     follower.receive(LINKS, LinkDown(1))
     follower.advance(600)
     follower.follow(3, term=3)
-    assert cause(follower, "elected") == "the connection to N1 was closed (its process may have exited)"
+    assert logged_cause(follower, "elected") == "the connection to N1 was closed (its process may have exited)"
 
 
-def test_a_paused_follower_has_missed_the_election(follower):
+def test_election_line_names_follower_pause(follower):
     pause(follower, 5_000)
     follower.handler.receive(LINKS, LinkDown(3), follower.now)
     follower.follow(3, term=3)
-    assert "its process was paused or starved of CPU for 5.0 s" in cause(follower, "elected")
+    assert "its process was paused or starved of CPU for 5.0 s" in logged_cause(follower, "elected")
 
 
-def test_a_pause_that_a_follower_has_got_over_is_no_cause(follower):
+def test_election_line_ignores_earlier_follower_pause(follower):
     pause(follower, 1_100)
     follower.follow(1)
-    go_on(follower, 500, (1, HEARTBEAT))
+    advance_with_messages(follower, 500, (1, HEARTBEAT))
     follower.advance(2_100)
     follower.follow(3, term=3)
-    assert cause(follower, "elected").startswith("N1 was silent")
+    assert logged_cause(follower, "elected").startswith("N1 was silent")
 
 
-def test_a_transfer_and_a_late_message_of_it(follower):
+def test_election_line_ignores_late_transfer_message(follower):
     vote = peer.RequestVote(1, 1, transfer=True)
     follower.hear(3, vote, term=3)
     follower.follow(3, term=3)
-    assert cause(follower, "elected") == "N1 handed over leadership"
+    assert logged_cause(follower, "elected") == "N1 handed over leadership"
     follower.hear(3, vote)
     follower.advance(2_100)
     follower.follow(1, term=4)
-    assert cause(follower, "elected").startswith("N3 was silent")
+    assert logged_cause(follower, "elected").startswith("N3 was silent")
 
 
-def test_a_hanging_sync_also_after_a_harmless_pause(leader):
+def test_step_down_line_names_hung_fsync_despite_pause(leader):
     leader.hangs = True
     leader.receive(KV, local.Propose(1, b"batch"))
     pause(leader, 1_100)
-    lead_on(leader, 1_500, 1, 3)
-    assert re.fullmatch(r"an fsync on its disk has been pending for 2\.\d s", cause(leader, "lost"))
+    advance_as_leader(leader, 1_500, 1, 3)
+    assert re.fullmatch(r"an fsync on its disk has been pending for 2\.\d s", logged_cause(leader, "lost"))
 
 
-def test_a_paused_leader(leader):
+def test_step_down_line_names_leader_pause(leader):
     pause(leader, 4_000)
     leader.follow(3, term=3)
-    assert cause(leader, "lost") == "its process was paused or starved of CPU for 4.0 s or more"
+    assert logged_cause(leader, "lost") == "its process was paused or starved of CPU for 4.0 s or more"
 
 
-def test_silent_followers(leader):
+def test_step_down_line_names_silent_followers(leader):
     leader.advance(2_500)
-    assert re.fullmatch(r"N1 was silent for 2\.\d s and N3 was silent for 2\.\d s", cause(leader, "lost"))
+    assert re.fullmatch(r"N1 was silent for 2\.\d s and N3 was silent for 2\.\d s", logged_cause(leader, "lost"))
 
 
-def test_followers_that_get_no_messages(leader):
-    asking = peer.RequestPreVote(3, 1, 1)
-    go_on(leader, 2_500, (1, asking), (3, asking))
-    assert cause(leader, "lost") == "N1 is not receiving its messages and N3 is not receiving its messages"
+def test_step_down_line_names_one_way_partition(leader):
+    pre_vote = peer.RequestPreVote(3, 1, 1)
+    advance_with_messages(leader, 2_500, (1, pre_vote), (3, pre_vote))
+    assert logged_cause(leader, "lost") == "N1 is not receiving its messages and N3 is not receiving its messages"
 
 
-def test_one_node_that_has_been_down_for_long_is_no_cause(leader):
-    lead_on(leader, 5_000, 3)
+def test_step_down_line_ignores_long_dead_minority(leader):
+    advance_as_leader(leader, 5_000, 3)
     leader.follow(3, term=3)
-    assert cause(leader, "lost") == "other nodes started a newer term"
+    assert logged_cause(leader, "lost") == "other nodes started a newer term"
 
 
 @pytest.mark.parametrize("succeeds", [True, False])
-def test_a_transfer_is_the_cause_only_if_it_succeeds(leader, succeeds):
+def test_step_down_line_names_transfer_only_if_successful(leader, succeeds):
     leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
     leader.receive(KV, local.TransferLeadership())
     assert leader.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(True)]
@@ -158,4 +158,4 @@ def test_a_transfer_is_the_cause_only_if_it_succeeds(leader, succeeds):
     else:
         leader.advance(2_500)
     expected = "it handed over leadership because it is shutting down" if succeeds else "N1 was silent"
-    assert cause(leader, "lost").startswith(expected)
+    assert logged_cause(leader, "lost").startswith(expected)

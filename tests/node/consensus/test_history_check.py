@@ -34,14 +34,14 @@ def read_outline(node, chain=CHAIN):
     return request
 
 
-def reply(node, request, term_starts=TERM_STARTS, chain=CHAIN):
+def deliver_compare_reply(node, request, term_starts=TERM_STARTS, chain=CHAIN):
     node.hear_exactly(1, peer.CompareLogReply(request.id, term_starts, 10, chain))
 
 
 def verified_follower():
     node = follower()
     node.hear_exactly(1, HEARTBEAT)
-    reply(node, read_outline(node))
+    deliver_compare_reply(node, read_outline(node))
     node.sent.clear()
     return node
 
@@ -59,7 +59,7 @@ def test_follower_accepts_nothing_until_the_check_passes():
     assert node.to_peers(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
     assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
     assert node.handler.report(node.now)["commit_index"] == 0
-    reply(node, request)
+    deliver_compare_reply(node, request)
     assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
     assert node.take(local.ReadReady) == [local.ReadReady(8, 5)]
 
@@ -69,7 +69,7 @@ def test_follower_exits_if_the_leader_has_another_history(outline):
     node = follower()
     node.hear_exactly(1, APPEND)
     with pytest.raises(HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"):
-        reply(node, read_outline(node), **outline)
+        deliver_compare_reply(node, read_outline(node), **outline)
     assert node.peek(local.Write) == []
 
 
@@ -78,18 +78,18 @@ def test_follower_compares_the_last_shared_entry_in_a_second_round():
     node.term = 3
     node.hear_exactly(1, HEARTBEAT)
     leader_starts = pack_term_starts([TermStart(1, 2, CHAIN), TermStart(7, 3, CHAIN)])
-    reply(node, read_outline(node), leader_starts, OTHER_CHAIN)
+    deliver_compare_reply(node, read_outline(node), leader_starts, OTHER_CHAIN)
     second = read_outline(node)
     assert second.index == 6
     with pytest.raises(HistoryConflict, match="entry 6 "):
-        reply(node, second, leader_starts, OTHER_CHAIN)
+        deliver_compare_reply(node, second, leader_starts, OTHER_CHAIN)
 
 
 def test_follower_retries_the_request_and_ignores_other_replies():
     node = follower()
     node.hear_exactly(1, APPEND)
     request = read_outline(node)
-    reply(node, request._replace(id=request.id - 1))
+    deliver_compare_reply(node, request._replace(id=request.id - 1))
     node.advance(Config().heartbeat_ms)
     node.hear_exactly(1, HEARTBEAT)
     assert node.to_peers(peer.CompareLog) == [(1, request)]

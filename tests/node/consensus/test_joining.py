@@ -19,103 +19,103 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 
-ELSEWHERE = "127.0.0.1:99"
+NEW_ADDRESS = "127.0.0.1:99"
 
 
-def written(node):
+def appended_configurations(node):
     """The members of each configuration that the node has appended."""
     entries = [entry for write in node.take(local.Write) for entry in write.entries]
     return [unpack_configuration(entry.payload).members for entry in entries if entry.kind == KIND_CONFIGURATION]
 
 
-def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
+def test_joining_node_finds_moved_leader():
     """Only the leader can admit the node, and only the other members have the leader's new address."""
     node = SteppedConsensus(4)
     one, two, three, _ = MEMBERS
-    members = pack_configuration(Configuration((one, two, three._replace(raft_addr=ELSEWHERE))))
-    for asked, sender, member in (
+    members = pack_configuration(Configuration((one, two, three._replace(raft_addr=NEW_ADDRESS))))
+    for probed_address, sender, member in (
         (one.raft_addr, 1, one),
-        (ELSEWHERE, 3, three._replace(raft_addr=ELSEWHERE)),
+        (NEW_ADDRESS, 3, three._replace(raft_addr=NEW_ADDRESS)),
     ):
         node.advance(PROBE_INTERVAL_MS)
-        assert asked in {question.address for question in node.take(PeerProbe)}
+        assert probed_address in {probe.address for probe in node.take(PeerProbe)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
-        node.receive(PROBES, FromPeer((asked.encode(),), header, info))
+        node.receive(PROBES, FromPeer((probed_address.encode(),), header, info))
     node.take(PeerProbe)
     node.advance(JOIN_INTERVAL_MS)
-    joins = {each.address for each in node.take(PeerProbe) if isinstance(each.message, peer.Join)}
-    assert ELSEWHERE in joins
+    joins = {probe.address for probe in node.take(PeerProbe) if isinstance(probe.message, peer.Join)}
+    assert NEW_ADDRESS in joins
 
 
-def test_a_member_that_has_moved_waits_for_the_first_commit_of_a_term():
+def test_address_change_waits_for_first_commit_of_term():
     node = SteppedConsensus()
     node.follow(1, term=1)
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, ()))
     node.lead()
-    join = peer.Join(VOTER, ELSEWHERE, MEMBERS[2].client_addr, ())
+    join = peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ())
     node.hear(3, join)
-    assert written(node) == []
+    assert appended_configurations(node) == []
     node.wait(100, match=2)
     node.hear(3, join)
-    (members,) = written(node)
-    assert {member.node_id: member.raft_addr for member in members}[3] == ELSEWHERE
+    (members,) = appended_configurations(node)
+    assert {member.node_id: member.raft_addr for member in members}[3] == NEW_ADDRESS
 
 
-@pytest.mark.parametrize("later", [0, 1])
-def test_two_nodes_on_copies_of_one_volume_are_named_by_their_addresses(caplog, later):
+@pytest.mark.parametrize("extra_boots", [0, 1])
+def test_nodes_on_copied_volume_are_logged_by_address(caplog, extra_boots):
     """The copy was started as often as the original, or once more. Each claims the address back in turn."""
     node = SteppedConsensus()
     node.lead()
     node.wait(100, match=2)
-    node.hear(3, peer.Join(VOTER, ELSEWHERE, MEMBERS[2].client_addr, ()), boot_epoch=5 + later)
+    node.hear(3, peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ()), boot_epoch=5 + extra_boots)
     assert "copies" not in caplog.text
     node.hear(3, peer.Join(VOTER, *MEMBERS[2][2:4], ()), boot_epoch=5)
-    (found,) = [record for record in caplog.records if "copies" in record.getMessage()]
-    assert found.getMessage().startswith(
-        f"127.0.0.1:3 and {ELSEWHERE} both run as node 3, on copies of one data directory"
+    (copy_record,) = [record for record in caplog.records if "copies" in record.getMessage()]
+    assert copy_record.getMessage().startswith(
+        f"127.0.0.1:3 and {NEW_ADDRESS} both run as node 3, on copies of one data directory"
     )
     # Of two copies with the same boot epoch, one must take a new ID.
-    refused = [message.boot_epoch for _, message in node.to_peers(peer.LaterBoot)]
-    assert refused == [6]
+    later_epochs = [message.boot_epoch for _, message in node.to_peers(peer.LaterBoot)]
+    assert later_epochs == [6]
     caplog.clear()
-    last = node.handler.report(node.now)["last_index"]
-    node.hear(3, peer.AppendReply(True, last, 0, 0, True), boot_epoch=6)
-    node.hear(3, peer.AppendReply(False, last, 1, 1, True), boot_epoch=6)
+    last_index = node.handler.report(node.now)["last_index"]
+    node.hear(3, peer.AppendReply(True, last_index, 0, 0, True), boot_epoch=6)
+    node.hear(3, peer.AppendReply(False, last_index, 1, 1, True), boot_epoch=6)
     assert "lost log entries" in caplog.text
     assert "on copies of one data directory" in caplog.text
     assert "disk" not in caplog.text
 
 
-def test_a_member_that_moves_twice_is_no_copy_of_itself(caplog):
+def test_member_moving_twice_is_not_reported_as_copy(caplog):
     node = SteppedConsensus()
     node.lead()
     for boot_epoch, address in (
-        (5, ELSEWHERE),
+        (5, NEW_ADDRESS),
         (6, MEMBERS[2].raft_addr),
         (6, MEMBERS[2].raft_addr),
-        (7, ELSEWHERE),
+        (7, NEW_ADDRESS),
     ):
         node.hear(3, peer.Join(VOTER, address, MEMBERS[2].client_addr, ()), boot_epoch=boot_epoch)
     assert "copies" not in caplog.text
 
 
 def without_node_4():
-    gone = MemberChangeRecord(5, "removed", 4, MEMBERS[3].raft_addr, "by an operator")
-    return pack_configuration(Configuration(MEMBERS[:3], (), (gone,)))
+    removal = MemberChangeRecord(5, "removed", 4, MEMBERS[3].raft_addr, "by an operator")
+    return pack_configuration(Configuration(MEMBERS[:3], (), (removal,)))
 
 
-def test_a_removed_node_does_not_come_back_by_itself():
+def test_join_from_removed_node_is_ignored():
     """The node may have seen its removal without having learned that it is committed."""
     node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, without_node_4()),)))
     node.lead()
     node.hear(4, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
     assert all(4 not in dict(peers.addresses) for peers in node.take(SetPeers))
     node.wait(1_000, match=2)
-    assert written(node) == []
+    assert appended_configurations(node) == []
 
 
-def test_nobody_joins_as_node_0():
+def test_join_with_node_id_0_is_rejected():
     """ID 0 means no node, as in a vote that has not been cast."""
     node = SteppedConsensus()
     node.lead()
@@ -124,10 +124,10 @@ def test_nobody_joins_as_node_0():
     assert node.take(SetPeers) == []
 
 
-def test_a_node_that_was_removed_while_it_was_down_learns_it_from_others():
+def test_node_removed_while_down_exits_after_probe():
     """After a start, the node does not know any entry to be committed."""
-    everyone = pack_configuration(Configuration(MEMBERS))
-    node = SteppedConsensus(4, recovered=FIRST._replace(configurations=((1, everyone),)))
+    full_configuration = pack_configuration(Configuration(MEMBERS))
+    node = SteppedConsensus(4, recovered=FIRST._replace(configurations=((1, full_configuration),)))
     address = MEMBERS[0].raft_addr.encode()
     info = peer.NodeInfo(1, CLUSTER, *MEMBERS[0][2:4], (), True, 1, 1, without_node_4(), 9)
     header = peer.Header(CLUSTER, 1, 4, 1, 1)
@@ -135,15 +135,15 @@ def test_a_node_that_was_removed_while_it_was_down_learns_it_from_others():
         node.receive(PROBES, FromPeer((address,), header, info))
 
 
-def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
+def test_node_repeats_join_until_membership_is_committed():
     """The leader may lose that entry with its disk before it is committed."""
     node = SteppedConsensus(4)
     node.follow(1)
-    added = pack_configuration(Configuration(MEMBERS))
-    entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, added)
+    full_configuration = pack_configuration(Configuration(MEMBERS))
+    entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, full_configuration)
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
     node.wait(2 * JOIN_INTERVAL_MS)
-    joins = [question for question in node.take(PeerProbe) if isinstance(question.message, peer.Join)]
+    joins = [probe for probe in node.take(PeerProbe) if isinstance(probe.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
     node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()
@@ -151,7 +151,7 @@ def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
     assert not node.to_peers(peer.Join)
 
 
-def test_a_leader_that_is_elected_again_at_once_goes_on_with_a_joining_node():
+def test_reelected_leader_keeps_replicating_to_joining_node():
     """Regression (seed 1798225393): the leader still listed the node as joining but never sent it anything."""
     node = SteppedConsensus()
     node.lead()

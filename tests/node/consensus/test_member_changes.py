@@ -16,7 +16,7 @@ from danube_raft.wire.codec import pack, unpack
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
 
 
-def change(node, action, address, *, learner=False):
+def complete_change(node, action, address, *, learner=False):
     """Request a change, let the other nodes store everything, and return the last reply to the repeated request."""
     for request in (1, 2, 3):
         node.receive(KV, local.LeaderRequest(request, ("change_members", action, address, learner, "", True)))
@@ -24,28 +24,28 @@ def change(node, action, address, *, learner=False):
             for other in (1, 3):
                 node.hear(other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
     reply = node.take(local.LeaderResult)[-1]
-    code, answer = reply.response
-    assert code == 0, answer
-    assert answer["done"], answer
-    return answer
+    code, response = reply.response
+    assert code == 0, response
+    assert response["done"], response
+    return response
 
 
-def test_a_learner_that_is_added_again_becomes_a_voter():
+def test_adding_existing_learner_promotes_it():
     """Without --learner, `members add` means a voter, whatever the node was before."""
     node = SteppedConsensus()
     node.lead()
-    change(node, "demote", "127.0.0.1:3")
-    assert change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "learner"
-    assert change(node, "add", "127.0.0.1:3")["kind"] == "voter"
+    complete_change(node, "demote", "127.0.0.1:3")
+    assert complete_change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "learner"
+    assert complete_change(node, "add", "127.0.0.1:3")["kind"] == "voter"
 
 
-def test_a_voter_that_is_added_as_a_learner_stays_a_voter_and_the_answer_reports_it():
+def test_adding_voter_as_learner_keeps_it_voter():
     node = SteppedConsensus()
     node.lead()
-    assert change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "voter"
+    assert complete_change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "voter"
 
 
-def test_a_removed_node_that_still_sends_join_does_not_return():
+def test_removed_node_sending_join_is_not_readmitted():
     """Regression: it rejoined before learning of its removal, then exited and left the cluster without a quorum."""
     node = SteppedConsensus()
     node.lead()
@@ -68,54 +68,54 @@ def test_a_removed_node_that_still_sends_join_does_not_return():
 
 def test_invited_node_that_falls_silent_is_still_reported():
     """A reply without a node ID tells the client that nothing has started."""
-    node, new = SteppedConsensus(config=replace(Config(), seed_nodes=("a:1",))), MEMBERS[3]
+    node, new_member = SteppedConsensus(config=replace(Config(), seed_nodes=("a:1",))), MEMBERS[3]
     node.lead()
 
     def add():
-        node.receive(KV, local.LeaderRequest(1, ("change_members", "add", new.raft_addr)))
-        code, answer = node.take(local.LeaderResult)[-1].response
-        assert code == 0, answer
-        return answer["node_id"]
+        node.receive(KV, local.LeaderRequest(1, ("change_members", "add", new_member.raft_addr)))
+        code, response = node.take(local.LeaderResult)[-1].response
+        assert code == 0, response
+        return response["node_id"]
 
     assert add() == 0
-    info = peer.NodeInfo(4, 0, new.raft_addr, new.client_addr, ("a:1",), False, 0, 1)
-    node.receive(PROBES, FromPeer((new.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
+    info = peer.NodeInfo(4, 0, new_member.raft_addr, new_member.client_addr, ("a:1",), False, 0, 1)
+    node.receive(PROBES, FromPeer((new_member.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
     node.wait(REPLY_MAX_AGE_MS + 1, match=2)
     assert add() == 4
 
 
-def addresses(node):
+def member_addresses(node):
     return [row["raft_addr"] for row in node.handler.report(node.now)["members"]]
 
 
-def test_a_leader_that_returned_under_another_address_writes_it_into_the_configuration():
+def test_leader_with_new_address_updates_configuration():
     """Regression: the other nodes already followed it, but a node that came back later could not find it."""
     node = SteppedConsensus(config=replace(Config(), raft_advertise="moved:2"))
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
     node.wait(JOIN_INTERVAL_MS)
-    assert addresses(node) == [MEMBERS[0].raft_addr, "moved:2", MEMBERS[2].raft_addr]
+    assert member_addresses(node) == [MEMBERS[0].raft_addr, "moved:2", MEMBERS[2].raft_addr]
 
 
-def test_a_member_moves_as_soon_as_the_new_leader_can_change_anything():
+def test_member_address_changes_once_new_leader_commits():
     node = SteppedConsensus()
     node.follow(1)
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, ()))
     node.lead()
-    moved = peer.Join(VOTER, "moved:3", MEMBERS[2].client_addr, ())
-    node.hear(3, moved)
-    assert "moved:3" not in addresses(node)
+    join = peer.Join(VOTER, "moved:3", MEMBERS[2].client_addr, ())
+    node.hear(3, join)
+    assert "moved:3" not in member_addresses(node)
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, moved)
-    assert "moved:3" in addresses(node)
+    node.hear(3, join)
+    assert "moved:3" in member_addresses(node)
 
 
-def test_a_question_of_another_version_gets_an_answer():
+def test_request_from_other_version_gets_error_response():
     """Regression: such a request crashed the leader's consensus process."""
     node = SteppedConsensus()
     node.lead()
-    questions = {
+    requests = {
         (
             "change_members",
             "remove",
@@ -126,13 +126,13 @@ def test_a_question_of_another_version_gets_an_answer():
         ("change_members",): InvalidArgument.code,
         ("a later question", 1): InvalidArgument.code,
     }
-    for question, code in questions.items():
-        node.hear(3, peer.AskLeader((3, 1, 1), pack(question)))
+    for request, code in requests.items():
+        node.hear(3, peer.AskLeader((3, 1, 1), pack(request)))
         ((_, reply),) = node.to_peers(peer.LeaderReply)
         assert unpack(reply.answer)[0] == code
 
 
-def test_the_leader_brings_a_few_nodes_up_to_date_at_a_time():
+def test_concurrent_joining_nodes_are_limited():
     node = SteppedConsensus()
     node.lead()
     for sender in range(10, 10 + 2 * JOINING_MAX):
@@ -142,8 +142,8 @@ def test_the_leader_brings_a_few_nodes_up_to_date_at_a_time():
     assert len(links.addresses) == 2 + JOINING_MAX
 
 
-@pytest.mark.parametrize(("level", "joins"), [(1, False), (2, True)])
-def test_a_node_whose_version_lacks_the_feature_level_does_not_become_a_member(level, joins, caplog):
+@pytest.mark.parametrize(("level", "should_join"), [(1, False), (2, True)])
+def test_node_below_feature_level_cannot_join(level, should_join, caplog):
     """Regression: it became a voter, exited at the first entry that it could not apply, and was missing from the
     quorum.
     """
@@ -151,15 +151,15 @@ def test_a_node_whose_version_lacks_the_feature_level_does_not_become_a_member(l
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.Applied(0, feature_level=2))
-    new = MEMBERS[3]
-    node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, (), feature_level=level))
+    new_member = MEMBERS[3]
+    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (), feature_level=level))
     node.hear(4, peer.AppendReply(True, 2, 0, 0, True))
     node.wait(CHECK_INTERVAL_MS)
-    assert (new.raft_addr in addresses(node)) == joins
-    assert ("install the version that the other nodes run" in caplog.text) != joins
+    assert (new_member.raft_addr in member_addresses(node)) == should_join
+    assert ("install the version that the other nodes run" in caplog.text) != should_join
 
 
-def test_a_node_that_finds_an_empty_one_in_a_members_place_names_the_way_out():
+def test_empty_node_at_member_address_is_reported_as_loss():
     node = SteppedConsensus()
     info = peer.NodeInfo(9, CLUSTER, MEMBERS[2].raft_addr, MEMBERS[2].client_addr, (), False, 0, 1)
     header = peer.Header(CLUSTER, 9, 2, 0, 1)
@@ -167,49 +167,49 @@ def test_a_node_that_finds_an_empty_one_in_a_members_place_names_the_way_out():
     assert f"The data of {MEMBERS[2].raft_addr} is lost" in node.handler.report(node.now)["lost"]
 
 
-def refusal(node, *question):
+def rejection_reason(node, *request):
     """The reason why the leader rejects a change."""
-    node.receive(KV, local.LeaderRequest(1, ("change_members", *question)))
+    node.receive(KV, local.LeaderRequest(1, ("change_members", *request)))
     (reply,) = node.take(local.LeaderResult)
-    code, said = reply.response
+    code, reason = reply.response
     assert code
-    return str(said)
+    return str(reason)
 
 
-def test_a_refused_change_names_the_member_that_does_not_answer():
+def test_rejected_change_names_unreachable_member():
     node = SteppedConsensus()
     node.lead()
     node.wait(Config().election_min_ms + 1)
-    said = refusal(node, "remove", MEMBERS[0].raft_addr, False, "", False)
-    assert said.startswith(
+    reason = rejection_reason(node, "remove", MEMBERS[0].raft_addr, False, "", False)
+    assert reason.startswith(
         "after this change, 2 of 2 voters must be reachable, but 127.0.0.1:3 (node 3) is not. Start it, or remove it first."
     )
 
 
-def test_the_last_voter_is_the_reason_of_a_refusal_with_and_without_force():
-    alone = ((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
-    node = SteppedConsensus(recovered=FIRST._replace(configurations=alone))
+def test_last_voter_cannot_be_removed_even_with_force():
+    configurations = ((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
+    node = SteppedConsensus(recovered=FIRST._replace(configurations=configurations))
     node.lead()
     for force in (False, True):
-        said = refusal(node, "remove", MEMBERS[1].raft_addr, False, "", force)
-        assert said.startswith(
+        reason = rejection_reason(node, "remove", MEMBERS[1].raft_addr, False, "", force)
+        assert reason.startswith(
             "the last voter cannot be removed or demoted: add another voter or promote a learner first"
         )
 
 
-def test_a_refused_transfer_says_what_a_leader_needs():
+def test_rejected_transfer_explains_requirements():
     node = SteppedConsensus()
     node.lead()
     node.wait(Config().election_min_ms, match=0)
-    needs = "become leader now: the target must be a voter that is reachable and nearly caught up"
-    assert refusal(node, "transfer", "", False, "", False) == f"no other member can {needs}"
-    assert refusal(node, "transfer", "1", False, "", False) == f"1 cannot {needs}"
+    requirement = "become leader now: the target must be a voter that is reachable and nearly caught up"
+    assert rejection_reason(node, "transfer", "", False, "", False) == f"no other member can {requirement}"
+    assert rejection_reason(node, "transfer", "1", False, "", False) == f"1 cannot {requirement}"
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.LeaderRequest(1, ("change_members", "transfer", "1", False, "", False)))
     node.take(local.LeaderResult)
-    said = refusal(node, "transfer", "3", False, "", False)
-    assert said == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
+    reason = rejection_reason(node, "transfer", "3", False, "", False)
+    assert reason == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
 
 
 def request_change(node, action, member, force=False):
@@ -258,7 +258,7 @@ def test_transfer_to_learner_is_rejected_after_first_acks():
     node = SteppedConsensus()
     node.lead()
     acknowledge_log(node, 1, 3)
-    change(node, "demote", "3")
+    complete_change(node, "demote", "3")
     assert request_change(node, "transfer", "3") == Rejected.code
 
 
@@ -267,7 +267,7 @@ def test_request_to_removed_leader_is_retryable():
     node = SteppedConsensus()
     node.lead()
     acknowledge_log(node, 1, 3)
-    change(node, "remove", "2")
+    complete_change(node, "remove", "2")
     successor = node.to_peers(peer.TimeoutNow)[0][0]
     other = "3" if successor == 1 else "1"
     assert request_change(node, "remove", other) == NoLeader.code
@@ -283,16 +283,16 @@ def test_change_during_another_change_is_rejected():
 
 
 def test_new_leader_delays_joining_node_without_warning(caplog):
-    node, new = SteppedConsensus(), MEMBERS[3]
+    node, new_member = SteppedConsensus(), MEMBERS[3]
     node.lead()
-    node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, ()))
+    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, ()))
     acknowledge_log(node, 4)
     node.wait(CHECK_INTERVAL_MS, match=0)
-    assert new.raft_addr not in addresses(node)
+    assert new_member.raft_addr not in member_addresses(node)
     assert "cannot join" not in caplog.text
     acknowledge_log(node, 1)
     node.wait(CHECK_INTERVAL_MS, match=2)
-    assert new.raft_addr in addresses(node)
+    assert new_member.raft_addr in member_addresses(node)
 
 
 def test_new_leader_does_not_count_crashed_leader_as_healthy():
@@ -309,13 +309,13 @@ def test_new_leader_does_not_count_crashed_leader_as_healthy():
 
 
 def test_new_leader_does_not_replace_member_before_its_first_ack():
-    node, new = SteppedConsensus(), MEMBERS[3]
+    node, new_member = SteppedConsensus(), MEMBERS[3]
     node.lead()
     acknowledge_log(node, 3)
-    node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, (1,)))
+    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (1,)))
     acknowledge_log(node, 4)
     node.advance(CHECK_INTERVAL_MS)
-    assert new.raft_addr not in addresses(node)
+    assert new_member.raft_addr not in member_addresses(node)
 
 
 def test_promotion_before_first_ack_of_learner_is_retryable():
@@ -334,7 +334,7 @@ def test_last_heartbeat_to_removed_member_has_boot_nonce():
     node = SteppedConsensus()
     node.lead()
     acknowledge_log(node, 1, 3)
-    change(node, "remove", "3")
+    complete_change(node, "remove", "3")
     (nonce,) = {message.boot_nonce for _, message in node.to_peers(peer.AppendEntries)}
     last = [message for receiver, message in node.to_peers(peer.Heartbeat) if receiver == 3][-1]
     assert last.commit_index == node.handler.report(node.now)["last_index"]

@@ -38,13 +38,13 @@ from danube_raft.wire.entry import (
 )
 
 WAIT_S = 5.0
-REFUSED_S = 0.5
+REJECTION_WAIT_S = 0.5
 """Long enough for a connection on one machine."""
 
 SECRETS = {member.node_id: bytes([member.node_id]) * 32 for member in MEMBERS}
-KEYED = tuple(member._replace(key=public_key(SECRETS[member.node_id])) for member in MEMBERS)
-HELLO = peer.GetNodeInfo(1)
-BEAT = peer.Heartbeat(0, 0, 0)
+KEYED_MEMBERS = tuple(member._replace(key=public_key(SECRETS[member.node_id])) for member in MEMBERS)
+NODE_INFO_REQUEST = peer.GetNodeInfo(1)
+HEARTBEAT = peer.Heartbeat(0, 0, 0)
 
 
 @pytest.fixture
@@ -55,25 +55,27 @@ def keys(tmp_path):
 @pytest.fixture
 def node(keys):
     """Node 2 of three."""
-    first = FIRST._replace(configurations=((1, pack_configuration(Configuration(KEYED[:3]))),))
-    own = NodeKeys((keys.cluster,), SECRETS[2])
+    first = FIRST._replace(configurations=((1, pack_configuration(Configuration(KEYED_MEMBERS[:3]))),))
+    node_keys = NodeKeys((keys.cluster,), SECRETS[2])
     config = Config(seed_nodes=("127.0.0.1:1",))
-    return SteppedConsensus(config=config, recovered=first, keys=own, members=KEYED[:3])
+    return SteppedConsensus(config=config, recovered=first, keys=node_keys, members=KEYED_MEMBERS[:3])
 
 
-def refused(node):
+def rejection_count(node):
     return int(node.handler.report(node.now)["counters"].get("peer_messages_refused", 0))
 
 
 def remove_node_3(node):
     """Node 1, the leader, has committed the removal."""
-    left = pack_configuration(Configuration(KEYED[:2]))
+    remaining_configuration = pack_configuration(Configuration(KEYED_MEMBERS[:2]))
     node.term = 2
-    node.hear(1, peer.AppendEntries(1, 1, 1, 0, (Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, left),)))
+    node.hear(
+        1, peer.AppendEntries(1, 1, 1, 0, (Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, remaining_configuration),))
+    )
     node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
 
 
-class Port:
+class RaftPort:
     """The Raft port of a stepped node."""
 
     def __init__(self, node, keys):
@@ -82,8 +84,8 @@ class Port:
         self._context = zmq.Context()
         counters = Counter()
         self._authenticator = Authenticator(self._context, counters, node.handler.is_known_key)
-        own = NodeKeys((keys.cluster,), SECRETS[2])
-        self._port = PeerPort(self._context, Config(raft_listen=self._address), counters, own)
+        node_keys = NodeKeys((keys.cluster,), SECRETS[2])
+        self._port = PeerPort(self._context, Config(raft_listen=self._address), counters, node_keys)
         self._clients = []
 
     def connect(self, secret, keys=None):
@@ -125,237 +127,239 @@ class Port:
 
 @pytest.fixture
 def port(node, keys):
-    with closing(Port(node, keys)) as made:
-        yield made
+    with closing(RaftPort(node, keys)) as port:
+        yield port
 
 
-def test_strangers_and_users_get_no_connection(port, keys, tmp_path):
-    other = ClusterKeys(tmp_path / "other.key")
+def test_raft_port_rejects_strangers_and_users(port, keys, tmp_path):
+    other_keys = ClusterKeys(tmp_path / "other.key")
     clients = [
         port.connect(None),
         port.connect(secrets.token_bytes(32)),
         port.connect(keys.admin),
         port.connect(derive_secret(keys.cluster.secret, CLIENT_PORT_LABEL)),
-        port.connect(derive_secret(other.cluster.secret, JOINING_LABEL)),
-        port.connect(derive_secret(other.cluster.secret, JOINING_LABEL), other),
+        port.connect(derive_secret(other_keys.cluster.secret, JOINING_LABEL)),
+        port.connect(derive_secret(other_keys.cluster.secret, JOINING_LABEL), other_keys),
         port.connect(SECRETS[4]),
     ]
     for client in clients:
-        port.send(client, 3, HELLO)
-    port.pump(lambda: any(client.poll(0) for client in clients), REFUSED_S)
+        port.send(client, 3, NODE_INFO_REQUEST)
+    port.pump(lambda: any(client.poll(0) for client in clients), REJECTION_WAIT_S)
     assert not any(client.poll(0) for client in clients)
-    assert refused(port.node) == 0
+    assert rejection_count(port.node) == 0
 
 
-def test_the_clusters_key_lets_ask_and_no_more(port, keys):
+def test_cluster_key_permits_only_probes(port, keys):
     client = port.connect(derive_secret(keys.cluster.secret, JOINING_LABEL))
-    port.send(client, 3, HELLO)
+    port.send(client, 3, NODE_INFO_REQUEST)
     port.pump(lambda: client.poll(0))
     _, info = peer.unpack(client.recv())
     assert info.key == public_key(SECRETS[2])
-    port.send(client, 3, BEAT)
-    port.pump(lambda: refused(port.node))
-    assert refused(port.node) == 1
+    port.send(client, 3, HEARTBEAT)
+    port.pump(lambda: rejection_count(port.node))
+    assert rejection_count(port.node) == 1
 
 
-def test_a_member_speaks_for_itself_until_it_is_removed(port):
+def test_member_key_is_accepted_until_removal(port):
     client = port.connect(SECRETS[3])
     port.send(client, 3, peer.RequestPreVote(3, 9, 2))
     port.pump(lambda: port.node.peek(ToPeer))
     assert [type(item.message) for item in port.node.take(ToPeer)] == [peer.PreVoteReply]
     remove_node_3(port.node)
     port.node.sent.clear()
-    messages = [BEAT, HELLO]
+    messages = [HEARTBEAT, NODE_INFO_REQUEST]
     for number, message in enumerate(messages, start=1):
         port.send(client, 3, message)
-        port.pump(lambda number=number: refused(port.node) == number)
-        assert refused(port.node) == number
+        port.pump(lambda number=number: rejection_count(port.node) == number)
+        assert rejection_count(port.node) == number
     assert port.node.take(ToPeer) == []
-    again = port.connect(SECRETS[3])
-    port.send(again, 3, HELLO)
-    port.pump(lambda: again.poll(0), REFUSED_S)
-    assert not again.poll(0)
+    reconnected = port.connect(SECRETS[3])
+    port.send(reconnected, 3, NODE_INFO_REQUEST)
+    port.pump(lambda: reconnected.poll(0), REJECTION_WAIT_S)
+    assert not reconnected.poll(0)
 
 
 @pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)
-def test_nobody_speaks_for_another_member(node, message):
+def test_message_with_forged_sender_is_rejected(node, message):
     """Requests that non-members may send get the same reply whatever sender they claim."""
     node.sent.clear()
     header = peer.Header(CLUSTER, 1, 2, 2, 1)
-    node.receive(PEERS, FromPeer((b"p",), header, message, KEYED[2].key))
-    harmless = isinstance(message, peer.GetNodeInfo | peer.PrepareInit | peer.Invite)
-    assert refused(node) == (not harmless)
-    assert {edge for edge, _ in node.sent} <= ({PEERS} if harmless else set())
+    node.receive(PEERS, FromPeer((b"p",), header, message, KEYED_MEMBERS[2].key))
+    is_allowed = isinstance(message, peer.GetNodeInfo | peer.PrepareInit | peer.Invite)
+    assert rejection_count(node) == (not is_allowed)
+    assert {edge for edge, _ in node.sent} <= ({PEERS} if is_allowed else set())
 
 
-def test_a_leap_of_terms_is_refused(node):
+def test_huge_term_jump_is_rejected(node):
     """A term near the limit would be persisted, and no later term would be available."""
     node.hear(3, peer.RequestVote(9, 2, False), term=1 + TERM_STEP_MAX + 1)
-    assert refused(node) == 1
+    assert rejection_count(node) == 1
     assert node.handler.report(node.now)["term"] == 1
 
 
-def test_a_removed_leader_still_hands_leadership_over(node):
+def test_removed_leader_can_still_transfer_leadership(node):
     """It leads until its removal is committed.
 
     Without its last message the others would wait for an election timeout.
     """
     node.follow(3)
-    left = pack_configuration(Configuration(KEYED[:2]))
-    entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, left)
+    remaining_configuration = pack_configuration(Configuration(KEYED_MEMBERS[:2]))
+    entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, remaining_configuration)
     node.hear(3, peer.AppendEntries(1, 1, 1, 0, (entry,)))
     node.hear(3, peer.Heartbeat(1, 2, 0))
-    assert refused(node) == 0
+    assert rejection_count(node) == 0
     node.hear(3, peer.Heartbeat(2, 2, 0))
-    assert refused(node) == 1
+    assert rejection_count(node) == 1
     node.sent.clear()
     node.hear(3, peer.TimeoutNow())
-    assert refused(node) == 1
+    assert rejection_count(node) == 1
     assert any(isinstance(item.message, peer.RequestVote) for item in node.peek(ToPeer))
 
 
-def answer(node, node_id, key, address):
+def deliver_probe_reply(node, node_id, key, address):
     """Deliver the reply to the leader's probe of this address."""
     info = peer.NodeInfo(node_id, CLUSTER, address, "127.0.0.1:99", ("h:1",), False, 1, 1, key=key)
     header = peer.Header(CLUSTER, node_id, 2, 1, 1)
     node.receive(PROBES, FromPeer((address.encode(),), header, info))
 
 
-def joins(node, keys, address, replaces=(3,)):
+def try_join(node, keys, address, replaces=(3,)):
     """Node 4 requests to join from this address. Returns whether the leader connects to it."""
-    join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED[3].key)
-    joining = public_key(derive_secret(keys.cluster.secret, JOINING_LABEL))
-    node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining))
+    join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED_MEMBERS[3].key)
+    joining_key = public_key(derive_secret(keys.cluster.secret, JOINING_LABEL))
+    node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining_key))
     peers = [message for edge, message in node.sent if edge == LINKS and hasattr(message, "addresses")]
-    return any(4 in dict(each.addresses) for each in peers)
+    return any(4 in dict(update.addresses) for update in peers)
 
 
-def test_the_clusters_key_alone_makes_no_member(node, keys):
+def test_cluster_key_alone_does_not_permit_join(node, keys):
     """A removed node still has the cluster key."""
     node.lead()
-    assert not joins(node, keys, "127.0.0.1:98")
-    answer(node, 4, KEYED[3].key, "127.0.0.1:98")
-    assert not joins(node, keys, "127.0.0.1:98")
+    assert not try_join(node, keys, "127.0.0.1:98")
+    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, "127.0.0.1:98")
+    assert not try_join(node, keys, "127.0.0.1:98")
 
 
-def test_a_node_takes_the_place_at_its_own_address(node, keys):
+def test_joining_node_must_respond_at_member_address(node, keys):
     node.lead()
-    address = KEYED[2].raft_addr
-    assert not joins(node, keys, address)
-    assert address in [question.address for question in node.take(PeerProbe)]
-    answer(node, 3, KEYED[2].key, address)
-    assert not joins(node, keys, address), "another node answers there"
-    answer(node, 4, KEYED[3].key, address)
-    assert joins(node, keys, address)
+    address = KEYED_MEMBERS[2].raft_addr
+    assert not try_join(node, keys, address)
+    assert address in [probe.address for probe in node.take(PeerProbe)]
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
+    assert not try_join(node, keys, address), "another node answers there"
+    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    assert try_join(node, keys, address)
 
 
-def test_a_joining_node_replaces_nobody_elsewhere(node, keys):
+def test_joining_node_replaces_only_member_at_its_address(node, keys):
     """It claims to have been node 1, which responds, and has the address of node 3, which does not."""
     node.lead()
-    address = KEYED[2].raft_addr
-    answer(node, 4, KEYED[3].key, address)
-    added = set()
+    address = KEYED_MEMBERS[2].raft_addr
+    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    voter_ids = set()
     for _ in range(40):
-        joins(node, keys, address, replaces=(1,))
+        try_join(node, keys, address, replaces=(1,))
         header = peer.Header(CLUSTER, 4, 2, 2, 1)
-        last = node.handler.report(node.now)["last_index"]
-        level = peer.AppendReply(True, last, 0, 0, True)
-        node.receive(PEERS, FromPeer((b"p",), header, level, KEYED[3].key))
-        answer(node, 4, KEYED[3].key, address)
-        node.wait(100, match=last)
+        last_index = node.handler.report(node.now)["last_index"]
+        ack = peer.AppendReply(True, last_index, 0, 0, True)
+        node.receive(PEERS, FromPeer((b"p",), header, ack, KEYED_MEMBERS[3].key))
+        deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+        node.wait(100, match=last_index)
         entries = [entry for write in node.take(local.Write) for entry in write.entries]
-        added.update(
+        voter_ids.update(
             member.node_id
             for entry in entries
             if entry.kind == KIND_CONFIGURATION
             for member in unpack_configuration(entry.payload).members
             if member.kind == VOTER
         )
-    assert added == {1, 2, 4}
+    assert voter_ids == {1, 2, 4}
 
 
-def test_an_admin_adds_a_node(node, keys):
+def test_node_added_by_admin_can_join(node, keys):
     node.lead()
     address = "127.0.0.1:98"
-    ask = local.LeaderRequest(1, ("change_members", "add", address, False, "", False))
-    node.receive(KV, ask)
-    answer(node, 4, KEYED[3].key, address)
-    node.receive(KV, ask)
-    assert joins(node, keys, address)
+    request = local.LeaderRequest(1, ("change_members", "add", address, False, "", False))
+    node.receive(KV, request)
+    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    node.receive(KV, request)
+    assert try_join(node, keys, address)
 
 
-def test_a_stranger_does_not_send_the_leader_to_other_addresses(node, keys):
+def test_leader_does_not_probe_uninvited_address(node, keys):
     node.lead()
-    assert not joins(node, keys, "127.0.0.1:98")
-    assert "127.0.0.1:98" not in [question.address for question in node.take(PeerProbe)]
+    assert not try_join(node, keys, "127.0.0.1:98")
+    assert "127.0.0.1:98" not in [probe.address for probe in node.take(PeerProbe)]
 
 
-def link(node, node_id):
+def link_address(node, node_id):
     """The address for this member that the node last passed to its links."""
-    told = [message for _, message in node.sent if isinstance(message, SetPeers)]
-    return dict(told[-1].addresses)[node_id]
+    updates = [message for _, message in node.sent if isinstance(message, SetPeers)]
+    return dict(updates[-1].addresses)[node_id]
 
 
-def test_an_address_is_believed_only_until_there_is_a_leader(node):
+def test_unconfirmed_address_is_used_only_without_leader(node):
     """A removed node that is still listed as a seed could pose as any member."""
-    home, elsewhere = KEYED[2].raft_addr, "127.0.0.1:98"
-    answer(node, 3, KEYED[2].key, elsewhere)
-    assert link(node, 3) == elsewhere, "all members may have moved at the same time"
+    configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
+    assert link_address(node, 3) == new_address, "all members may have moved at the same time"
     node.term = 2
-    node.hear(1, BEAT)
+    node.hear(1, HEARTBEAT)
     node.advance(200)
-    assert link(node, 3) == home
-    answer(node, 3, KEYED[2].key, elsewhere)
+    assert link_address(node, 3) == configured_address
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.advance(200)
-    assert link(node, 3) == home
-    node.hear(3, peer.Join(VOTER, elsewhere, "127.0.0.1:99", (), KEYED[2].key))
+    assert link_address(node, 3) == configured_address
+    node.hear(3, peer.Join(VOTER, new_address, "127.0.0.1:99", (), KEYED_MEMBERS[2].key))
     node.advance(200)
-    assert link(node, 3) == elsewhere, "the member says so itself"
+    assert link_address(node, 3) == new_address, "the member says so itself"
 
 
-def test_a_member_that_is_back_home_is_not_cut_off_by_a_false_address(node):
+def test_reply_from_configured_address_reverts_false_move(node):
     """The member requests votes, so it is not silent, but that does not validate the address used for it."""
-    home, elsewhere = KEYED[2].raft_addr, "127.0.0.1:98"
-    answer(node, 3, KEYED[2].key, elsewhere)
+    configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.hear(3, peer.RequestPreVote(2, 1, 1))
-    answer(node, 3, KEYED[2].key, home)
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
-    assert link(node, 3) == home, "it answers there"
+    assert link_address(node, 3) == configured_address, "it answers there"
 
 
-def test_a_leader_ends_the_guesses_about_others(node):
-    answer(node, 3, KEYED[2].key, "127.0.0.1:98")
+def test_new_leader_reverts_unconfirmed_addresses(node):
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, "127.0.0.1:98")
     node.hear(3, peer.RequestPreVote(2, 1, 1))
     node.term = 2
-    node.hear(1, BEAT)
+    node.hear(1, HEARTBEAT)
     node.advance(200)
-    assert link(node, 3) == KEYED[2].raft_addr
+    assert link_address(node, 3) == KEYED_MEMBERS[2].raft_addr
 
 
-def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
+def test_leader_move_is_reverted_by_reply_from_old_address(node):
     """If the leader has moved, this node receives the entry with the new address only by replying to that address."""
-    home, elsewhere = KEYED[2].raft_addr, "127.0.0.1:98"
-    answer(node, 3, KEYED[2].key, elsewhere)
+    configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.term = 2
-    node.hear(3, BEAT)
+    node.hear(3, HEARTBEAT)
     node.take(PeerProbe)
     node.advance(200)
-    assert link(node, 3) == elsewhere
+    assert link_address(node, 3) == new_address
     # The first reply is lost. In the meantime, client requests go to the wrong address.
     for _ in range(2):
         for _ in range(PROBE_INTERVAL_MS // 200):
-            node.hear(3, BEAT)
+            node.hear(3, HEARTBEAT)
             node.advance(200)
-        assert home in [question.address for question in node.take(PeerProbe)]
-    answer(node, 3, KEYED[2].key, home)
+        assert configured_address in [probe.address for probe in node.take(PeerProbe)]
+    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
-    assert link(node, 3) == home
+    assert link_address(node, 3) == configured_address
 
 
-def test_only_members_tell_who_the_members_are(node):
-    everyone = pack_configuration(Configuration(KEYED))
-    for address in ("127.0.0.1:98", KEYED[0].raft_addr):
-        info = peer.NodeInfo(1, CLUSTER, address, "127.0.0.1:99", (), True, 1, 1, everyone, 9, KEYED[0].key)
+def test_only_members_can_report_the_configuration(node):
+    full_configuration = pack_configuration(Configuration(KEYED_MEMBERS))
+    for address in ("127.0.0.1:98", KEYED_MEMBERS[0].raft_addr):
+        info = peer.NodeInfo(
+            1, CLUSTER, address, "127.0.0.1:99", (), True, 1, 1, full_configuration, 9, KEYED_MEMBERS[0].key
+        )
         header = peer.Header(CLUSTER, 1, 2, 1, 1)
         node.receive(PROBES, FromPeer((address.encode(),), header, info))
-        assert node.handler.is_known_key(KEYED[3].key) == (address == KEYED[0].raft_addr)
+        assert node.handler.is_known_key(KEYED_MEMBERS[3].key) == (address == KEYED_MEMBERS[0].raft_addr)

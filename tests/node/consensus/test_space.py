@@ -17,79 +17,81 @@ from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
 
-LOW = local.FreeSpace(511 * MIB)
-ROOM = local.FreeSpace(10_000 * MIB)
+LOW_SPACE = local.FreeSpace(511 * MIB)
+AMPLE_SPACE = local.FreeSpace(10_000 * MIB)
 
 
 # ---------------------------------------------------------------- measuring
 
 
-def test_the_log_writer_looks_now_and_then_and_sleeps_in_between():
-    free = [3 * MIB, 2 * MIB, 1 * MIB]
-    stage = SnapshotIo(MemorySnapshots(MemoryFolder(), 7), 7)
-    writer = LogWriter(Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), stage, free_bytes=lambda: free[0])
+def test_log_writer_measures_free_space_periodically():
+    free_bytes = [3 * MIB, 2 * MIB, 1 * MIB]
+    snapshot_io = SnapshotIo(MemorySnapshots(MemoryFolder(), 7), 7)
+    writer = LogWriter(
+        Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), snapshot_io, free_bytes=lambda: free_bytes[0]
+    )
     writer.start(1_000)
     writer.tick(1_000)
     assert writer.outbox[1:] == [(CONSENSUS, local.FreeSpace(3 * MIB))]
     assert writer.next_timer() == 6_000
-    free.pop(0)
+    free_bytes.pop(0)
     writer.tick(5_999)
     assert len(writer.outbox) == 2
     writer.tick(6_000)
     assert writer.outbox[2:] == [(CONSENSUS, local.FreeSpace(2 * MIB))]
 
 
-def space(low_space_bytes=800):
-    return DiskSpace(replace(Config(), low_space_bytes=low_space_bytes), lambda why, now: None)
+def make_disk_space(low_space_bytes=800):
+    return DiskSpace(replace(Config(), low_space_bytes=low_space_bytes), lambda reason, now: None)
 
 
-def test_low_begins_at_the_limit_and_ends_an_eighth_above():
+def test_low_space_threshold_has_hysteresis():
     """A disk that hovers around the limit must not flap."""
-    seen = space()
+    disk_space = make_disk_space()
     states = []
-    for free in (800, 799, 800, 899, 900, 800):
-        seen.record_free_space(free)
-        states.append(seen.is_low)
+    for free_bytes in (800, 799, 800, 899, 900, 800):
+        disk_space.record_free_space(free_bytes)
+        states.append(disk_space.is_low)
     assert states == [False, True, True, True, False, False]
 
 
-def test_room_for_two_more_snapshots_is_wanted():
+def test_low_space_threshold_covers_two_snapshots():
     """The next snapshot is written before the oldest is deleted."""
-    seen = space()
-    seen.snapshot_bytes = 500
-    seen.record_free_space(999)
-    assert seen.is_low
-    seen.record_free_space(1_125)
-    assert not seen.is_low
+    disk_space = make_disk_space()
+    disk_space.snapshot_bytes = 500
+    disk_space.record_free_space(999)
+    assert disk_space.is_low
+    disk_space.record_free_space(1_125)
+    assert not disk_space.is_low
 
 
-def test_consensus_knows_how_large_the_last_snapshot_is():
+def test_last_snapshot_size_raises_low_space_threshold():
     node = SteppedConsensus()
-    room = local.FreeSpace(3_000 * MIB)
-    node.receive(LOG, room)
+    free_space = local.FreeSpace(3_000 * MIB)
+    node.receive(LOG, free_space)
     node.receive(KV, local.SnapshotDone(1, 1, bytes(16), 1_501 * MIB, bytes(32), 10, FOUNDING.configuration))
-    node.receive(LOG, room)
-    assert told(node) == [True]
+    node.receive(LOG, free_space)
+    assert low_space_updates(node) == [True]
 
 
-def test_the_limit_is_a_setting_and_zero_is_none():
-    seen = space(0)
-    seen.record_free_space(0)
-    assert not seen.is_low
+def test_zero_threshold_disables_low_space():
+    disk_space = make_disk_space(0)
+    disk_space.record_free_space(0)
+    assert not disk_space.is_low
 
 
 # ---------------------------------------------------------------- consensus
 
 
-def told(node):
+def low_space_updates(node):
     return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.DiskSpaceStatus)]
 
 
-def handed_to(node):
+def transfer_targets(node):
     return [to for to, _ in node.to_peers(peer.TimeoutNow)]
 
 
-def leading():
+def make_leader():
     """Node 2 leads; nodes 1 and 3 have everything."""
     node = SteppedConsensus()
     node.lead()
@@ -99,14 +101,14 @@ def leading():
     return node
 
 
-def test_the_kv_server_hears_of_each_change_once():
+def test_kv_server_is_notified_once_per_space_change():
     node = SteppedConsensus()
-    for message in (ROOM, LOW, LOW, ROOM, ROOM):
+    for message in (AMPLE_SPACE, LOW_SPACE, LOW_SPACE, AMPLE_SPACE, AMPLE_SPACE):
         node.receive(LOG, message)
-    assert told(node) == [True, False]
+    assert low_space_updates(node) == [True, False]
 
 
-def beat(node, times):
+def run_heartbeats(node, times):
     """Run `times` heartbeats, to which node 1 (with free space) and node 3 (without) reply."""
     for _ in range(times):
         node.now += 100
@@ -115,39 +117,39 @@ def beat(node, times):
         node.hear(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
 
 
-def test_a_leader_hands_over_to_a_member_with_room_and_once_a_minute():
+def test_low_space_leader_transfers_once_per_minute():
     """Two nodes that are low on space must not pass leadership back and forth with no writes in between."""
-    node = leading()
-    beat(node, 1)
-    node.receive(LOG, LOW)
-    assert handed_to(node) == [1]
-    beat(node, 11)
+    node = make_leader()
+    run_heartbeats(node, 1)
+    node.receive(LOG, LOW_SPACE)
+    assert transfer_targets(node) == [1]
+    run_heartbeats(node, 11)
     node.sent.clear()
-    beat(node, TRANSFER_INTERVAL_MS // 100 - 12)
-    assert handed_to(node) == []
-    beat(node, 2)
-    assert set(handed_to(node)) == {1}
+    run_heartbeats(node, TRANSFER_INTERVAL_MS // 100 - 12)
+    assert transfer_targets(node) == []
+    run_heartbeats(node, 2)
+    assert set(transfer_targets(node)) == {1}
 
 
-def test_a_fresh_leader_waits_for_what_the_others_say_of_their_disks():
+def test_new_leader_awaits_space_reports_before_transfer():
     """It has only their acks so far. Reporting low space on a guess would reject client writes needlessly."""
-    node = leading()
-    node.receive(LOG, LOW)
-    assert handed_to(node) == []
+    node = make_leader()
+    node.receive(LOG, LOW_SPACE)
+    assert transfer_targets(node) == []
     node.now += Config().heartbeat_ms
     node.tick()
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [False, False]
-    beat(node, TRANSFER_RETRY_MS // 100)
-    assert set(handed_to(node)) == {1}
+    run_heartbeats(node, TRANSFER_RETRY_MS // 100)
+    assert set(transfer_targets(node)) == {1}
 
 
-def test_a_leader_that_finds_nobody_keeps_leading_and_says_so_in_its_heartbeats():
+def test_leader_without_successor_reports_low_space():
     """Otherwise the other nodes would keep accepting writes that fill the leader's disk."""
-    node = leading()
+    node = make_leader()
     for other in (1, 3):
         node.hear(other, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
-    node.receive(LOG, LOW)
-    assert handed_to(node) == []
+    node.receive(LOG, LOW_SPACE)
+    assert transfer_targets(node) == []
     node.now += Config().heartbeat_ms
     node.tick()
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [True, True]
@@ -155,35 +157,35 @@ def test_a_leader_that_finds_nobody_keeps_leading_and_says_so_in_its_heartbeats(
     node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
     node.now += TRANSFER_RETRY_MS
     node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
-    assert handed_to(node) == [1]
+    assert transfer_targets(node) == [1]
 
 
-def test_a_follower_refuses_too_while_its_leader_has_no_room_and_nobody_to_hand_over_to():
+def test_follower_rejects_writes_while_leader_is_low():
     node = SteppedConsensus()
     node.follow(1)
     for low in (True, False, True):
         node.hear(1, peer.Heartbeat(0, 0, 0, low))
         node.advance(node.handler._config.heartbeat_ms)
-    assert told(node) == [True, False, True]
+    assert low_space_updates(node) == [True, False, True]
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
     node.follow(3, term=3)
     node.receive(KV, local.StatusRequest(1))
     assert not node.handler._core.leader_low_space, "another leader says it for itself"
 
 
-def test_a_follower_says_in_its_answers_that_it_is_low():
+def test_follower_reports_low_space_in_heartbeat_replies():
     node = SteppedConsensus()
     node.follow(1)
-    node.receive(LOG, LOW)
+    node.receive(LOG, LOW_SPACE)
     node.hear(1, peer.Heartbeat(0, 0, 0))
     assert [message.low_space for _, message in node.to_peers(peer.HeartbeatReply)] == [True]
 
 
-def test_a_node_that_is_low_goes_on_acknowledging():
+def test_low_space_follower_still_acknowledges():
     """Entries that are already in the log still need a quorum."""
     node = SteppedConsensus()
     node.follow(1)
-    node.receive(LOG, LOW)
+    node.receive(LOG, LOW_SPACE)
     node.hear(1, peer.AppendEntries(1, 1, 0, 0, ()))
     assert [message.success for _, message in node.to_peers(peer.AppendReply)] == [True]
 
@@ -192,12 +194,12 @@ def test_a_node_that_is_low_goes_on_acknowledging():
 
 
 @pytest.fixture
-def full():
+def low_space_node():
     """A single node with a few records and a nearly full disk."""
     node = SteppedNode()
     node.ask("put", "/old", b"v")
     node.ask("put_with_ttl", "/lease", b"v", 60_000)
-    node.consensus.receive(LOG, LOW, node.now)
+    node.consensus.receive(LOG, LOW_SPACE, node.now)
     node.settle()
     return node
 
@@ -212,44 +214,44 @@ def full():
         ("allocate_id", ("counter",)),
     ],
 )
-def test_commands_that_grow_the_state_are_refused_before_they_are_proposed(full, op, arguments):
+def test_low_space_rejects_growing_writes_before_proposal(low_space_node, op, arguments):
     """Rejecting them at apply time would make the replicas diverge."""
-    last = full.machine.applied_index
-    assert full.ask(op, *arguments)[0] == NoSpace.code
-    assert full.machine.applied_index == last
+    applied_index = low_space_node.machine.applied_index
+    assert low_space_node.ask(op, *arguments)[0] == NoSpace.code
+    assert low_space_node.machine.applied_index == applied_index
 
 
-def test_what_frees_room_or_keeps_leases_alive_is_taken(full):
-    assert full.ask("put_with_ttl", "/lease", b"v", 90_000)[0] == 0
-    assert full.ask("get", "/old")[0] == 0
-    assert full.ask("delete", "/old")[0] == 0
-    assert full.ask("delete_prefix", "/none")[0] == 0
-    assert full.ask("compact", 3)[0] == 0
-    full.advance(95_000)
-    assert full.ask("get", "/lease")[2] is None, "leases expire all the same"
+def test_low_space_accepts_deletes_and_renewals(low_space_node):
+    assert low_space_node.ask("put_with_ttl", "/lease", b"v", 90_000)[0] == 0
+    assert low_space_node.ask("get", "/old")[0] == 0
+    assert low_space_node.ask("delete", "/old")[0] == 0
+    assert low_space_node.ask("delete_prefix", "/none")[0] == 0
+    assert low_space_node.ask("compact", 3)[0] == 0
+    low_space_node.advance(95_000)
+    assert low_space_node.ask("get", "/lease")[2] is None, "leases expire all the same"
 
 
-def test_writes_are_taken_again_when_there_is_room(full):
-    full.consensus.receive(LOG, ROOM, full.now)
-    full.settle()
-    assert full.ask("put", "/new", b"v")[0] == 0
+def test_writes_resume_when_space_is_available(low_space_node):
+    low_space_node.consensus.receive(LOG, AMPLE_SPACE, low_space_node.now)
+    low_space_node.settle()
+    assert low_space_node.ask("put", "/new", b"v")[0] == 0
 
 
-def test_a_read_only_node_serves_what_it_has_and_refuses_every_write():
+def test_read_only_node_serves_reads_and_rejects_writes():
     """A single node's whole log is known to be committed. There is no leader, so linearizable reads get no response."""
     node = SteppedNode()
     node.ask("put", "/old", b"v")
-    last = node.machine.applied_index
+    applied_index = node.machine.applied_index
     node.read_only = True
     node.power_loss()
     assert node.ask("get", "/old", consistency="stale")[2][1] == b"v"
     assert node.ask("get", "/old", consistency="session")[2][1] == b"v"
     for op, arguments in (("put", ("/new", b"v")), ("delete", ("/old",)), ("compact", (1,))):
         assert node.ask(op, *arguments)[0] == NoSpace.code
-    unanswered = node.send("get", "/old", timeout_ms=1_000, consistency="linearizable")
+    request_id = node.send("get", "/old", timeout_ms=1_000, consistency="linearizable")
     node.advance(2_000)
-    assert [reply[2] == 0 for reply in node.take(unanswered)] == [False]
-    assert node.machine.applied_index == last
+    assert [reply[2] == 0 for reply in node.take(request_id)] == [False]
+    assert node.machine.applied_index == applied_index
     assert node.status()["read_only"] is True
     node.read_only = False
     node.power_loss()

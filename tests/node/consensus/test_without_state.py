@@ -26,26 +26,26 @@ from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, pack_configuration
 
-PURGED = recovered(purged=10, last=20, term=2)
+PURGED_LOG = recovered(purged=10, last=20, term=2)
 
 
-def without_state(*, read_only=False):
+def stateless_node(*, read_only=False):
     """A follower of node 1 whose log has the entries 11 to 20, and whose kv-server has found no snapshot."""
-    node = SteppedConsensus(config=TINY, recovered=PURGED, load=False, read_only=read_only)
+    node = SteppedConsensus(config=TINY, recovered=PURGED_LOG, load=False, read_only=read_only)
     assert node.take(local.LoadSnapshot) == []
     return node
 
 
-def asked(node):
+def take_snapshot_requests(node):
     """Take the snapshot requests, as (receiver, index) pairs."""
     return [(to, message.index) for to, message in node.to_peers(peer.AskSnapshot)]
 
 
-def led_without_state():
-    node = without_state()
+def stateless_follower():
+    node = stateless_node()
     node.term = 2
     node.hear(1, peer.AppendEntries(20, 2, 20, 0, ()))
-    assert asked(node) == [(1, 10)]
+    assert take_snapshot_requests(node) == [(1, 10)]
     node.to_peers(peer.AppendReply)
     return node
 
@@ -53,30 +53,30 @@ def led_without_state():
 # ---------------------------------------------------------------- the node without a state
 
 
-def test_it_requests_a_snapshot_again_and_again():
+def test_stateless_node_requests_snapshot_repeatedly():
     """The snapshot must reach this log's purged index."""
-    node = led_without_state()
+    node = stateless_follower()
     node.now += REQUEST_INTERVAL_MS - 1
     node.tick()
-    assert asked(node) == []
+    assert take_snapshot_requests(node) == []
     assert node.handler.next_timer() == node.now + 1
     node.now += 1
     node.tick()
-    assert asked(node) == [(1, 10)]
+    assert take_snapshot_requests(node) == [(1, 10)]
 
 
-def test_without_a_leader_it_waits_for_one_and_does_not_campaign():
-    node = without_state()
+def test_stateless_node_does_not_campaign():
+    node = stateless_node()
     for _ in range(20):
         assert node.handler.next_timer() > node.now, "it spins"
         node.now = min(node.now + 1_000, node.handler.next_timer())
         node.tick()
-    assert asked(node) == []
+    assert take_snapshot_requests(node) == []
     assert node.to_peers(peer.RequestPreVote) == []
 
 
-def test_it_votes_and_acknowledges():
-    node = led_without_state()
+def test_stateless_node_votes_and_acknowledges():
+    node = stateless_follower()
     node.hear(1, peer.AppendEntries(20, 2, 21, 0, entries(21, 22)))
     acks = [message for _, message in node.to_peers(peer.AppendReply)]
     assert [(ack.success, ack.match_index, ack.counted) for ack in acks] == [(True, 22, True)]
@@ -85,8 +85,8 @@ def test_it_votes_and_acknowledges():
     assert [message.granted for _, message in node.to_peers(peer.VoteReply)] == [True]
 
 
-def test_a_snapshot_of_an_entry_that_it_has_is_loaded_and_the_log_goes_on_behind_it():
-    node = led_without_state()
+def test_stateless_node_loads_snapshot_and_replays_log():
+    node = stateless_follower()
     node.hear(1, chunk(15))
     assert [(job.index, job.offset) for job in node.take(local.StageChunk)] == [(15, 0)]
     stage(node, 100, complete=True, index=15)
@@ -97,24 +97,24 @@ def test_a_snapshot_of_an_entry_that_it_has_is_loaded_and_the_log_goes_on_behind
     for job in node.take(local.ReadLog):
         node.receive(LOG, local.LogChunk(job.first, entries(job.first, 20)))
     node.advance(APPLY_DELAY_MS)
-    handed = [entry.index for message in node.take(local.Committed) for entry in message.entries]
-    assert handed == [16, 17, 18, 19, 20]
+    delivered_indexes = [entry.index for message in node.take(local.Committed) for entry in message.entries]
+    assert delivered_indexes == [16, 17, 18, 19, 20]
     node.hear(1, chunk(15))
     assert node.take(local.StageChunk) == []
     assert node.to_peers(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
     node.now += REQUEST_INTERVAL_MS
     node.tick()
-    assert asked(node) == []
+    assert take_snapshot_requests(node) == []
 
 
-def test_one_that_does_not_reach_its_log_is_of_no_use():
-    node = led_without_state()
+def test_stateless_node_ignores_snapshot_before_its_log():
+    node = stateless_follower()
     node.hear(1, chunk(9))
     assert node.take(local.StageChunk) == []
 
 
-def test_one_that_is_ahead_of_its_log_is_installed():
-    node = led_without_state()
+def test_stateless_node_installs_snapshot_ahead_of_its_log():
+    node = stateless_follower()
     node.hear(1, chunk(30))
     stage(node, 100, complete=True, index=30)
     (point,) = node.take(local.InstallPoint)
@@ -123,39 +123,39 @@ def test_one_that_is_ahead_of_its_log_is_installed():
     assert node.take(local.SnapshotInstalled) == [local.SnapshotInstalled(30, 2)]
 
 
-def test_a_node_with_a_state_takes_nothing_that_it_has():
+def test_node_with_state_ignores_committed_snapshot():
     node = led()
     node.hear(1, chunk(15))
     assert node.take(local.StageChunk) == []
 
 
-def test_on_a_full_disk_it_requests_nothing():
-    node = without_state(read_only=True)
+def test_read_only_stateless_node_requests_no_snapshot():
+    node = stateless_node(read_only=True)
     node.follow(1)
     node.now += REQUEST_INTERVAL_MS
     node.tick()
-    assert asked(node) == []
+    assert take_snapshot_requests(node) == []
     assert node.handler.next_timer() > node.now, "it spins"
 
 
-def test_the_only_voter_has_no_leader_to_ask():
+def test_stateless_sole_voter_exits_as_corrupt():
     """A node never starts with a gap or with an empty state. The message names the remedy."""
-    alone = pack_configuration(Configuration(MEMBERS[1:2]))
+    sole_voter = pack_configuration(Configuration(MEMBERS[1:2]))
     with pytest.raises(Corrupt, match="danube-raft node recover"):
-        SteppedConsensus(recovered=PURGED._replace(configurations=((10, alone),)))
+        SteppedConsensus(recovered=PURGED_LOG._replace(configurations=((10, sole_voter),)))
 
 
 # ---------------------------------------------------------------- its leader
 
 
-def level(snapshots=(10, 15)):
+def make_leader(snapshots=(10, 15)):
     """Node 2 leads, and node 1 has all of its log."""
     node = leading(snapshots=snapshots)
     node.sent.clear()
     return node
 
 
-def test_the_leader_sends_what_reaches_far_enough():
+def test_leader_sends_snapshot_reaching_requested_index():
     node = leading()
     assert [to for to, _ in read(node)] == [3]
     node.sent.clear()
@@ -164,8 +164,8 @@ def test_the_leader_sends_what_reaches_far_enough():
     assert [(to, message.index) for to, message in read(node)] == [(1, 15)]
 
 
-def test_it_has_one_made_where_there_is_none():
-    node = level()
+def test_leader_takes_snapshot_if_none_is_recent_enough():
+    node = make_leader()
     node.hear(1, peer.AskSnapshot(18))
     assert node.take(local.RequestSnapshot) == [local.RequestSnapshot(18)]
     assert 1 not in node.handler._snapshots._sender._transfers
@@ -177,8 +177,8 @@ def test_it_has_one_made_where_there_is_none():
     assert 1 in node.handler._snapshots._sender._transfers
 
 
-def test_who_asks_no_more_gets_no_more():
-    node = level()
+def test_transfer_stops_when_request_expires():
+    node = make_leader()
     node.hear(1, peer.AskSnapshot(12))
     sender = node.handler._snapshots._sender
     assert 1 in sender._transfers
@@ -186,15 +186,15 @@ def test_who_asks_no_more_gets_no_more():
     assert 1 not in sender._transfers
 
 
-def test_who_has_begun_with_it_gets_no_more():
-    node = level()
+def test_transfer_stops_when_peer_has_loaded_snapshot():
+    node = make_leader()
     node.hear(1, peer.AskSnapshot(12))
     node.hear(1, peer.SnapshotChunkReply(15, 2, 250, True))
     node.tick()
     assert 1 not in node.handler._snapshots._sender._transfers
 
 
-def test_a_follower_is_not_asked():
+def test_follower_ignores_snapshot_request():
     node = led()
     node.hear(3, peer.AskSnapshot(12))
     assert node.take(local.RequestSnapshot) == []
@@ -202,15 +202,15 @@ def test_a_follower_is_not_asked():
 
 def diverged_node(**options):
     """A node with its whole log, whose state a digest at index 18 has found diverged."""
-    found = local.SnapshotsFound((), diverged_index=18)
-    return SteppedConsensus(config=TINY, load=False, found=found, **options)
+    snapshots = local.SnapshotsFound((), diverged_index=18)
+    return SteppedConsensus(config=TINY, load=False, found=snapshots, **options)
 
 
 def test_diverged_node_requests_a_snapshot_instead_of_replaying_its_log():
     node = diverged_node(recovered=recovered(last=20, term=2))
     node.term = 2
     node.hear(1, peer.AppendEntries(20, 2, 20, 0, ()))
-    assert asked(node) == [(1, 18)]
+    assert take_snapshot_requests(node) == [(1, 18)]
     node.hear(1, chunk(17))
     assert node.take(local.StageChunk) == [], "the log after an older snapshot may contain the cause"
     node.hear(1, chunk(18))
@@ -219,6 +219,8 @@ def test_diverged_node_requests_a_snapshot_instead_of_replaying_its_log():
 
 
 def test_diverged_sole_voter_exits():
-    alone = recovered(last=20, term=2)._replace(configurations=((1, pack_configuration(Configuration(MEMBERS[1:2]))),))
+    sole_voter = recovered(last=20, term=2)._replace(
+        configurations=((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
+    )
     with pytest.raises(Corrupt, match=r"diverged at or before entry 18.*only voter"):
-        diverged_node(recovered=alone)
+        diverged_node(recovered=sole_voter)

@@ -37,7 +37,7 @@ from danube_raft.wire.local import (
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
 
-ALL = 1 << 30
+MAX_BYTES = 1 << 30
 MIB = 1 << 20
 
 
@@ -58,8 +58,8 @@ def entry(index, term=1, payload=b"v"):
     return Entry(index, term, 1, index * 10, 7, (1, 1, index), payload)
 
 
-def write(seq, *held, truncate_from=0, hard_state=None):
-    return Write(seq, truncate_from, held, hard_state)
+def write(seq, *entries, truncate_from=0, hard_state=None):
+    return Write(seq, truncate_from, entries, hard_state)
 
 
 @pytest.fixture
@@ -67,26 +67,26 @@ def log():
     return CountingLog()
 
 
-def boot(config=None, pid=42, read_only=False):
+def make_boot(config=None, pid=42, read_only=False):
     return Boot(config or Config(), Identity(1, CLUSTER, 1), None, pid, read_only)
 
 
-def stage(snapshots=None):
+def make_snapshot_io(snapshots=None):
     return SnapshotIo(snapshots or MemorySnapshots(MemoryFolder(), CLUSTER), CLUSTER)
 
 
-def over(log, snapshots=None, config=None, pid=42):
-    return LogWriter(boot(config or Config(), pid), log, log.mark, stage(snapshots))
+def make_writer(log, snapshots=None, config=None, pid=42):
+    return LogWriter(make_boot(config or Config(), pid), log, log.mark, make_snapshot_io(snapshots))
 
 
-def started(log, config=None, snapshots=None):
-    writer = over(log, snapshots, config)
+def start_writer(log, config=None, snapshots=None):
+    writer = make_writer(log, snapshots, config)
     writer.start(1_000)
     writer.outbox.clear()
     return writer
 
 
-def turn(writer, *messages, now=1_001):
+def run_iteration(writer, *messages, now=1_001):
     """Run one iteration and return the messages sent to consensus."""
     for message in messages:
         writer.receive(CONSENSUS, message, now)
@@ -96,28 +96,28 @@ def turn(writer, *messages, now=1_001):
     return [message for _, message in sent]
 
 
-FIRST = write(1, entry(1), hard_state=HardState(1, 5))
+FIRST_WRITE = write(1, entry(1), hard_state=HardState(1, 5))
 
 
-def test_it_is_a_handler_and_ready_once_recovered(log):
-    writer = over(log)
+def test_log_writer_is_ready_after_recovery(log):
+    writer = make_writer(log)
     assert not writer.ready
     writer.start(1)
     assert writer.ready
 
 
-def test_the_first_message_tells_what_the_disk_holds(log):
-    writer = started(log)
+def test_first_message_reports_recovered_log(log):
+    writer = start_writer(log)
     configuration = entry(3, 2, b"conf")._replace(kind=KIND_CONFIGURATION)
-    turn(
+    run_iteration(
         writer,
         write(1, entry(1), entry(2), configuration, entry(4, 2), hard_state=HardState(2, 5)),
         Purge(1, 50, b"members"),
     )
     writer.close()
-    again = over(log, pid=43)
-    again.start(2_000)
-    assert again.outbox == [
+    restarted = make_writer(log, pid=43)
+    restarted.start(2_000)
+    assert restarted.outbox == [
         (
             CONSENSUS,
             Recovered(
@@ -134,85 +134,85 @@ def test_the_first_message_tells_what_the_disk_holds(log):
     ]
 
 
-def test_a_damaged_log_ends_the_start_before_anything_is_sent(log):
-    writer = started(log)
-    turn(writer, FIRST)
+def test_corrupt_log_fails_start_before_any_message(log):
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE)
     writer.close()
     ((key, data),) = log.database.entries.items()
     log.database.damage(key, data[:-1])
-    writer = over(log)
+    writer = make_writer(log)
     with pytest.raises(RaftStateLost, match="log entry 1 does not match its checksum"):
         writer.start(1)
     assert writer.outbox == []
     assert not writer.ready
 
 
-def test_damage_that_is_found_later_costs_the_id_too(log):
+def test_corruption_found_on_read_requires_new_node_id(log):
     """The next start may find no corruption if the fault was in the machine's memory."""
-    writer = started(log)
-    turn(writer, FIRST, write(2, entry(2), entry(3)))
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)))
     log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
     with pytest.raises(RaftStateLost, match="log entry 2"):
-        turn(writer, ReadLog(1, 3, ALL))
+        run_iteration(writer, ReadLog(1, 3, MAX_BYTES))
     assert writer.outbox == []
 
 
-def test_all_waiting_writes_share_one_sync_and_one_answer(log):
-    writer = started(log)
-    assert turn(writer, FIRST, write(2, entry(2)), write(3, entry(3))) == [Durable(3)]
+def test_queued_writes_share_one_fsync_and_one_ack(log):
+    writer = start_writer(log)
+    assert run_iteration(writer, FIRST_WRITE, write(2, entry(2)), write(3, entry(3))) == [Durable(3)]
     assert log.groups == [[1, 2, 3]]
     assert log.database.unsynced == 0
-    assert turn(writer) == []
+    assert run_iteration(writer) == []
 
 
-def test_a_commit_index_between_writes_costs_no_sync(log):
+def test_commit_index_between_writes_costs_no_fsync(log):
     """One arrives with every heartbeat, so a disk whose fsync takes longer than that would never catch up."""
-    writer = started(log)
-    jobs = FIRST, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
-    assert turn(writer, *jobs) == [Durable(3)]
+    writer = start_writer(log)
+    jobs = FIRST_WRITE, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
+    assert run_iteration(writer, *jobs) == [Durable(3)]
     assert log.groups == [[1, 2, 3]]
-    turn(writer, now=writer.next_timer())
+    run_iteration(writer, now=writer.next_timer())
     assert writer._mark.commit_index == 2
 
 
-def test_nothing_is_written_before_the_turn(log):
-    writer = started(log)
-    writer.receive(CONSENSUS, FIRST, 1)
+def test_receive_defers_write_until_tick(log):
+    writer = start_writer(log)
+    writer.receive(CONSENSUS, FIRST_WRITE, 1)
     assert log.groups == []
     assert writer.outbox == []
 
 
-def test_a_group_is_closed_at_its_byte_bound_and_the_rest_follows_at_once(log):
+def test_write_group_is_limited_in_bytes(log):
     """One group per iteration, so that its ack is sent while the next group is written."""
-    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
     half = bytes(MIB // 2)
     writes = [write(1, entry(1, payload=half), hard_state=HardState(1, 5))]
     writes += [write(seq, entry(seq, payload=half)) for seq in range(2, 6)]
-    assert turn(writer, *writes) == [Durable(2)]
+    assert run_iteration(writer, *writes) == [Durable(2)]
     assert writer.next_timer() == 1_001
-    assert turn(writer, now=1_002) == [Durable(4)]
-    assert turn(writer, now=1_003) == [Durable(5)]
+    assert run_iteration(writer, now=1_002) == [Durable(4)]
+    assert run_iteration(writer, now=1_003) == [Durable(5)]
     assert writer.next_timer() == 1_051, "the mark follows later"
     assert log.groups == [[1, 2], [3, 4], [5]]
 
 
-def test_a_write_above_the_bound_goes_alone(log):
-    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
-    big = write(1, entry(1, payload=bytes(3 * MIB)), hard_state=HardState(1, 5))
-    assert turn(writer, big, write(2, entry(2))) == [Durable(1)]
-    assert turn(writer) == [Durable(2)]
+def test_oversized_write_gets_its_own_group(log):
+    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    big_write = write(1, entry(1, payload=bytes(3 * MIB)), hard_state=HardState(1, 5))
+    assert run_iteration(writer, big_write, write(2, entry(2))) == [Durable(1)]
+    assert run_iteration(writer) == [Durable(2)]
 
 
-def test_a_read_sees_the_writes_before_it_and_none_after_it(log):
-    writer = started(log)
+def test_read_sees_only_preceding_writes(log):
+    writer = start_writer(log)
     messages = (
-        FIRST,
+        FIRST_WRITE,
         write(2, entry(2)),
-        ReadLog(1, 9, ALL),
+        ReadLog(1, 9, MAX_BYTES),
         write(3, entry(2, 3), truncate_from=2, hard_state=HardState(3, 0)),
-        ReadLog(2, 9, ALL),
+        ReadLog(2, 9, MAX_BYTES),
     )
-    assert turn(writer, *messages) == [
+    assert run_iteration(writer, *messages) == [
         Durable(2),
         LogChunk(1, (entry(1), entry(2))),
         Durable(3),
@@ -220,10 +220,16 @@ def test_a_read_sees_the_writes_before_it_and_none_after_it(log):
     ]
 
 
-def test_reading_what_is_purged_or_not_there_yet_gives_an_empty_chunk(log):
-    writer = started(log)
-    messages = (FIRST, write(2, entry(2), entry(3)), Purge(2, 0, b""), ReadLog(2, 3, ALL), ReadLog(3, 3, ALL))
-    assert turn(writer, *messages, ReadLog(4, 9, ALL)) == [
+def test_read_outside_log_returns_empty_chunk(log):
+    writer = start_writer(log)
+    messages = (
+        FIRST_WRITE,
+        write(2, entry(2), entry(3)),
+        Purge(2, 0, b""),
+        ReadLog(2, 3, MAX_BYTES),
+        ReadLog(3, 3, MAX_BYTES),
+    )
+    assert run_iteration(writer, *messages, ReadLog(4, 9, MAX_BYTES)) == [
         Durable(2),
         LogChunk(2, ()),
         LogChunk(3, (entry(3),)),
@@ -231,17 +237,17 @@ def test_reading_what_is_purged_or_not_there_yet_gives_an_empty_chunk(log):
     ]
 
 
-def test_reads_end_a_turn_at_the_byte_bound_too(log):
-    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
-    turn(writer, write(1, entry(1, payload=bytes(MIB)), hard_state=HardState(1, 5)))
-    assert len(turn(writer, *[ReadLog(1, 1, ALL)] * 3)) == 1
+def test_reads_per_iteration_are_limited_in_bytes(log):
+    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    run_iteration(writer, write(1, entry(1, payload=bytes(MIB)), hard_state=HardState(1, 5)))
+    assert len(run_iteration(writer, *[ReadLog(1, 1, MAX_BYTES)] * 3)) == 1
     assert writer.next_timer() != NEVER
 
 
-def test_an_install_keeps_its_place_among_the_writes(log):
-    writer = started(log)
-    messages = (FIRST, InstallPoint(2, 10, 1, CHAIN, 0, b""), write(3, entry(11)), ReadLog(1, 20, ALL))
-    assert turn(writer, *messages, ReadLog(11, 20, ALL)) == [
+def test_install_is_ordered_with_writes(log):
+    writer = start_writer(log)
+    messages = (FIRST_WRITE, InstallPoint(2, 10, 1, CHAIN, 0, b""), write(3, entry(11)), ReadLog(1, 20, MAX_BYTES))
+    assert run_iteration(writer, *messages, ReadLog(11, 20, MAX_BYTES)) == [
         Durable(1),
         Durable(2),
         Durable(3),
@@ -253,47 +259,47 @@ def test_an_install_keeps_its_place_among_the_writes(log):
 
 
 @pytest.mark.parametrize("seqs", [(2,), (1, 3), (1, 1)])
-def test_writes_out_of_their_row_are_a_bug(log, seqs):
-    writer = started(log)
+def test_out_of_order_write_fails_assertion(log, seqs):
+    writer = start_writer(log)
     messages = [write(seq, hard_state=HardState(1, 5)) for seq in seqs]
     with pytest.raises(AssertionError, match="came after write"):
-        turn(writer, *messages)
+        run_iteration(writer, *messages)
     assert log.groups == []
 
 
-@pytest.mark.parametrize("when", [BEFORE, AFTER])
-def test_a_failed_write_ends_the_turn_and_is_never_confirmed(log, when):
-    writer = started(log)
-    assert turn(writer, FIRST) == [Durable(1)]
-    log.database.fail_next_write(when)
+@pytest.mark.parametrize("failure_point", [BEFORE, AFTER])
+def test_failed_write_is_never_acknowledged(log, failure_point):
+    writer = start_writer(log)
+    assert run_iteration(writer, FIRST_WRITE) == [Durable(1)]
+    log.database.fail_next_write(failure_point)
     with pytest.raises(DiskFailed):
-        turn(writer, write(2, entry(2)), ReadLog(1, 2, ALL), write(3, entry(3)))
+        run_iteration(writer, write(2, entry(2)), ReadLog(1, 2, MAX_BYTES), write(3, entry(3)))
     assert writer.outbox == []
     with pytest.raises(DiskFailed):
         writer.tick(2_000)
     assert writer.outbox == []
 
 
-def test_a_failed_install_is_never_confirmed(log):
-    writer = started(log)
-    turn(writer, FIRST)
+def test_failed_install_is_never_acknowledged(log):
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE)
     log.database.fail_next_write()
     with pytest.raises(DiskFailed):
-        turn(writer, InstallPoint(2, 10, 1, CHAIN, 0, b""))
+        run_iteration(writer, InstallPoint(2, 10, 1, CHAIN, 0, b""))
     assert writer.outbox == []
 
 
-def test_messages_from_elsewhere_or_of_another_kind_are_a_bug(log):
-    writer = started(log)
+def test_unexpected_message_fails_assertion(log):
+    writer = start_writer(log)
     with pytest.raises(AssertionError):
-        writer.receive(KV, FIRST, 1)
+        writer.receive(KV, FIRST_WRITE, 1)
     with pytest.raises(AssertionError):
         writer.receive(CONSENSUS, Applied(1), 1)
 
 
-def test_close_lets_go_of_the_store(log):
-    writer = started(log)
-    turn(writer, FIRST)
+def test_close_releases_the_log_store(log):
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE)
     writer.close()
     assert log.open().last.index == 1
 
@@ -301,13 +307,13 @@ def test_close_lets_go_of_the_store(log):
 # ---------------------------------------------------------------- the durable mark
 
 
-def marked(log):
+def read_mark(log):
     return log.mark.known()
 
 
-def test_no_answer_leaves_before_term_and_vote_are_in_the_mark(log):
+def test_ack_waits_until_term_and_vote_are_in_the_mark(log):
     """Otherwise a node whose log lost them could vote twice in one term."""
-    writer = started(log)
+    writer = start_writer(log)
     writer.receive(CONSENSUS, write(1, hard_state=HardState(3, 2)), 1_001)
     log.mark.fail_next_write()
     with pytest.raises(DiskFailed):
@@ -316,121 +322,123 @@ def test_no_answer_leaves_before_term_and_vote_are_in_the_mark(log):
     assert log.database.unsynced == 0, "the log has it, and nobody was told"
 
 
-def test_a_stream_of_puts_pays_one_mark_in_its_interval(log):
+def test_mark_is_written_once_per_interval(log):
     """Each write of the mark is an fsync that a put may have to wait for."""
-    writer = started(log, Config(mark_interval_ms=50))
-    turn(writer, FIRST)
+    writer = start_writer(log, Config(mark_interval_ms=50))
+    run_iteration(writer, FIRST_WRITE)
     marks = {log.mark.read()}
     for number in range(2, 202):
-        turn(writer, write(number, entry(number)), now=1_001 + number)
+        run_iteration(writer, write(number, entry(number)), now=1_001 + number)
         marks.add(log.mark.read())
     assert len(marks) == 1 + 200 // 50
-    due = writer.next_timer()
-    turn(writer, now=due)
-    assert marked(log).point == log.last
+    due_at = writer.next_timer()
+    run_iteration(writer, now=due_at)
+    assert read_mark(log).point == log.last
     assert writer.next_timer() == NEVER
 
 
-def test_the_answer_leaves_before_the_mark_is_written(log):
+def test_ack_is_sent_before_the_mark_advances(log):
     """An isolated put does not wait for a second fsync."""
-    writer = started(log)
-    turn(writer, FIRST, now=2_000)
-    before = log.mark.read()
-    assert turn(writer, write(2, entry(2)), now=3_000) == [Durable(2)]
-    assert log.mark.read() == before
-    due = writer.next_timer()
-    assert due <= 3_000
-    turn(writer, now=3_000)
-    assert marked(log).point.index == 2
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE, now=2_000)
+    previous_mark = log.mark.read()
+    assert run_iteration(writer, write(2, entry(2)), now=3_000) == [Durable(2)]
+    assert log.mark.read() == previous_mark
+    due_at = writer.next_timer()
+    assert due_at <= 3_000
+    run_iteration(writer, now=3_000)
+    assert read_mark(log).point.index == 2
 
 
-def test_a_loss_ends_the_start_and_a_new_id_begins_with_what_is_left(log):
-    writer = started(log)
-    turn(writer, FIRST, write(2, hard_state=HardState(4, 2)))
+def test_lost_log_fails_start_until_node_has_new_id(log):
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE, write(2, hard_state=HardState(4, 2)))
     writer.close()
-    forgetful = CountingLog()
-    forgetful.mark = log.mark
-    writer = over(forgetful)
+    empty_log = CountingLog()
+    empty_log.mark = log.mark
+    writer = make_writer(empty_log)
     with pytest.raises(RaftStateLost, match="the log is empty, but previously held entries up to 1 and term 4"):
         writer.start(1)
     assert writer.outbox == []
     writer.close()
-    renewed = boot()._replace(identity=Identity(2, CLUSTER, 2), replaces=(1,))
-    writer = LogWriter(renewed, forgetful, log.mark, stage())
+    new_boot = make_boot()._replace(identity=Identity(2, CLUSTER, 2), replaces=(1,))
+    writer = LogWriter(new_boot, empty_log, log.mark, make_snapshot_io())
     writer.start(1)
     ((_, recovered),) = writer.outbox
     assert (recovered.last_index, recovered.hard_state) == (0, HardState(4, 2))
-    assert marked(log) == Mark(hard_state=HardState(4, 2), node_id=2, cluster_id=CLUSTER)
+    assert read_mark(log) == Mark(hard_state=HardState(4, 2), node_id=2, cluster_id=CLUSTER)
 
 
-def test_on_a_full_disk_the_mark_is_read_and_never_written(log):
+def test_read_only_log_writer_checks_but_never_writes_mark(log):
     """The write would fail and stop the node again. Data loss must still be detected."""
-    writer = started(log)
-    turn(writer, FIRST, write(2, entry(2)))
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE, write(2, entry(2)))
     writer.close()
-    before = log.mark.read()
-    writer = LogWriter(boot(read_only=True), log, log.mark, stage())
+    previous_mark = log.mark.read()
+    writer = LogWriter(make_boot(read_only=True), log, log.mark, make_snapshot_io())
     writer.start(9_000)
     writer.tick(60_000)
     assert writer.next_timer() == NEVER
-    assert log.mark.read() == before
+    assert log.mark.read() == previous_mark
     writer.close()
     with pytest.raises(RaftStateLost, match="the log is empty"):
-        LogWriter(boot(read_only=True), CountingLog(), log.mark, stage()).start(9_000)
+        LogWriter(make_boot(read_only=True), CountingLog(), log.mark, make_snapshot_io()).start(9_000)
 
 
-def test_on_a_full_disk_it_takes_no_changes(log):
-    writer = LogWriter(boot(read_only=True), log, log.mark, stage())
+def test_read_only_log_writer_rejects_writes(log):
+    writer = LogWriter(make_boot(read_only=True), log, log.mark, make_snapshot_io())
     writer.start(1_000)
     with pytest.raises(AssertionError, match="changes nothing"):
         writer.receive(CONSENSUS, write(1, entry(1)), 1_001)
 
 
-def test_the_mark_follows_an_install_and_a_purge_at_once(log):
+def test_mark_advances_immediately_on_install_and_purge(log):
     """A mark that points outside the remaining log could not be compared with anything."""
-    writer = started(log)
-    turn(writer, FIRST, write(2, entry(2), entry(3)))
-    turn(writer, Purge(3, 0, b""))
-    assert marked(log).point.index == 3
-    assert turn(writer, InstallPoint(3, 9, 2, CHAIN, 0, b"")) == [Durable(3)]
-    assert marked(log).point == (9, 2, CHAIN)
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)))
+    run_iteration(writer, Purge(3, 0, b""))
+    assert read_mark(log).point.index == 3
+    assert run_iteration(writer, InstallPoint(3, 9, 2, CHAIN, 0, b"")) == [Durable(3)]
+    assert read_mark(log).point == (9, 2, CHAIN)
 
 
 # ---------------------------------------------------------------- points and snapshots
 
 
-def test_a_point_is_the_chain_that_the_next_entry_continues(log):
-    writer = started(log)
-    turn(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
-    assert turn(writer, GetChain(2)) == [Chain(*log.point(2))]
-    turn(writer, Purge(2, 0, b""))
-    assert turn(writer, GetChain(2)) == [Chain(*log.point(2))], "also where the log begins"
+def test_get_chain_returns_chain_at_index(log):
+    writer = start_writer(log)
+    run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
+    assert run_iteration(writer, GetChain(2)) == [Chain(*log.point(2))]
+    run_iteration(writer, Purge(2, 0, b""))
+    assert run_iteration(writer, GetChain(2)) == [Chain(*log.point(2))], "also where the log begins"
 
 
 def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
-    writer = started(log)
-    turn(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
-    turn(writer, GetChain(2))
+    writer = start_writer(log)
+    run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
+    run_iteration(writer, GetChain(2))
     assert log.mark.known().commit_index == 2
 
 
 def test_snapshot_of_another_history_raises_history_conflict(log):
     """RaftStateLost would make the node take a new ID, and then follow that leader."""
-    writer = started(log)
-    turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
+    writer = start_writer(log)
+    run_iteration(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
     with pytest.raises(HistoryConflict, match="entry 2 "):
-        turn(writer, StageChunk(2, 1, CHAIN, 1_000, bytes(32), 0, b"data"))
+        run_iteration(writer, StageChunk(2, 1, CHAIN, 1_000, bytes(32), 0, b"data"))
 
 
 def test_compare_entry_reports_only_a_stored_entry_that_differs(log):
-    writer = started(log)
-    turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)), Purge(1, 0, b""))
-    jobs = [CompareEntry(7, each) for each in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))]
-    assert turn(writer, *jobs) == [EntryCompared(7, differs) for differs in (False, True, False)]
+    writer = start_writer(log)
+    run_iteration(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)), Purge(1, 0, b""))
+    jobs = [
+        CompareEntry(7, candidate) for candidate in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))
+    ]
+    assert run_iteration(writer, *jobs) == [EntryCompared(7, differs) for differs in (False, True, False)]
 
 
-def chunk_of(meta, whole, first, last):
-    return StageChunk(meta.index, meta.term, meta.chain, meta.size, meta.sha256, first, whole[first:last])
+def stage_request(meta, content, first, last):
+    return StageChunk(meta.index, meta.term, meta.chain, meta.size, meta.sha256, first, content[first:last])
 
 
 @pytest.fixture
@@ -441,107 +449,109 @@ def source(tmp_path):
     return source, meta, source.path(meta).read_bytes()
 
 
-def test_chunks_of_an_own_snapshot_are_read(log, source):
-    store, meta, whole = source
-    writer = started(log, snapshots=store)
-    assert turn(writer, ReadChunk(9, 1, 10, 20)) == [Chunk(9, 1, 10, whole[10:30])]
-    assert turn(writer, ReadChunk(9, 1, meta.size - 5, 20)) == [Chunk(9, 1, meta.size - 5, whole[-5:])]
+def test_chunks_of_local_snapshot_are_read(log, source):
+    store, meta, content = source
+    writer = start_writer(log, snapshots=store)
+    assert run_iteration(writer, ReadChunk(9, 1, 10, 20)) == [Chunk(9, 1, 10, content[10:30])]
+    assert run_iteration(writer, ReadChunk(9, 1, meta.size - 5, 20)) == [Chunk(9, 1, meta.size - 5, content[-5:])]
     writer.close()
 
 
-def test_a_snapshot_that_is_gone_has_an_empty_chunk(log, source):
+def test_deleted_snapshot_yields_empty_chunk(log, source):
     """The kv-server deletes old snapshots while they may still be being sent."""
     store, meta, _ = source
-    writer = started(log, snapshots=store)
+    writer = start_writer(log, snapshots=store)
     store.delete_before(meta._replace(term=meta.term + 1))
-    assert turn(writer, ReadChunk(9, 1, 0, 20)) == [Chunk(9, 1, 0, b"")]
+    assert run_iteration(writer, ReadChunk(9, 1, 0, 20)) == [Chunk(9, 1, 0, b"")]
 
 
-@pytest.mark.parametrize("memory", [False, True])
-def test_a_snapshot_that_is_being_sent_is_read_to_its_end_though_it_is_deleted(log, source, memory):
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
     """Otherwise a slow receiver would never get a whole snapshot. The disk space is released afterwards."""
     store = source[0]
-    if memory:
+    if in_memory:
         store = MemorySnapshots(MemoryFolder(), CLUSTER)
         add(store, 9)
-    whole = store.read_chunk(source[1], 0, 1 << 20)
-    stage_ = SnapshotIo(store, CLUSTER)
-    writer = LogWriter(boot(Config(space_check_ms=100)), log, log.mark, stage_, free_bytes=lambda: 1 << 40)
+    content = store.read_chunk(source[1], 0, 1 << 20)
+    snapshot_io = SnapshotIo(store, CLUSTER)
+    writer = LogWriter(make_boot(Config(space_check_ms=100)), log, log.mark, snapshot_io, free_bytes=lambda: 1 << 40)
     writer.start(1_000)
-    turn(writer, ReadChunk(9, 1, 0, 20), now=1_000)
+    run_iteration(writer, ReadChunk(9, 1, 0, 20), now=1_000)
     store.delete_before(source[1]._replace(term=2))
     assert store.newest().candidates == []
     for now in (5_000, 1_000 + IDLE_MS, 2 * IDLE_MS):
-        assert Chunk(9, 1, 20, whole[20:]) in turn(writer, ReadChunk(9, 1, 20, 1 << 20), now=now)
+        assert Chunk(9, 1, 20, content[20:]) in run_iteration(writer, ReadChunk(9, 1, 20, 1 << 20), now=now)
         last = now
-    turn(writer, now=last + IDLE_MS)
-    assert Chunk(9, 1, 20, b"") in turn(writer, ReadChunk(9, 1, 20, 1 << 20), now=last + IDLE_MS)
+    run_iteration(writer, now=last + IDLE_MS)
+    assert Chunk(9, 1, 20, b"") in run_iteration(writer, ReadChunk(9, 1, 20, 1 << 20), now=last + IDLE_MS)
 
 
-def test_chunks_are_put_together_in_order_and_the_whole_has_its_name(log, source, tmp_path):
-    _, meta, whole = source
+def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
+    _, meta, content = source
     store = opened(tmp_path / "target")
-    writer = started(log, snapshots=store)
+    writer = start_writer(log, snapshots=store)
     half = meta.size // 2
-    assert turn(writer, chunk_of(meta, whole, half, meta.size)) == [Staged(9, 1, 0, False)], "not the next one"
-    assert turn(writer, chunk_of(meta, whole, 0, half)) == [Staged(9, 1, half, False)]
+    assert run_iteration(writer, stage_request(meta, content, half, meta.size)) == [Staged(9, 1, 0, False)], (
+        "not the next one"
+    )
+    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)]
     assert store.newest().candidates == []
-    assert turn(writer, chunk_of(meta, whole, 0, half)) == [Staged(9, 1, half, False)], "that is here"
+    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)], "that is here"
     for _ in range(2):
-        last = chunk_of(meta, whole, half, meta.size)
-        assert turn(writer, last) == [Staged(9, 1, meta.size, True)], "a repeat does not begin it anew"
+        last = stage_request(meta, content, half, meta.size)
+        assert run_iteration(writer, last) == [Staged(9, 1, meta.size, True)], "a repeat does not begin it anew"
     assert store.newest().candidates == [meta]
 
 
-def test_another_log_writer_goes_on_where_the_last_one_has_stopped(log, source, tmp_path):
-    _, meta, whole = source
+def test_restarted_log_writer_resumes_partial_snapshot(log, source, tmp_path):
+    _, meta, content = source
     store = opened(tmp_path / "target")
-    writer = started(log, snapshots=store)
-    turn(writer, chunk_of(meta, whole, 0, 50))
+    writer = start_writer(log, snapshots=store)
+    run_iteration(writer, stage_request(meta, content, 0, 50))
     writer.close()
-    writer = started(log, snapshots=store)
-    assert turn(writer, chunk_of(meta, whole, 0, 20)) == [Staged(9, 1, 50, False)]
+    writer = start_writer(log, snapshots=store)
+    assert run_iteration(writer, stage_request(meta, content, 0, 20)) == [Staged(9, 1, 50, False)]
 
 
-def test_a_snapshot_that_proves_bad_is_wanted_again_from_its_beginning(log, source, tmp_path):
+def test_corrupt_received_snapshot_is_requested_again(log, source, tmp_path):
     """A node that used the snapshot would lose the state that it covers."""
-    origin, meta, whole = source
-    spoil(origin.path(meta))
-    bad = origin.path(meta).read_bytes()
+    source_store, meta, content = source
+    spoil(source_store.path(meta))
+    corrupt_content = source_store.path(meta).read_bytes()
     store = opened(tmp_path / "target")
-    writer = started(log, snapshots=store)
-    turn(writer, chunk_of(meta, bad, 0, 100))
-    assert turn(writer, chunk_of(meta, bad, 100, meta.size)) == [Staged(9, 1, 0, False)]
+    writer = start_writer(log, snapshots=store)
+    run_iteration(writer, stage_request(meta, corrupt_content, 0, 100))
+    assert run_iteration(writer, stage_request(meta, corrupt_content, 100, meta.size)) == [Staged(9, 1, 0, False)]
     assert names(store) == []
-    turn(writer, chunk_of(meta, whole, 0, 100))
-    assert turn(writer, chunk_of(meta, whole, 100, meta.size)) == [Staged(9, 1, meta.size, True)]
+    run_iteration(writer, stage_request(meta, content, 0, 100))
+    assert run_iteration(writer, stage_request(meta, content, 100, meta.size)) == [Staged(9, 1, meta.size, True)]
 
 
-def test_of_two_snapshots_the_last_one_announced_is_put_together(log, source, tmp_path):
+def test_newer_snapshot_discards_partial_one(log, source, tmp_path):
     """An abandoned partial snapshot must not occupy disk space until the next start."""
-    origin, meta, whole = source
-    newer = add(origin, 12)
+    source_store, meta, content = source
+    newer = add(source_store, 12)
     store = opened(tmp_path / "target")
-    writer = started(log, snapshots=store)
-    turn(writer, chunk_of(meta, whole, 0, 50))
-    turn(writer, chunk_of(newer, origin.path(newer).read_bytes(), 0, 50))
+    writer = start_writer(log, snapshots=store)
+    run_iteration(writer, stage_request(meta, content, 0, 50))
+    run_iteration(writer, stage_request(newer, source_store.path(newer).read_bytes(), 0, 50))
     assert len(names(store)) == 1
     assert names(store)[0].startswith(newer.name)
 
 
-def test_a_disk_that_fails_under_a_snapshot_ends_the_turn(log, source, tmp_path):
-    _, meta, whole = source
-    writer = started(log, snapshots=SnapshotDir(tmp_path / "nowhere", CLUSTER))
+def test_disk_failure_while_staging_raises(log, source, tmp_path):
+    _, meta, content = source
+    writer = start_writer(log, snapshots=SnapshotDir(tmp_path / "nowhere", CLUSTER))
     with pytest.raises(DiskFailed):
-        turn(writer, chunk_of(meta, whole, 0, 50))
+        run_iteration(writer, stage_request(meta, content, 0, 50))
 
 
-def test_proving_a_whole_snapshot_is_progress(log, source, tmp_path):
+def test_snapshot_verification_reports_progress(log, source, tmp_path):
     """A log-writer that reads a large file for longer than the watchdog timeout must not be considered dead."""
-    _, meta, whole = source
+    _, meta, content = source
     reports = []
-    stage_ = SnapshotIo(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
-    writer = LogWriter(boot(), log, log.mark, stage_)
+    snapshot_io = SnapshotIo(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
+    writer = LogWriter(make_boot(), log, log.mark, snapshot_io)
     writer.start(1)
-    turn(writer, chunk_of(meta, whole, 0, meta.size))
+    run_iteration(writer, stage_request(meta, content, 0, meta.size))
     assert reports

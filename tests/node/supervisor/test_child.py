@@ -17,16 +17,16 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire.local import FailureReport
 
-GONE = Fatal("another process of this node has died")
-BROKEN = DiskFailed("cannot write the log")
-KILLED = "kill -9 $$"
-CLEAN = "exit 0"
-WITH_FATAL = "exit 1"
-WITH_DISK = "exit 12"
-RUNS = "read line"
+LOST_CONNECTION = Fatal("another process of this node has died")
+DISK_ERROR = DiskFailed("cannot write the log")
+KILL_SCRIPT = "kill -9 $$"
+EXIT_0_SCRIPT = "exit 0"
+EXIT_FATAL_SCRIPT = "exit 1"
+EXIT_DISK_SCRIPT = "exit 12"
+KEEP_RUNNING_SCRIPT = "read line"
 
 
-class Family:
+class FakeChildren:
     """Small scripts in place of the processes of a node, and the errors that they report."""
 
     def __init__(self, directory, stack):
@@ -40,25 +40,25 @@ class Family:
         process = subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE)
         edge = LocalEdge(self._context, address, True, 1)
         child = Child(process, edge, ProcessView(name, process.pid, 1_000, 0))
-        self._stack.callback(self._end, child)
-        own = LocalEdge(self._context, address, False, 1)
-        self._stack.callback(own.close)
+        self._stack.callback(self._kill, child)
+        child_edge = LocalEdge(self._context, address, False, 1)
+        self._stack.callback(child_edge.close)
         if error is not None:
-            own.send([FailureReport(error.code, error.message)])
+            child_edge.send([FailureReport(error.code, error.message)])
         self.children.append(child)
         return child
 
     @staticmethod
-    def _end(child):
+    def _kill(child):
         child.process.kill()
         child.process.wait()
         child.close()
 
 
 @pytest.fixture
-def family(tmp_path):
+def fakes(tmp_path):
     with ExitStack() as stack:
-        yield Family(tmp_path, stack)
+        yield FakeChildren(tmp_path, stack)
 
 
 @pytest.fixture
@@ -66,66 +66,66 @@ def supervisor(tmp_path):
     """A supervisor that has not started any process."""
     config = replace(Config(), data_dir=str(tmp_path / "data"))
     with locked_data_dir(config, inheritable=False) as data_dir:
-        made = Supervisor(config, data_dir, (), NodeView())
-        yield made
-        made._context.destroy(linger=0)
+        instance = Supervisor(config, data_dir, (), NodeView())
+        yield instance
+        instance._context.destroy(linger=0)
 
 
-@pytest.mark.parametrize("error", [BROKEN, DiskFull("no room for the log")], ids=["failed", "full"])
-def test_a_disk_failure_is_not_taken_for_a_lost_connection(family, supervisor, error):
+@pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no room for the log")], ids=["failed", "full"])
+def test_disk_failure_outranks_lost_connection_as_cause(fakes, supervisor, error):
     """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
-    family.add("log-writer", WITH_DISK, error)
-    first = family.add("consensus", WITH_FATAL, GONE)
-    family.add("kv-server", WITH_FATAL, GONE)
+    fakes.add("log-writer", EXIT_DISK_SCRIPT, error)
+    first = fakes.add("consensus", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
+    fakes.add("kv-server", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
     first.process.wait()
-    supervisor._children += family.children
-    said = supervisor._explain_exit(first)
-    assert said.startswith("log-writer")
-    assert said.endswith(f"terminated: exit code 12: {error.message}")
+    supervisor._children += fakes.children
+    reason = supervisor._explain_exit(first)
+    assert reason.startswith("log-writer")
+    assert reason.endswith(f"terminated: exit code 12: {error.message}")
     assert type(supervisor._error) is type(error)
     supervisor._children.clear()
 
 
-def test_the_process_that_was_killed_is_named_and_not_those_that_lost_it(family, supervisor):
-    first = family.add("log-writer", WITH_FATAL, GONE)
-    killed = family.add("kv-server", KILLED, None)
+def test_killed_process_is_reported_as_root_cause(fakes, supervisor):
+    first = fakes.add("log-writer", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
+    killed = fakes.add("kv-server", KILL_SCRIPT, None)
     first.process.wait()
-    supervisor._children += family.children
+    supervisor._children += fakes.children
     assert supervisor._explain_exit(first) == (f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL")
     supervisor._children.clear()
 
 
-def test_a_process_that_crashed_is_named_though_it_reported_no_error(family, supervisor):
+def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     """A crashed process logs a traceback but sends no error report, so the wait for the report must time out."""
-    family.add("log-writer", RUNS, None)
-    follower = family.add("consensus", WITH_FATAL, GONE)
-    crashed = family.add("kv-server", WITH_FATAL, None)
+    fakes.add("log-writer", KEEP_RUNNING_SCRIPT, None)
+    follower = fakes.add("consensus", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
+    crashed = fakes.add("kv-server", EXIT_FATAL_SCRIPT, None)
     crashed.process.wait()
     follower.process.wait()
-    supervisor._children += family.children
+    supervisor._children += fakes.children
     assert supervisor._explain_exit(follower) == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
     supervisor._children.clear()
 
 
 @pytest.mark.timeout(20)
-@pytest.mark.parametrize("script", [CLEAN, KILLED])
-@pytest.mark.parametrize("before", [False, True], ids=["during the wait", "before it"])
-def test_the_end_of_a_process_ends_the_wait_at_once(family, supervisor, script, before):
+@pytest.mark.parametrize("script", [EXIT_0_SCRIPT, KILL_SCRIPT])
+@pytest.mark.parametrize("exits_before_wait", [False, True], ids=["during the wait", "before it"])
+def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_before_wait):
     """Exit detection uses no system call that some kernels, sandboxes or Python builds lack."""
-    family.add("log-writer", RUNS, None)
-    child = family.add("kv-server", f"read line; {script}", None)
-    supervisor._children += family.children
+    fakes.add("log-writer", KEEP_RUNNING_SCRIPT, None)
+    child = fakes.add("kv-server", f"read line; {script}", None)
+    supervisor._children += fakes.children
     child.stdin.write(b"go\n")
     child.stdin.flush()
-    if before:
+    if exits_before_wait:
         os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOWAIT)
     assert supervisor._await_event(60_000) is False
-    assert [each.describe_exit() is not None for each in family.children] == [False, True]
+    assert [fake.describe_exit() is not None for fake in fakes.children] == [False, True]
     supervisor._children.clear()
 
 
-def test_a_process_that_was_told_to_stop_is_a_cause(family):
-    family.add("consensus", RUNS, None)
-    child = family.add("kv-server", CLEAN, None)
+def test_clean_exit_counts_as_root_cause(fakes):
+    fakes.add("consensus", KEEP_RUNNING_SCRIPT, None)
+    child = fakes.add("kv-server", EXIT_0_SCRIPT, None)
     child.process.wait()
-    assert find_root_cause(family.children) is child
+    assert find_root_cause(fakes.children) is child

@@ -18,14 +18,14 @@ CONFIG = replace(Config(), low_space_bytes=0, ballast_bytes=MIB)
 def read_only_ms(disk, now):
     """How long the node stays read-only if a write fails at `now` while the disk still reports free space."""
     assert disk.enter_read_only(now) == 0
-    waits = (0, *(READ_ONLY_HOLD_MS << n for n in range(20)), READ_ONLY_HOLD_MAX_MS)
-    lasted = min(wait for wait in waits if disk.has_space_again(now + wait))
-    assert not lasted or not disk.has_space_again(now + lasted - 1)
-    disk.leave_read_only(now + lasted)
-    return lasted
+    delays_ms = (0, *(READ_ONLY_HOLD_MS << n for n in range(20)), READ_ONLY_HOLD_MAX_MS)
+    duration_ms = min(delay_ms for delay_ms in delays_ms if disk.has_space_again(now + delay_ms))
+    assert not duration_ms or not disk.has_space_again(now + duration_ms - 1)
+    disk.leave_read_only(now + duration_ms)
+    return duration_ms
 
 
-def test_the_ballast_is_there_only_while_the_node_may_write(tmp_path):
+def test_ballast_exists_only_while_writable(tmp_path):
     disk = FullDisk(CONFIG, tmp_path)
     disk.prepare()
     assert (tmp_path / "ballast").exists()
@@ -35,7 +35,7 @@ def test_the_ballast_is_there_only_while_the_node_may_write(tmp_path):
     assert disk.read_only
 
 
-def test_a_node_that_cannot_even_start_read_only_tries_again_until_there_is_room(tmp_path):
+def test_read_only_start_on_full_disk_is_retried(tmp_path):
     """Another program has used the space freed by the ballast file."""
     disk = FullDisk(CONFIG, tmp_path)
     assert disk.enter_read_only(10) == 0
@@ -43,26 +43,26 @@ def test_a_node_that_cannot_even_start_read_only_tries_again_until_there_is_room
     assert disk.has_space_again(1_000)
 
 
-def test_a_disk_without_room_for_the_ballast_is_still_full(tmp_path):
+def test_disk_without_space_for_ballast_stays_read_only(tmp_path):
     disk = FullDisk(replace(CONFIG, low_space_bytes=1 << 62), tmp_path)
     assert not disk.has_space_again(10)
     assert disk.enter_read_only(10) == 0
     assert not disk.has_space_again(10 + READ_ONLY_HOLD_MAX_MS)
 
 
-def test_a_disk_that_reports_space_and_refuses_writes_is_tried_less_and_less_often(tmp_path):
+def test_repeatedly_full_disk_backs_off_exponentially(tmp_path):
     """This happens when inodes or a quota are exhausted. Without the delay, the node would restart forever."""
     disk = FullDisk(CONFIG, tmp_path)
     now = 10
-    lasted = []
+    durations_ms = []
     for _ in range(12):
-        lasted.append(read_only_ms(disk, now))
-        now += lasted[-1] + FULL_AGAIN_WINDOW_MS - 1
-    assert lasted[:4] == [0, READ_ONLY_HOLD_MS, 2 * READ_ONLY_HOLD_MS, 4 * READ_ONLY_HOLD_MS]
-    assert lasted[-2:] == [READ_ONLY_HOLD_MAX_MS, READ_ONLY_HOLD_MAX_MS]
+        durations_ms.append(read_only_ms(disk, now))
+        now += durations_ms[-1] + FULL_AGAIN_WINDOW_MS - 1
+    assert durations_ms[:4] == [0, READ_ONLY_HOLD_MS, 2 * READ_ONLY_HOLD_MS, 4 * READ_ONLY_HOLD_MS]
+    assert durations_ms[-2:] == [READ_ONLY_HOLD_MAX_MS, READ_ONLY_HOLD_MAX_MS]
 
 
-def test_a_disk_that_took_writes_for_long_is_trusted_again(tmp_path):
+def test_read_only_backoff_resets_after_stable_period(tmp_path):
     disk = FullDisk(CONFIG, tmp_path)
     now = 10
     for _ in range(3):

@@ -24,15 +24,15 @@ from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
 
 STUCK_MS = 5_000
-LEADING = {"term": 3, "leader_id": 1, "role": "leader", "missing": ""}
+LEADER_REPORT = {"term": 3, "leader_id": 1, "role": "leader", "missing": ""}
 
 
-class Seen:
+class HealthyNode:
     """The supervisor's view of a leader, and a fake client port whose responses the test controls."""
 
-    def __init__(self, node, own_port, now=10_000):
+    def __init__(self, node, loopback, now=10_000):
         self.node = node
-        self.own_port = own_port
+        self.loopback = loopback
         self.now = now
         self.view = NodeView()
         self.processes = {
@@ -41,210 +41,210 @@ class Seen:
         for process in self.processes.values():
             process.record_progress(now)
             process.ready = True
-        self.processes[CONSENSUS].report = dict(LEADING)
+        self.processes[CONSENSUS].report = dict(LEADER_REPORT)
         self.view.record_start(Identity(1, 2, 3), tuple(self.processes.values()))
 
     def reasons(self):
         """Why the node is not ready."""
-        found = check_readiness(self.view, self.now, self.own_port)
-        assert found["status"] == ("not ready" if found["reasons"] else "ready")
-        return found["reasons"]
+        result = check_readiness(self.view, self.now, self.loopback)
+        assert result["status"] == ("not ready" if result["reasons"] else "ready")
+        return result["reasons"]
 
 
 @pytest.fixture
 def node():
-    with FakeNode() as found:
-        yield found
+    with FakeNode() as fake_node:
+        yield fake_node
 
 
 @pytest.fixture
-def own_port(node):
-    with closing(LoopbackClient(node.endpoint)) as found:
-        yield found
+def loopback(node):
+    with closing(LoopbackClient(node.endpoint)) as client:
+        yield client
 
 
 @pytest.fixture
-def seen(node, own_port):
-    return Seen(node, own_port)
+def healthy(node, loopback):
+    return HealthyNode(node, loopback)
 
 
-def test_a_node_that_waits_for_its_seeds_is_healthy_and_not_ready(own_port):
+def test_bootstrapping_node_is_healthy_but_not_ready(loopback):
     """A liveness probe that restarted such a node would only delay bootstrapping."""
     view = NodeView()
     view.wait_reason = lambda: "waiting for host2:7650 to answer"
     assert check_health(view, 0) == {"status": "forming", "reasons": []}
-    assert check_readiness(view, 0, own_port)["reasons"] == ["waiting for host2:7650 to answer"]
+    assert check_readiness(view, 0, loopback)["reasons"] == ["waiting for host2:7650 to answer"]
 
 
-def test_three_processes_are_healthy_until_one_makes_no_progress_for_too_long(seen):
-    assert check_health(seen.view, seen.now + STUCK_MS) == {"status": "ok", "reasons": []}
-    seen.processes[LOG].progress_at += 1
-    seen.processes[KV].progress_at += 1
-    found = check_health(seen.view, seen.now + STUCK_MS + 1)
-    assert found["status"] == "failing"
-    (reason,) = found["reasons"]
+def test_stuck_process_makes_node_unhealthy(healthy):
+    assert check_health(healthy.view, healthy.now + STUCK_MS) == {"status": "ok", "reasons": []}
+    healthy.processes[LOG].progress_at += 1
+    healthy.processes[KV].progress_at += 1
+    result = check_health(healthy.view, healthy.now + STUCK_MS + 1)
+    assert result["status"] == "failing"
+    (reason,) = result["reasons"]
     assert "consensus (pid 102) has made no progress for 5001 ms" in reason
 
 
-def test_a_process_that_still_loads_its_modules_is_not_stuck(seen):
+def test_importing_process_is_not_stuck(healthy):
     """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
-    process = ProcessView(KV, 104, STUCK_MS, seen.now)
-    assert not process.is_stuck(seen.now + IMPORT_TIMEOUT_MS)
-    assert process.is_stuck(seen.now + IMPORT_TIMEOUT_MS + 1)
-    process.record_progress(seen.now)
-    assert process.is_stuck(seen.now + STUCK_MS + 1)
+    process = ProcessView(KV, 104, STUCK_MS, healthy.now)
+    assert not process.is_stuck(healthy.now + IMPORT_TIMEOUT_MS)
+    assert process.is_stuck(healthy.now + IMPORT_TIMEOUT_MS + 1)
+    process.record_progress(healthy.now)
+    assert process.is_stuck(healthy.now + STUCK_MS + 1)
 
 
-def test_a_node_whose_processes_ended_is_neither_until_they_are_back(seen):
-    assert seen.reasons() == []
-    seen.view.record_exit("kv-server (pid 103) terminated: killed by SIGKILL")
-    assert check_health(seen.view, seen.now)["status"] == "failing"
-    assert all("killed by SIGKILL" in reason for reason in seen.reasons())
-    fresh = tuple(ProcessView(name, 200, STUCK_MS, seen.now) for name in (LOG, CONSENSUS, KV))
-    seen.view.record_start(Identity(1, 2, 4), fresh)
-    assert "killed by SIGKILL" in check_health(seen.view, seen.now)["reasons"][0]
-    fresh[0].ready = True
-    assert check_health(seen.view, seen.now)["reasons"] == []
-    assert seen.reasons() == ["consensus is still starting", "kv-server is still starting"]
-    assert len(seen.node.requests) == 1, "the port of a node that starts is not open yet"
-    fresh[1].ready = fresh[2].ready = True
-    assert seen.reasons() == []
-    assert seen.view.restarts == 1
+def test_restarting_node_is_neither_healthy_nor_ready(healthy):
+    assert healthy.reasons() == []
+    healthy.view.record_exit("kv-server (pid 103) terminated: killed by SIGKILL")
+    assert check_health(healthy.view, healthy.now)["status"] == "failing"
+    assert all("killed by SIGKILL" in reason for reason in healthy.reasons())
+    new_processes = tuple(ProcessView(name, 200, STUCK_MS, healthy.now) for name in (LOG, CONSENSUS, KV))
+    healthy.view.record_start(Identity(1, 2, 4), new_processes)
+    assert "killed by SIGKILL" in check_health(healthy.view, healthy.now)["reasons"][0]
+    new_processes[0].ready = True
+    assert check_health(healthy.view, healthy.now)["reasons"] == []
+    assert healthy.reasons() == ["consensus is still starting", "kv-server is still starting"]
+    assert len(healthy.node.requests) == 1, "the port of a node that starts is not open yet"
+    new_processes[1].ready = new_processes[2].ready = True
+    assert healthy.reasons() == []
+    assert healthy.view.restarts == 1
 
 
-def test_a_node_that_loads_much_data_says_how_far_it_is(seen):
-    kv = seen.processes[KV]
-    kv.record_progress(seen.now, "reading the snapshot: 40 of 900 MiB")
-    assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], "a leader's, while the node runs"
+def test_readiness_reports_loading_progress(healthy):
+    kv = healthy.processes[KV]
+    kv.record_progress(healthy.now, "reading the snapshot: 40 of 900 MiB")
+    assert healthy.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], "a leader's, while the node runs"
     kv.ready = False
-    assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"]
-    assert seen.node.requests == [], "nobody would answer"
-    kv.record_progress(seen.now)
+    assert healthy.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"]
+    assert healthy.node.requests == [], "nobody would answer"
+    kv.record_progress(healthy.now)
     kv.report = {"applied_index": 300}
-    seen.processes[CONSENSUS].report["commit_index"] = 1_000
-    assert seen.reasons() == ["kv-server is applying the log: entry 300 of 1000"]
+    healthy.processes[CONSENSUS].report["commit_index"] = 1_000
+    assert healthy.reasons() == ["kv-server is applying the log: entry 300 of 1000"]
     kv.report = {"applied_index": 1_000}
-    assert seen.reasons() == ["kv-server is still starting"]
+    assert healthy.reasons() == ["kv-server is still starting"]
     kv.ready = True
     kv.report = {"applied_index": 900}
-    assert seen.reasons() == [], "as ever under load"
+    assert healthy.reasons() == [], "as ever under load"
 
 
-def test_a_node_that_stops_is_not_ready(seen):
-    seen.view.mark_stopping()
-    assert seen.reasons() == ["the node is shutting down"]
+def test_stopping_node_is_not_ready(healthy):
+    healthy.view.mark_stopping()
+    assert healthy.reasons() == ["the node is shutting down"]
 
 
-def test_each_probe_is_one_linearizable_read_and_nothing_else_is_sent(seen):
+def test_readiness_probe_sends_one_linearizable_read(healthy):
     """A node that is not probed stays idle."""
-    assert check_health(seen.view, seen.now)["status"] == "ok"
-    assert seen.node.requests == []
-    assert seen.reasons() == []
-    (read,) = seen.node.requests
+    assert check_health(healthy.view, healthy.now)["status"] == "ok"
+    assert healthy.node.requests == []
+    assert healthy.reasons() == []
+    (read,) = healthy.node.requests
     assert read[CONSISTENCY] == LINEARIZABLE
 
 
-def test_an_overloaded_node_is_ready(seen):
+def test_overloaded_node_is_ready(healthy):
     """An overloaded node is serving at capacity. Removing it would shift its clients to the other nodes."""
-    seen.node.script.append(Overloaded("10000 reads wait already"))
-    assert seen.reasons() == []
+    healthy.node.script.append(Overloaded("10000 reads wait already"))
+    assert healthy.reasons() == []
 
 
 @pytest.mark.parametrize("error", [NoLeader("no leader confirmed the read"), Timeout("it was not applied here")])
-def test_what_a_client_is_told_is_the_reason(seen, error):
-    seen.node.script.append(error)
-    assert seen.reasons() == [error.message]
+def test_read_error_becomes_unready_reason(healthy, error):
+    healthy.node.script.append(error)
+    assert healthy.reasons() == [error.message]
 
 
-def test_a_port_that_does_not_answer_in_time_is_not_ready(seen, monkeypatch):
+def test_unresponsive_client_port_is_not_ready(healthy, monkeypatch):
     monkeypatch.setattr("danube_raft.node.supervisor.health.RESPONSE_TIMEOUT_MS", 50)
-    seen.node.script.append(LOST)
-    assert seen.reasons() == [f"the client port {seen.node.endpoint} did not respond within 50 ms"]
+    healthy.node.script.append(LOST)
+    assert healthy.reasons() == [f"the client port {healthy.node.endpoint} did not respond within 50 ms"]
 
 
-def test_a_node_without_a_leader_names_the_members_that_it_waits_for(seen):
-    report = seen.processes[CONSENSUS].report = {**LEADING, "leader_id": 0, "missing": "host2:7650 (node 2)"}
-    assert seen.reasons() == [], "a read that was served proves that there is a leader by now"
-    seen.node.script.append(NoLeader("no leader"))
-    assert "no leader: waiting for host2:7650 (node 2)" in seen.reasons()[1]
-    seen.processes[KV].ready = False
-    starting, missing = seen.reasons()
-    assert starting == "kv-server is still starting"
-    assert "waiting for host2:7650 (node 2)" in missing
-    seen.processes[KV].ready = True
+def test_leaderless_node_names_silent_members(healthy):
+    report = healthy.processes[CONSENSUS].report = {**LEADER_REPORT, "leader_id": 0, "missing": "host2:7650 (node 2)"}
+    assert healthy.reasons() == [], "a read that was served proves that there is a leader by now"
+    healthy.node.script.append(NoLeader("no leader"))
+    assert "no leader: waiting for host2:7650 (node 2)" in healthy.reasons()[1]
+    healthy.processes[KV].ready = False
+    starting_reason, no_leader_reason = healthy.reasons()
+    assert starting_reason == "kv-server is still starting"
+    assert "waiting for host2:7650 (node 2)" in no_leader_reason
+    healthy.processes[KV].ready = True
     report["leader_id"] = 3
-    seen.node.script.append(Timeout("it was not applied here"))
-    assert len(seen.reasons()) == 1, "a member that is missing does not keep a node with a leader from serving"
+    healthy.node.script.append(Timeout("it was not applied here"))
+    assert len(healthy.reasons()) == 1, "a member that is missing does not keep a node with a leader from serving"
 
 
-def test_a_node_without_room_is_not_ready(seen):
-    seen.processes[CONSENSUS].report = {**LEADING, "low_space": True, "disk_free_bytes": 100 << 20}
-    seen.processes[KV].report = {"full": True}
-    low, full = seen.reasons()
-    assert "100 MiB free" in low
-    assert "store is full" in full
+def test_node_without_space_is_not_ready(healthy):
+    healthy.processes[CONSENSUS].report = {**LEADER_REPORT, "low_space": True, "disk_free_bytes": 100 << 20}
+    healthy.processes[KV].report = {"full": True}
+    low_space_reason, store_full_reason = healthy.reasons()
+    assert "100 MiB free" in low_space_reason
+    assert "store is full" in store_full_reason
 
 
 # ---------------------------------------------------------------- the port
 
 
-class Asked:
+class HttpFixture:
     """The HTTP port of a healthy node."""
 
-    def __init__(self, node, own_port, host="127.0.0.1", health_open=False):
-        (self.number,) = free_ports(1)
+    def __init__(self, node, loopback, host="127.0.0.1", health_open=False):
+        (self.port_number,) = free_ports(1)
         self.config = Config(
-            health_listen=f"{host}:{self.number}", client_listen=node.endpoint, health_open=health_open
+            health_listen=f"{host}:{self.port_number}", client_listen=node.endpoint, health_open=health_open
         )
-        self.view = Seen(node, own_port, monotonic_ms()).view
+        self.view = HealthyNode(node, loopback, monotonic_ms()).view
         self.port = HealthPort(self.config, self.view)
 
-    def ask(self, method, path, body=None):
-        connection = HTTPConnection("127.0.0.1", self.number, timeout=5)
+    def request(self, method, path, body=None):
+        connection = HTTPConnection("127.0.0.1", self.port_number, timeout=5)
         try:
             connection.request(method, path, body)
-            answer = connection.getresponse()
-            return answer, answer.read()
+            response = connection.getresponse()
+            return response, response.read()
         finally:
             connection.close()
 
     def connect(self):
-        return socket.create_connection(("127.0.0.1", self.number), timeout=5)
+        return socket.create_connection(("127.0.0.1", self.port_number), timeout=5)
 
 
 @pytest.fixture
-def asked(node, own_port):
-    found = Asked(node, own_port)
-    yield found
-    found.port.close()
+def http(node, loopback):
+    fixture = HttpFixture(node, loopback)
+    yield fixture
+    fixture.port.close()
 
 
-def test_health_and_readiness_are_a_code_and_reasons(asked):
-    answer, body = asked.ask("GET", "/health?verbose")
-    assert (answer.status, json.loads(body)) == (200, {"status": "ok", "reasons": []})
-    assert answer.getheader("Content-Type") == "application/json"
-    answer, body = asked.ask("GET", "/ready")
-    assert (answer.status, json.loads(body)["status"]) == (200, "ready")
-    asked.view.record_exit("it broke")
+def test_endpoints_return_status_code_and_reasons(http):
+    response, body = http.request("GET", "/health?verbose")
+    assert (response.status, json.loads(body)) == (200, {"status": "ok", "reasons": []})
+    assert response.getheader("Content-Type") == "application/json"
+    response, body = http.request("GET", "/ready")
+    assert (response.status, json.loads(body)["status"]) == (200, "ready")
+    http.view.record_exit("it broke")
     for path in ("/health", "/ready"):
-        answer, body = asked.ask("GET", path)
-        assert answer.status == 503
+        response, body = http.request("GET", path)
+        assert response.status == 503
         assert "it broke" in json.loads(body)["reasons"][0]
 
 
-def test_other_paths_and_methods_are_refused_as_http_has_it(asked):
-    assert asked.ask("GET", "/")[0].status == 404
-    assert asked.ask("GET", "/health/x")[0].status == 404
+def test_other_paths_and_methods_get_404_and_405(http):
+    assert http.request("GET", "/")[0].status == 404
+    assert http.request("GET", "/health/x")[0].status == 404
     for method in ("POST", "PUT", "DELETE", "PATCH", "OPTIONS"):
-        answer, _ = asked.ask(method, "/health", b"body")
-        assert (answer.status, answer.getheader("Allow")) == (405, "GET, HEAD")
+        response, _ = http.request(method, "/health", b"body")
+        assert (response.status, response.getheader("Allow")) == (405, "GET, HEAD")
 
 
-def test_a_head_is_the_answer_without_its_body(asked):
-    with asked.connect() as client:
+def test_head_response_has_no_body(http):
+    with http.connect() as client:
         client.sendall(b"HEAD /metrics HTTP/1.1\r\n\r\n")
-        with client.makefile("rb") as answer:
-            lines = answer.read()
+        with client.makefile("rb") as response:
+            lines = response.read()
     head, _, body = lines.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.0 200 ")
     assert b"Content-Length: 0" not in head
@@ -252,24 +252,24 @@ def test_a_head_is_the_answer_without_its_body(asked):
 
 
 @pytest.mark.parametrize(
-    "sent",
+    "request_bytes",
     [b"\r\n\r\n", b"GET\r\n\r\n", b"\xff\xfe\r\n\r\n", b"GET /health HTTP/9.9\r\n\r\n", b"BREW / HTTP/1.1\r\n\r\n",
      b"GET /" + b"a" * 9_000, b"GET /health HTTP/1.1\r\n" + b"a: b\r\n" * 2_000],
 )  # fmt: skip
-def test_what_is_not_http_harms_nothing(asked, sent):
-    with asked.connect() as client:
-        client.sendall(sent)
+def test_malformed_http_leaves_port_working(http, request_bytes):
+    with http.connect() as client:
+        client.sendall(request_bytes)
         try:
             while client.recv(4_096):
                 pass
         except ConnectionResetError:
             pass
-    assert asked.ask("GET", "/health")[0].status == 200
+    assert http.request("GET", "/health")[0].status == 200
 
 
-def test_a_client_that_sends_a_byte_now_and_then_is_dropped(asked, monkeypatch, capsys):
+def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
     monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 0.3)
-    with asked.connect() as client:
+    with http.connect() as client:
         client.settimeout(0.02)
 
         def is_dropped():
@@ -282,56 +282,56 @@ def test_a_client_that_sends_a_byte_now_and_then_is_dropped(asked, monkeypatch, 
                 return True
 
         until(is_dropped, "the connection to end", 3)
-    assert asked.ask("GET", "/health")[0].status == 200
+    assert http.request("GET", "/health")[0].status == 200
     assert capsys.readouterr().err == "", "what a client does wrong is no event of the node"
 
 
-def test_nobody_keeps_probes_out_by_holding_connections_open(asked, monkeypatch):
+def test_idle_connections_cannot_block_probes(http, monkeypatch):
     """Eight idle connections must not make a healthy node look dead."""
     monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 30.0)
-    crowd = [asked.connect() for _ in range(2 * CONNECTIONS_MAX)]
+    idle_clients = [http.connect() for _ in range(2 * CONNECTIONS_MAX)]
     for _ in range(3):
-        assert asked.ask("GET", "/health")[0].status == 200
-    assert crowd[0].recv(1) == b"", "the oldest ones have lost their places"
+        assert http.request("GET", "/health")[0].status == 200
+    assert idle_clients[0].recv(1) == b"", "the oldest ones have lost their places"
     assert threading.active_count() < 3 * CONNECTIONS_MAX
-    for client in crowd:
+    for client in idle_clients:
         client.close()
 
 
-@pytest.mark.parametrize("opened", [False, True])
-def test_other_hosts_see_whether_a_node_is_well_but_not_why(node, own_port, opened):
-    asked = Asked(node, own_port, "0.0.0.0", health_open=opened)
+@pytest.mark.parametrize("health_open", [False, True])
+def test_remote_hosts_see_reasons_only_with_health_open(node, loopback, health_open):
+    http = HttpFixture(node, loopback, "0.0.0.0", health_open=health_open)
     try:
-        asked.view.record_exit("host7 broke")
+        http.view.record_exit("host7 broke")
         for path in ("/health", "/ready"):
-            answer, body = asked.ask("GET", path)
-            assert answer.status == 503
-            assert (b"host7" in body, b"reasons" in body) == (opened, opened)
-        assert asked.ask("GET", "/metrics")[0].status == (200 if opened else 403)
+            response, body = http.request("GET", path)
+            assert response.status == 503
+            assert (b"host7" in body, b"reasons" in body) == (health_open, health_open)
+        assert http.request("GET", "/metrics")[0].status == (200 if health_open else 403)
     finally:
-        asked.port.close()
+        http.port.close()
 
 
-def test_a_port_that_is_taken_is_an_error_that_says_what_to_do(asked):
+def test_occupied_health_port_raises_error_with_remedy(http):
     with pytest.raises(
-        PortInUse, match=f"127.0.0.1:{asked.number} .health_listen.: .*give each node on this host its own"
+        PortInUse, match=f"127.0.0.1:{http.port_number} .health_listen.: .*give each node on this host its own"
     ):
-        HealthPort(asked.config, NodeView())
+        HealthPort(http.config, NodeView())
 
 
-def test_a_port_is_free_again_when_the_node_has_ended():
-    (number,) = free_ports(1)
+def test_health_port_is_free_after_close():
+    (port_number,) = free_ports(1)
     view = NodeView()
     for _ in range(2):
-        with closing(HealthPort(Config(health_listen=f"127.0.0.1:{number}"), view)):
-            socket.create_connection(("127.0.0.1", number), timeout=5).close()
+        with closing(HealthPort(Config(health_listen=f"127.0.0.1:{port_number}"), view)):
+            socket.create_connection(("127.0.0.1", port_number), timeout=5).close()
 
 
-def names(value):
+def thread_names(value):
     return {thread.name for thread in threading.enumerate() if thread.name.startswith(value)}
 
 
-def test_no_thread_outlives_the_port(asked):
-    assert names("danube-raft-health")
-    asked.port.close()
-    assert not names("danube-raft-health")
+def test_close_stops_the_accept_thread(http):
+    assert thread_names("danube-raft-health")
+    http.port.close()
+    assert not thread_names("danube-raft-health")

@@ -26,13 +26,13 @@ from danube_raft.wire.local import ProgressReport
 
 
 @pytest.mark.timeout(20)
-def test_a_child_that_cannot_be_started_is_one_error_and_no_hang(tmp_path, monkeypatch):
+def test_spawn_failure_raises_without_hanging(tmp_path, monkeypatch):
     """The socket created for that child must not block termination of the ZeroMQ context."""
 
-    def refuse(_supervisor, _name):
+    def fail(_supervisor, _name):
         raise OSError(11, "Resource temporarily unavailable")
 
-    monkeypatch.setattr(Supervisor, "_spawn", refuse)
+    monkeypatch.setattr(Supervisor, "_spawn", fail)
     config = replace(Config(), data_dir=str(tmp_path / "data"))
     with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
@@ -41,10 +41,10 @@ def test_a_child_that_cannot_be_started_is_one_error_and_no_hang(tmp_path, monke
             Supervisor(config, data_dir, (), NodeView()).run()
 
 
-KILLED = "kv-server (pid 7) terminated: killed by SIGKILL"
+KILLED_REASON = "kv-server (pid 7) terminated: killed by SIGKILL"
 
 
-class Restarted:
+class RestartScenario:
     """Restarts a node that has served, after its kv-server is killed. Small scripts replace the real processes.
 
     Spawning the n-th process (counting from 1) fails if n is in `refused`.
@@ -55,9 +55,9 @@ class Restarted:
         self.error = None
         """The error that the kv-server reports before it exits."""
         self.made = []
-        self.pauses = []
-        self._tried = 0
-        self._boots = 0
+        self.delays = []
+        self._spawn_count = 0
+        self._boot_count = 0
         self._config = replace(Config(), data_dir=str(tmp_path / "data"))
         self._monkeypatch = monkeypatch
 
@@ -67,57 +67,57 @@ class Restarted:
             self._monkeypatch.chdir(self._config.data_dir)
             assert ensure_cluster(self._config, data_dir, ())
             view = NodeView()
-            made = Supervisor(self._config, data_dir, (), view)
-            self._monkeypatch.setattr(made, "_spawn", self._spawn)
-            self._monkeypatch.setattr(made, "_monitor", lambda: self._watch(made))
-            self._monkeypatch.setattr(made, "_await_event", lambda pause, _: self.pauses.append(pause))
-            return made.run(), view
+            instance = Supervisor(self._config, data_dir, (), view)
+            self._monkeypatch.setattr(instance, "_spawn", self._spawn)
+            self._monkeypatch.setattr(instance, "_monitor", lambda: self._watch(instance))
+            self._monkeypatch.setattr(instance, "_await_event", lambda delay_ms, _: self.delays.append(delay_ms))
+            return instance.run(), view
 
     def _spawn(self, _name):
-        self._tried += 1
-        if self._tried in self.refused:
+        self._spawn_count += 1
+        if self._spawn_count in self.refused:
             raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         self.made.append(subprocess.Popen(["sh", "-c", "read line; read line"], stdin=subprocess.PIPE))
         return self.made[-1]
 
     def _watch(self, supervisor):
-        self._boots += 1
-        supervisor._first_ready_at, supervisor._error = 1, self.error if self._boots == 1 else None
-        return KILLED if self._boots == 1 else None
+        self._boot_count += 1
+        supervisor._first_ready_at, supervisor._error = 1, self.error if self._boot_count == 1 else None
+        return KILLED_REASON if self._boot_count == 1 else None
 
 
 @pytest.fixture
-def restarted(tmp_path, monkeypatch):
-    found = Restarted(tmp_path, monkeypatch)
-    yield found
-    assert all(process.returncode is not None for process in found.made)
+def scenario(tmp_path, monkeypatch):
+    fixture = RestartScenario(tmp_path, monkeypatch)
+    yield fixture
+    assert all(process.returncode is not None for process in fixture.made)
 
 
-def test_a_restart_that_fails_because_the_machine_has_no_processes_left_is_repeated(restarted):
+def test_restart_is_retried_after_spawn_failure(scenario):
     """A node that has served must come back once the machine has processes and memory again."""
-    restarted.refused = {5, 6}
-    code, view = restarted.run()
-    assert code == 0
-    assert restarted.pauses == [0, 50, 100]
-    assert len(restarted.made) == 3 + 1 + 3
+    scenario.refused = {5, 6}
+    exit_code, view = scenario.run()
+    assert exit_code == 0
+    assert scenario.delays == [0, 50, 100]
+    assert len(scenario.made) == 3 + 1 + 3
     assert (view.restarts, view.exit_reason) == (
         3,
         "cannot start the log-writer: Resource temporarily unavailable",
     )
 
 
-def test_a_restart_that_fails_for_ever_is_a_crash_loop(restarted):
-    restarted.refused = range(4, 1_000)
+def test_permanent_spawn_failure_is_a_crash_loop(scenario):
+    scenario.refused = range(4, 1_000)
     with pytest.raises(CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"):
-        restarted.run()
-    assert restarted.pauses[:5] == [0, 50, 100, 200, 400]
-    assert len(restarted.pauses) == UNREADY_FAILURES_MAX
+        scenario.run()
+    assert scenario.delays[:5] == [0, 50, 100, 200, 400]
+    assert len(scenario.delays) == UNREADY_FAILURES_MAX
 
 
 @pytest.mark.parametrize("failures", [1, 2])
-def test_a_disk_that_fails_the_supervisor_at_a_restart_gets_one_more_chance(failures, restarted, monkeypatch):
+def test_supervisor_disk_failure_is_retried_once(failures, scenario, monkeypatch):
     """The same rule as for the log-writer."""
-    count = DataDir.next_boot_epoch
+    original = DataDir.next_boot_epoch
     starts = 0
 
     def next_boot_epoch(data_dir):
@@ -125,65 +125,65 @@ def test_a_disk_that_fails_the_supervisor_at_a_restart_gets_one_more_chance(fail
         starts += 1
         if 1 < starts <= 1 + failures:
             raise DiskFailed("cannot write boot_epoch.json: Input/output error")
-        return count(data_dir)
+        return original(data_dir)
 
     monkeypatch.setattr(DataDir, "next_boot_epoch", next_boot_epoch)
     if failures == 1:
-        assert restarted.run()[0] == 0
-        assert restarted.pauses == [0, 50]
+        assert scenario.run()[0] == 0
+        assert scenario.delays == [0, 50]
     else:
         with pytest.raises(DiskFailed, match=r"boot_epoch.json: Input/output error; .* so the node stays down"):
-            restarted.run()
+            scenario.run()
     assert starts == 3
 
 
-def test_a_disk_that_is_too_full_for_a_new_id_deletes_the_ballast(restarted, monkeypatch):
+def test_new_node_id_is_retried_after_full_disk(scenario, monkeypatch):
     """A node that gets a new ID must survive a full disk, just like a node that keeps its ID."""
-    tried = []
+    loss_reasons = []
 
-    def renew(_config, _data_dir, lost):
-        tried.append(lost)
-        if len(tried) == 1:
+    def renew(_config, _data_dir, loss_reason):
+        loss_reasons.append(loss_reason)
+        if len(loss_reasons) == 1:
             raise DiskFull("no room for identity.json")
 
     monkeypatch.setattr(supervisor, "assign_new_id", renew)
-    restarted.error = RaftStateLost("a vote is gone")
-    code, view = restarted.run()
-    assert (code, tried) == (0, ["a vote is gone"] * 2)
+    scenario.error = RaftStateLost("a vote is gone")
+    exit_code, view = scenario.run()
+    assert (exit_code, loss_reasons) == (0, ["a vote is gone"] * 2)
     assert view.exit_reason == "no room for identity.json"
 
 
-@pytest.mark.parametrize("refused", [1, 2])
-def test_a_start_on_a_full_disk_deletes_the_ballast_once(refused, tmp_path, monkeypatch):
+@pytest.mark.parametrize("failure_count", [1, 2])
+def test_start_on_full_disk_deletes_ballast_once(failure_count, tmp_path, monkeypatch):
     """The boot epoch file is the first write. If freeing the ballast is not enough, the node waits for more space."""
     ballast = tmp_path / "data" / "ballast"
     had_ballast = []
-    count = DataDir.next_boot_epoch
+    original = DataDir.next_boot_epoch
 
     def next_boot_epoch(data_dir):
         had_ballast.append(ballast.exists())
-        if len(had_ballast) <= refused:
+        if len(had_ballast) <= failure_count:
             raise DiskFull("no room for the epoch")
-        return count(data_dir)
+        return original(data_dir)
 
-    def refuse(_supervisor, _name):
+    def fail(_supervisor, _name):
         raise OSError(11, "as far as this test goes")
 
-    pauses = []
+    delays = []
     monkeypatch.setattr(DataDir, "next_boot_epoch", next_boot_epoch)
-    monkeypatch.setattr(Supervisor, "_spawn", refuse)
-    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pauses.append(pause))
+    monkeypatch.setattr(Supervisor, "_spawn", fail)
+    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, delay_ms, _: delays.append(delay_ms))
     config = replace(Config(), data_dir=str(tmp_path / "data"), ballast_bytes=1 << 20, low_space_bytes=0)
     with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
         assert ensure_cluster(config, data_dir, ())
         with pytest.raises(Fatal, match="as far as this test goes"):
             Supervisor(config, data_dir, (), NodeView()).run()
-    assert had_ballast == [True, False, False][: refused + 1]
-    assert pauses == [0, NO_SPACE_RETRY_MS][:refused]
+    assert had_ballast == [True, False, False][: failure_count + 1]
+    assert delays == [0, NO_SPACE_RETRY_MS][:failure_count]
 
 
-def test_a_child_that_ended_before_it_read_its_setup_is_closed_without_an_error(tmp_path):
+def test_child_that_exited_early_closes_without_error(tmp_path):
     """The boot parameters are still in the write buffer, and `close` cannot flush them either."""
     with zmq.Context() as context:
         process = subprocess.Popen(["true"], stdin=subprocess.PIPE)
@@ -198,53 +198,53 @@ def test_a_child_that_ended_before_it_read_its_setup_is_closed_without_an_error(
         assert edge.socket.closed
 
 
-def test_a_failed_cleanup_does_not_hide_why_the_node_ended(tmp_path, monkeypatch):
+def test_failed_cleanup_does_not_mask_exit_reason(tmp_path, monkeypatch):
     """This happens on a file system that has become read-only."""
     config = replace(Config(), data_dir=str(tmp_path / "data"))
-    cleared = []
+    cleared_dirs = []
 
     def clear(run_dir):
         run_dir.mkdir(exist_ok=True)
-        cleared.append(run_dir)
-        if len(cleared) > 1:
+        cleared_dirs.append(run_dir)
+        if len(cleared_dirs) > 1:
             raise DiskFailed("read-only file system")
 
-    def refuse(_supervisor, _name):
+    def fail(_supervisor, _name):
         raise OSError(11, "why it ends")
 
     monkeypatch.setattr("danube_raft.node.supervisor.supervisor.clear_run_dir", clear)
-    monkeypatch.setattr(Supervisor, "_spawn", refuse)
+    monkeypatch.setattr(Supervisor, "_spawn", fail)
     with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
         assert ensure_cluster(config, data_dir, ())
         with pytest.raises(Fatal, match="why it ends"):
             Supervisor(config, data_dir, (), NodeView()).run()
-    assert len(cleared) > 1
+    assert len(cleared_dirs) > 1
 
 
 @pytest.mark.parametrize(("number", "kind"), [(errno.EROFS, DiskFailed), (errno.ENOSPC, DiskFull)])
-def test_a_run_directory_that_cannot_be_made_is_a_disk_failure(tmp_path, monkeypatch, number, kind):
-    def refuse(_path, **_):
+def test_run_dir_creation_failure_is_a_disk_failure(tmp_path, monkeypatch, number, kind):
+    def fail(_path, **_):
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(Path, "mkdir", refuse)
-    with pytest.raises(DiskFailed, match="cannot clear") as refused:
+    monkeypatch.setattr(Path, "mkdir", fail)
+    with pytest.raises(DiskFailed, match="cannot clear") as raised:
         supervisor.clear_run_dir(tmp_path / "run")
-    assert type(refused.value) is kind
+    assert type(raised.value) is kind
 
 
-def test_a_disk_without_room_for_the_sockets_deletes_the_ballast_once(tmp_path, monkeypatch):
+def test_no_space_for_sockets_deletes_ballast_once(tmp_path, monkeypatch):
     """A file system may be unable to create new files only. Deleting the ballast file fixes that."""
     ballast = tmp_path / "data" / "ballast"
     had_ballast = []
 
-    def refuse(*_):
+    def fail(*_):
         had_ballast.append(ballast.exists())
         raise DiskFull("no room for a socket")
 
-    monkeypatch.setattr("danube_raft.node.supervisor.supervisor.LocalEdge", refuse)
+    monkeypatch.setattr("danube_raft.node.supervisor.supervisor.LocalEdge", fail)
     # The user stops the node while it waits for disk space.
-    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pause == NO_SPACE_RETRY_MS)
+    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, delay_ms, _: delay_ms == NO_SPACE_RETRY_MS)
     config = replace(Config(), data_dir=str(tmp_path / "data"), ballast_bytes=1 << 20, low_space_bytes=0)
     with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
@@ -253,7 +253,7 @@ def test_a_disk_without_room_for_the_sockets_deletes_the_ballast_once(tmp_path, 
     assert had_ballast == [True, False]
 
 
-class Said:
+class FakeEdge:
     """An edge on which a process has sent these messages."""
 
     def __init__(self, *messages):
@@ -263,21 +263,21 @@ class Said:
         return self._frames.pop() if self._frames else None
 
 
-def test_long_work_is_logged_every_few_seconds_with_how_far_it_is(tmp_path, caplog, capsys):
+def test_long_operation_logs_progress_periodically(tmp_path, caplog, capsys):
     """An application that embeds the node receives the same lines, so that it does not time out."""
     caplog.set_level("INFO", "danube_raft")
     view, kv = NodeView(), ProcessView("kv-server", 7, 1_000, 0)
     view.record_start(Identity(1, 2, 3), (kv,))
     config = replace(Config(), data_dir=str(tmp_path / "data"))
     with locked_data_dir(config, inheritable=False) as data_dir:
-        made = Supervisor(config, data_dir, (), view, embedded=True)
+        instance = Supervisor(config, data_dir, (), view, embedded=True)
         for now in range(0, PROGRESS_LOG_DELAY_MS + 2 * PROGRESS_LOG_INTERVAL_MS, 1_000):
-            is_between = now in (0, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS - 3_000)
-            doing = "" if is_between else f"reading the snapshot: {now} of 90000 MiB"
-            made._receive(SimpleNamespace(edge=Said(ProgressReport(0, doing)), view=kv), now)
+            is_idle = now in (0, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS - 3_000)
+            activity = "" if is_idle else f"reading the snapshot: {now} of 90000 MiB"
+            instance._receive(SimpleNamespace(edge=FakeEdge(ProgressReport(0, activity)), view=kv), now)
             assert not kv.is_stuck(now + 999)
-            made._log_long_operations(now)
-        made._context.destroy(linger=0)
+            instance._log_long_operations(now)
+        instance._context.destroy(linger=0)
     lines = [
         f"kv-server is reading the snapshot: {now} of 90000 MiB"
         for now in (PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS)

@@ -18,36 +18,36 @@ def _fail():
 
 
 @pytest.fixture(autouse=True)
-def restored(monkeypatch):
+def restore_logging(monkeypatch):
     root = logging.getLogger("danube_raft")
-    kept = root.handlers[:], root.propagate, root.level
+    original = root.handlers[:], root.propagate, root.level
     monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
     yield
-    root.handlers[:], root.propagate, root.level = kept
+    root.handlers[:], root.propagate, root.level = original
 
 
-def test_text_is_time_level_process_and_message(capsys):
+def test_text_line_has_time_level_process_and_message(capsys):
     logs.configure(Config(), "kv-server", 7)
     log.info("role=%s", "leader", extra={"fields": {"role": "leader"}})
     line = capsys.readouterr().err
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z INFO    kv-server role=leader\n", line)
 
 
-def test_json_is_one_object_per_line_with_the_same_message(capsys):
+def test_json_format_is_one_object_per_line(capsys):
     logs.configure(Config(log_format="json"), "kv-server", 7)
     fields = {"role": "leader", "level": "never over the line's own", "pids": {"a": 1}, "odd": b"x"}
     log.warning("role=%s\nsecond \u00fc line", "leader", extra={"fields": fields})
     line = capsys.readouterr().err
     assert line.count("\n") == 1
-    found = json.loads(line)
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", found.pop("time"))
-    assert found == {
+    record = json.loads(line)
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", record.pop("time"))
+    assert record == {
         "level": "warning", "process": "kv-server", "node_id": 7, "message": "role=leader\nsecond \u00fc line",
         "role": "leader", "pids": {"a": 1}, "odd": "b'x'",
     }  # fmt: skip
 
 
-def test_a_traceback_is_part_of_its_json_line(capsys):
+def test_traceback_is_part_of_its_json_line(capsys):
     """A crash caused by a bug is reported in a form that log collectors can parse."""
     logs.configure(Config(log_format="json"), "consensus", 7)
     with pytest.raises(AssertionError) as caught:
@@ -55,16 +55,16 @@ def test_a_traceback_is_part_of_its_json_line(capsys):
     sys.excepthook(caught.type, caught.value, caught.tb)
     line = capsys.readouterr().err
     assert line.count("\n") == 1
-    found = json.loads(line)
-    assert (found["level"], found["message"]) == ("critical", "terminated by AssertionError: durable ≤ last")
-    assert "test_logs.py" in found["traceback"]
+    record = json.loads(line)
+    assert (record["level"], record["message"]) == ("critical", "terminated by AssertionError: durable ≤ last")
+    assert "test_logs.py" in record["traceback"]
 
 
-def test_the_level_counts_in_both_formats(capsys):
+def test_log_level_applies_to_both_formats(capsys):
     for log_format in ("text", "json"):
         logs.configure(Config(log_level="warning", log_format=log_format), "kv-server")
         log.info("quiet")
         log.warning("loud")
-        said = capsys.readouterr().err
-        assert "quiet" not in said
-        assert said.count("loud") == 1
+        output = capsys.readouterr().err
+        assert "quiet" not in output
+        assert output.count("loud") == 1

@@ -26,26 +26,26 @@ from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
 
 WAIT_MS = 5_000
-REFUSED_MS = 300
+REJECTION_WAIT_MS = 300
 """Long enough for a connection on one machine."""
 
 
 class GuardedPort:
     """A client port with its authenticator, polled as the loop does."""
 
-    def __init__(self, keys, connections_max=0, refusal=AUTHENTICATION_FAILURE):
-        self.known = set()
-        self.trusted = set()
+    def __init__(self, keys, connections_max=0, rejection_status=AUTHENTICATION_FAILURE):
+        self.known_keys = set()
+        self.trusted_keys = set()
         self.counters = Counter()
         self.context = zmq.Context()
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.authenticator = Authenticator(
             self.context,
             self.counters,
-            lambda key: keys is None or key in self.known | self.trusted,
-            refusal,
+            lambda key: keys is None or key in self.known_keys | self.trusted_keys,
+            rejection_status,
             ConnectionLimit(connections_max),
-            lambda key: key in self.trusted,
+            lambda key: key in self.trusted_keys,
         )
         node = None if keys is None else NodeKeys((keys.cluster,), secrets.token_bytes(32))
         self.port = ClientPort(self.context, Config(client_listen=self.address), self.counters, node)
@@ -65,7 +65,7 @@ class GuardedPort:
         client.send(b"request")
         return client
 
-    def received(self, wait_ms=WAIT_MS):
+    def next_request(self, wait_ms=WAIT_MS):
         """The next request that is admitted."""
         poller = zmq.Poller()
         for endpoint in (self.authenticator, self.port):
@@ -92,108 +92,108 @@ def keys(tmp_path):
 
 
 @pytest.fixture
-def guarded(keys):
-    with closing(GuardedPort(keys)) as made:
-        yield made
+def server(keys):
+    with closing(GuardedPort(keys)) as port:
+        yield port
 
 
-def test_each_request_names_the_key_of_its_connection(guarded, keys):
+def test_request_carries_public_key_of_connection(server, keys):
     one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    guarded.known = {public_key(one), public_key(other)}
+    server.known_keys = {public_key(one), public_key(other)}
     for secret in (one, other):
-        guarded.connect(keys, secret)
-        request = guarded.received()
+        server.connect(keys, secret)
+        request = server.next_request()
         assert (request.body, request.key) == (b"request", public_key(secret))
 
 
-def test_without_keys_a_client_that_returns_with_its_routing_id_gets_answers():
+def test_routing_id_can_be_reused_without_cluster_key():
     """Its old connection is still there if its host has vanished."""
-    with closing(GuardedPort(None)) as guarded:
+    with closing(GuardedPort(None)) as server:
         for _ in range(2):
-            client = guarded.connect(routing_id=b"broker")
-            request = guarded.received()
-            assert guarded.port.send([(request.envelope, b"answer")]) == []
+            client = server.connect(routing_id=b"broker")
+            request = server.next_request()
+            assert server.port.send([(request.envelope, b"answer")]) == []
             assert client.poll(WAIT_MS)
 
 
-def test_with_keys_nobody_takes_over_the_answers_to_another_client(guarded, keys):
+def test_routing_id_cannot_be_hijacked_with_cluster_key(server, keys):
     one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    guarded.known = {public_key(one), public_key(other)}
-    client = guarded.connect(keys, one, b"broker")
-    request = guarded.received()
-    thief = guarded.connect(keys, other, b"broker")
-    assert guarded.received(REFUSED_MS) is None
-    assert guarded.port.send([(request.envelope, b"secret")]) == []
+    server.known_keys = {public_key(one), public_key(other)}
+    client = server.connect(keys, one, b"broker")
+    request = server.next_request()
+    hijacker = server.connect(keys, other, b"broker")
+    assert server.next_request(REJECTION_WAIT_MS) is None
+    assert server.port.send([(request.envelope, b"secret")]) == []
     assert client.poll(WAIT_MS)
-    assert not thief.poll(0)
+    assert not hijacker.poll(0)
 
 
-def test_nobody_else_gets_in(guarded, keys, tmp_path):
-    known = secrets.token_bytes(32)
-    guarded.known = {public_key(known)}
-    guarded.connect(keys, secrets.token_bytes(32))
-    assert guarded.received(REFUSED_MS) is None
-    assert guarded.counters["connections_refused"] == 1
-    guarded.connect()
-    guarded.connect(ClusterKeys(tmp_path / "other.key"), known)
-    assert guarded.received(REFUSED_MS) is None
-    guarded.connect(keys, known)
-    assert guarded.received() is not None
+def test_unknown_keys_are_rejected(server, keys, tmp_path):
+    known_keys = secrets.token_bytes(32)
+    server.known_keys = {public_key(known_keys)}
+    server.connect(keys, secrets.token_bytes(32))
+    assert server.next_request(REJECTION_WAIT_MS) is None
+    assert server.counters["connections_refused"] == 1
+    server.connect()
+    server.connect(ClusterKeys(tmp_path / "other.key"), known_keys)
+    assert server.next_request(REJECTION_WAIT_MS) is None
+    server.connect(keys, known_keys)
+    assert server.next_request() is not None
 
 
-@pytest.mark.parametrize(("refusal", "passes"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)])
-def test_the_log_names_what_passes_by_itself(keys, caplog, refusal, passes):
+@pytest.mark.parametrize(("refusal", "is_temporary"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)])
+def test_rejection_log_marks_temporary_errors_as_normal(keys, caplog, rejection_status, is_temporary):
     caplog.set_level("INFO")
-    with closing(GuardedPort(keys, refusal=refusal)) as guarded:
-        guarded.connect(keys, secrets.token_bytes(32))
-        assert guarded.received(REFUSED_MS) is None
+    with closing(GuardedPort(keys, rejection_status=rejection_status)) as server:
+        server.connect(keys, secrets.token_bytes(32))
+        assert server.next_request(REJECTION_WAIT_MS) is None
     assert "its public key is unknown to this node" in caplog.text
-    assert ("normal while nodes start" in caplog.text) == passes
+    assert ("normal while nodes start" in caplog.text) == is_temporary
 
 
-def test_a_full_port_lets_in_only_those_that_it_trusts(keys):
+def test_full_port_admits_only_trusted_keys(keys):
     user, admin = secrets.token_bytes(32), secrets.token_bytes(32)
-    with closing(GuardedPort(keys, connections_max=1)) as guarded:
-        guarded.known, guarded.trusted = {public_key(user)}, {public_key(admin)}
-        guarded.connect(keys, user)
-        assert guarded.received(REFUSED_MS) is None
-        guarded.connect(keys, admin)
-        request = guarded.received()
+    with closing(GuardedPort(keys, connections_max=1)) as server:
+        server.known_keys, server.trusted_keys = {public_key(user)}, {public_key(admin)}
+        server.connect(keys, user)
+        assert server.next_request(REJECTION_WAIT_MS) is None
+        server.connect(keys, admin)
+        request = server.next_request()
         assert request.key == public_key(admin)
 
 
-def test_without_keys_the_port_is_open_until_it_is_full():
-    with closing(GuardedPort(None)) as guarded:
-        guarded.connect()
-        request = guarded.received()
+def test_port_without_cluster_key_is_open_until_full():
+    with closing(GuardedPort(None)) as server:
+        server.connect()
+        request = server.next_request()
         assert request.key == ""
-    with closing(GuardedPort(None, connections_max=1)) as guarded:
-        guarded.connect()
-        assert guarded.received(REFUSED_MS) is None
+    with closing(GuardedPort(None, connections_max=1)) as server:
+        server.connect()
+        assert server.next_request(REJECTION_WAIT_MS) is None
 
 
-def test_places_are_counted_again_when_they_are_used_up():
-    few = ConnectionLimit(1)
-    assert not few.try_reserve(1)
-    many = ConnectionLimit(0)
-    assert all(many.try_reserve(1) for _ in range(10))
+def test_connection_limit_counts_open_descriptors():
+    low_limit = ConnectionLimit(1)
+    assert not low_limit.try_reserve(1)
+    default_limit = ConnectionLimit(0)
+    assert all(default_limit.try_reserve(1) for _ in range(10))
 
 
-def test_a_library_that_cannot_keep_refusals_out_is_refused(monkeypatch):
+def test_outdated_libzmq_is_rejected(monkeypatch):
     check_libzmq()
     monkeypatch.setattr(authenticator, "LIBZMQ_MIN", (99, 0, 0))
     with pytest.raises(Fatal, match="install pyzmq"):
         check_libzmq()
 
 
-def test_a_port_without_descriptors_is_full(monkeypatch):
+def test_descriptor_exhaustion_counts_as_full_port(monkeypatch):
     """Connections that are still in their handshake also use descriptors, and can use up all of them."""
-    places = ConnectionLimit(0)
+    limit = ConnectionLimit(0)
 
     def fail(_):
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(os, "listdir", fail)
-    assert not places.try_reserve(0)
+    assert not limit.try_reserve(0)
     monkeypatch.undo()
-    assert places.try_reserve(ConnectionLimit.RECOUNT_MS)
+    assert limit.try_reserve(ConnectionLimit.RECOUNT_MS)

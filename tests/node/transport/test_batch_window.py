@@ -15,13 +15,13 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, VERSION
 
 
-def waiting(percent):
+def contended_cpu_times(percent):
     """The CPU times of a thread that spends this percentage of its time waiting for a CPU."""
     return zip(itertools.count(0, 100 - percent), itertools.count(0, percent)).__next__
 
 
-def after_batch(percent, clients, max_s=0.1):
-    window = BatchWindow(max_s, waiting(percent))
+def window_after_batch(percent, clients, max_s=0.1):
+    window = BatchWindow(max_s, contended_cpu_times(percent))
     window.record_in_flight(clients)
     window.record_batch(clients, 5.0)
     return window
@@ -32,31 +32,31 @@ def after_batch(percent, clients, max_s=0.1):
     [(0, 1_000, 0.1), (25, 1_000, 0.1), (90, 1, 0.1), (90, 1_000, 0)],
     ids=["free processors", "little contention", "one client", "switched off"],
 )
-def test_nothing_waits(percent, clients, max_s):
-    assert after_batch(percent, clients, max_s).target_size == 0
+def test_batch_does_not_wait_unless_contended_and_enabled(percent, clients, max_s):
+    assert window_after_batch(percent, clients, max_s).target_size == 0
 
 
-def test_the_wait_grows_with_clients_and_contention_up_to_the_limit():
-    windows = [after_batch(*each) for each in ((50, 3), (50, 30), (80, 30), (80, 3_000))]
+def test_wait_grows_with_clients_and_contention():
+    windows = [window_after_batch(*case) for case in ((50, 3), (50, 30), (80, 30), (80, 3_000))]
     waits = [window.closes_at - 5.0 for window in windows]
     assert 0 < waits[0] < 0.002 < waits[1] < waits[2] < waits[3] == pytest.approx(0.1)
     assert [window.target_size for window in windows] == [2, 18, 18, 1_800]
 
 
-def test_a_kernel_that_counts_nothing_means_no_contention():
+def test_missing_cpu_statistics_mean_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
     window.record_in_flight(30)
     window.record_batch(30, 5.0)
     assert window.target_size == 0
 
 
-def test_the_times_of_this_thread_do_not_fall():
+def test_cpu_times_never_decrease():
     before, after = host.cpu_times(), host.cpu_times()
     assert 0 <= before[0] <= after[0]
     assert 0 <= before[1] <= after[1]
 
 
-class Node:
+class FakeKvServer:
     """The other end of a link on an overloaded host."""
 
     def __enter__(self):
@@ -64,7 +64,7 @@ class Node:
         self._socket = self._context.socket(zmq.ROUTER)
         port = self._socket.bind_to_random_port("tcp://127.0.0.1")
         self.link = node_link.NodeLink(Config(), f"tcp://127.0.0.1:{port}", None)
-        self._answers = asyncio.Queue()
+        self._responses = asyncio.Queue()
         return self
 
     def __exit__(self, *_):
@@ -74,12 +74,12 @@ class Node:
     async def request(self, *ops):
         """Send each request in its own event-loop iteration."""
         for op in ops:
-            self.link.request(b"", op, (), self._answers.put_nowait)
-            turned = asyncio.Event()
-            asyncio.get_running_loop().call_soon(turned.set)
-            await turned.wait()
+            self.link.request(b"", op, (), self._responses.put_nowait)
+            next_iteration = asyncio.Event()
+            asyncio.get_running_loop().call_soon(next_iteration.set)
+            await next_iteration.wait()
 
-    async def batch(self):
+    async def receive_batch(self):
         """The operations of the next batch. Only gets receive a response."""
         identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
         requests = list(codec.unpack_stream(body))
@@ -87,52 +87,52 @@ class Node:
             if request[OP] == "get":
                 reply = codec.pack((VERSION, request[REQUEST_ID], 0, 1, 1, 1, 1))
                 await self._socket.send_multipart([identity, reply])
-                await asyncio.wait_for(self._answers.get(), 10)
+                await asyncio.wait_for(self._responses.get(), 10)
         return [request[OP] for request in requests]
 
-    async def crowd(self, *ops):
+    async def send_together(self, *ops):
         """Send these requests together, so that the link counts that many clients."""
         for op in ops:
-            self.link.request(b"", op, (), self._answers.put_nowait)
-        assert await self.batch() == list(ops)
+            self.link.request(b"", op, (), self._responses.put_nowait)
+        assert await self.receive_batch() == list(ops)
 
 
 @pytest.fixture
 def node(monkeypatch):
     """Its window never closes, unless a test changes that."""
     monkeypatch.setattr(batch_window, "WAIT_PER_CLIENT_S", 1_000)
-    monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, waiting(80)))
-    return Node()
+    monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, contended_cpu_times(80)))
+    return FakeKvServer()
 
 
-async def test_a_batch_leaves_when_most_clients_have_sent_again(node):
+async def test_batch_is_sent_when_most_clients_have_sent(node):
     with node:
-        await node.crowd(*["get"] * 10)
+        await node.send_together(*["get"] * 10)
         await node.request(*["get"] * 6)
-        assert await node.batch() == ["get"] * 6
+        assert await node.receive_batch() == ["get"] * 6
 
 
-async def test_nobody_waits_for_those_that_wait_for_a_lock(node):
+async def test_pending_polls_do_not_delay_batch(node):
     with node:
-        await node.crowd("leadership_poll", *["watch_poll"] * 10)
+        await node.send_together("leadership_poll", *["watch_poll"] * 10)
         await node.request("get")
-        assert await node.batch() == ["get"]
+        assert await node.receive_batch() == ["get"]
 
 
-async def test_the_credit_of_a_watch_leaves_at_once_and_overtakes_nothing(node):
+async def test_watch_credit_is_sent_immediately_in_order(node):
     with node:
-        await node.crowd(*["get"] * 10)
+        await node.send_together(*["get"] * 10)
         await node.request("get")
         node.link.send_one_way(b"", "watch_credit", 1, 0)
-        assert await node.batch() == ["get", "watch_credit"]
+        assert await node.receive_batch() == ["get", "watch_credit"]
 
 
 @pytest.mark.parametrize("op", ["get", "put"], ids=["gone", "stuck"])
-async def test_clients_that_do_not_send_again_are_waited_for_once(node, monkeypatch, op):
+async def test_idle_clients_delay_only_one_batch(node, monkeypatch, op):
     with node:
-        with monkeypatch.context() as short:
-            short.setattr(batch_window, "WAIT_PER_CLIENT_S", 0.001)
-            await node.crowd(*[op] * 10)
+        with monkeypatch.context() as patch:
+            patch.setattr(batch_window, "WAIT_PER_CLIENT_S", 0.001)
+            await node.send_together(*[op] * 10)
         for _ in range(3):
             await node.request("get")
-            assert await node.batch() == ["get"]
+            assert await node.receive_batch() == ["get"]

@@ -23,98 +23,102 @@ WAIT_MS = round(WAIT_S * 1_000)
 
 
 @contextmanager
-def client_port(listen):
+def client_port(listen_address):
     with (
         zmq.Context() as context,
-        closing(ClientPort(context, Config(client_listen=listen), Counter())) as port,
+        closing(ClientPort(context, Config(client_listen=listen_address), Counter())) as port,
     ):
         port.send([OpenPort()])
         yield port
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "*", "[::1]", "[::]"])
-def test_a_node_reaches_its_own_port_wherever_it_listens(host):
+def test_loopback_client_reaches_any_listen_address(host):
     """A wildcard address cannot be connected to."""
     if host.startswith("[") and not has_ipv6():
         pytest.skip(NO_IPV6)
-    listen = f"{host}:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(LoopbackClient(listen)) as own:
-        assert_answered(port, own)
+    listen_address = f"{host}:{free_ports(1)[0]}"
+    with client_port(listen_address) as port, closing(LoopbackClient(listen_address)) as loopback:
+        assert_round_trip(port, loopback)
 
 
-def assert_answered(port, own):
+def assert_round_trip(port, loopback):
     with ThreadPoolExecutor(1) as thread:
-        answer = thread.submit(own.request, b"question", WAIT_MS)
+        response = thread.submit(loopback.request, b"question", WAIT_MS)
         assert port.socket.poll(WAIT_MS)
-        (asked,) = port.receive() or ()
-        assert asked.body == b"question"
-        port.send([(asked.envelope, b"answer")])
-        assert answer.result(WAIT_S) == b"answer"
+        (request,) = port.receive() or ()
+        assert request.body == b"question"
+        port.send([(request.envelope, b"answer")])
+        assert response.result(WAIT_S) == b"answer"
 
 
-def test_a_node_reaches_its_own_port_while_the_name_server_is_down(monkeypatch):
+def test_loopback_client_works_while_dns_is_down(monkeypatch):
     """Otherwise all nodes would report that they are not ready at the same time."""
     names = FakeNames(monkeypatch)
     names.addresses["host1"] = ["127.0.0.1"]
-    listen = f"host1:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(LoopbackClient(listen)) as own:
-        assert_answered(port, own)
+    listen_address = f"host1:{free_ports(1)[0]}"
+    with client_port(listen_address) as port, closing(LoopbackClient(listen_address)) as loopback:
+        assert_round_trip(port, loopback)
         del names.addresses["host1"]
-        assert_answered(port, own)
+        assert_round_trip(port, loopback)
 
 
-def test_a_node_listens_on_a_name_with_an_ipv6_address_only(monkeypatch):
+def test_port_listens_on_ipv6_only_host_name(monkeypatch):
     if not has_ipv6():
         pytest.skip(NO_IPV6)
     FakeNames(monkeypatch).addresses["host1"] = ["::1"]
-    number = free_ports(1)[0]
-    with client_port(f"host1:{number}"), socket.create_connection(("::1", number), WAIT_S):
+    port_number = free_ports(1)[0]
+    with client_port(f"host1:{port_number}"), socket.create_connection(("::1", port_number), WAIT_S):
         pass
 
 
-def test_a_name_that_nobody_knows_is_named():
+def test_unresolvable_listen_address_is_named_in_error():
     with pytest.raises(PortInUse, match="cannot listen on no-such-host:1: cannot resolve 'no-such-host'"):
         listen(zmq.Context.instance().socket(zmq.ROUTER), "no-such-host:1")
 
 
 def test_open_connections_are_counted():
-    listen, counters = f"127.0.0.1:{free_ports(1)[0]}", Counter[str]()
+    listen_address, counters = f"127.0.0.1:{free_ports(1)[0]}", Counter[str]()
     with (
         zmq.Context() as context,
-        closing(ClientPort(context, Config(client_listen=listen), counters)) as port,
+        closing(ClientPort(context, Config(client_listen=listen_address), counters)) as port,
         closing(ConnectionCounter(context, port.socket, counters)) as connections,
     ):
         port.send([OpenPort()])
-        host, _, number = listen.partition(":")
+        host, _, port_number = listen_address.partition(":")
 
-        def reaches(count):
+        def await_count(count):
             assert connections.socket.poll(WAIT_MS)
             until(lambda: (connections.receive(), counters["client_connections"])[1] == count, "the count")
 
-        with socket.create_connection((host, int(number))):
-            with socket.create_connection((host, int(number))):
-                reaches(2)
-            reaches(1)
+        with socket.create_connection((host, int(port_number))):
+            with socket.create_connection((host, int(port_number))):
+                await_count(2)
+            await_count(1)
             port.resume(4_000)
-            reaches(0)
-            with socket.create_connection((host, int(number))):
-                reaches(1)
+            await_count(0)
+            with socket.create_connection((host, int(port_number))):
+                await_count(1)
 
 
-def test_a_pause_that_is_short_or_was_used_to_read_costs_no_connection():
-    listen = f"127.0.0.1:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(LoopbackClient(listen)) as own, ThreadPoolExecutor(1) as thread:
-        answer = thread.submit(own.request, b"question", WAIT_MS)
+def test_short_or_drained_pause_keeps_connections():
+    listen_address = f"127.0.0.1:{free_ports(1)[0]}"
+    with (
+        client_port(listen_address) as port,
+        closing(LoopbackClient(listen_address)) as loopback,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        response = thread.submit(loopback.request, b"question", WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         port.resume(2_000)
-        (asked,) = port.receive() or ()
+        (request,) = port.receive() or ()
         assert port.receive() is None
         port.resume(60_000)
-        port.send([(asked.envelope, b"answer")])
-        assert answer.result(WAIT_S) == b"answer"
+        port.send([(request.envelope, b"answer")])
+        assert response.result(WAIT_S) == b"answer"
 
 
-WITH_HEARTBEATS = """
+HEARTBEAT_CLIENTS_SCRIPT = """
 import sys, zmq
 from collections import Counter
 from danube_raft.config import Config
@@ -140,38 +144,38 @@ with zmq.Context() as context, zmq.Context() as others:
 """
 
 
-def test_clients_with_heartbeats_that_hung_up_do_not_end_the_node():
+def test_disconnected_heartbeat_clients_do_not_abort_node():
     """libzmq 4.3.5 aborts the process that reads their messages, unless the port has dropped its connections before."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    done = subprocess.run(
-        [sys.executable, "-c", WITH_HEARTBEATS, address],
+    result = subprocess.run(
+        [sys.executable, "-c", HEARTBEAT_CLIENTS_SCRIPT, address],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
-def test_a_port_that_nobody_listens_on_does_not_answer():
+def test_loopback_request_times_out_without_listener():
     with (
-        closing(LoopbackClient(f"127.0.0.1:{free_ports(1)[0]}")) as own,
+        closing(LoopbackClient(f"127.0.0.1:{free_ports(1)[0]}")) as loopback,
         pytest.raises(Timeout, match="did not respond within 50 ms"),
     ):
-        own.request(b"question", 50)
+        loopback.request(b"question", 50)
 
 
-def test_a_node_that_stops_does_not_wait_for_its_questions():
-    listen = f"127.0.0.1:{free_ports(1)[0]}"
-    with client_port(listen) as port, ThreadPoolExecutor(1) as thread:
-        own = LoopbackClient(listen)
-        answer = thread.submit(own.request, b"question", 10 * WAIT_MS)
+def test_closing_loopback_client_fails_pending_requests():
+    listen_address = f"127.0.0.1:{free_ports(1)[0]}"
+    with client_port(listen_address) as port, ThreadPoolExecutor(1) as thread:
+        loopback = LoopbackClient(listen_address)
+        response = thread.submit(loopback.request, b"question", 10 * WAIT_MS)
         assert port.socket.poll(WAIT_MS)
-        own.close()
-        assert isinstance(answer.exception(WAIT_S), NoConnection)
+        loopback.close()
+        assert isinstance(response.exception(WAIT_S), NoConnection)
 
 
-WITHOUT_DESCRIPTORS = """
+NO_DESCRIPTORS_SCRIPT = """
 import os, resource
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.transport.client_port import LoopbackClient
@@ -192,11 +196,11 @@ for _ in range(5):
 """
 
 
-def test_a_question_without_descriptors_is_an_error_and_not_the_end_of_the_supervisor():
+def test_loopback_request_survives_descriptor_exhaustion():
     """libzmq aborts the process when it can start only some of a context's threads."""
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_DESCRIPTORS], capture_output=True, text=True, timeout=60, check=False
+    result = subprocess.run(
+        [sys.executable, "-c", NO_DESCRIPTORS_SCRIPT], capture_output=True, text=True, timeout=60, check=False
     )
     # Whether the first request gets a descriptor depends on when ZeroMQ releases those of the last socket.
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.split() in ([first, *["Timeout"] * 4] for first in ("NoConnection", "Timeout"))
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.split() in ([first, *["Timeout"] * 4] for first in ("NoConnection", "Timeout"))

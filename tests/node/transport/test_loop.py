@@ -48,7 +48,7 @@ def context():
     context.destroy(linger=0)
 
 
-class Recorder(Handler):
+class RecordingHandler(Handler):
     """A handler that replies to each ReadIndex and records its calls."""
 
     name = "consensus"
@@ -85,25 +85,25 @@ class Recorder(Handler):
         self.calls.append("close")
 
 
-class Running:
+class LoopThread:
     """A loop running in a thread. The test holds the far ends of its edges."""
 
-    def __init__(self, context, handler, before=0):
+    def __init__(self, context, handler, queued_count=0):
         self.kv = LocalEdge(context, f"inproc://{KV}", True, 3)
         self.supervisor = LocalEdge(context, "inproc://supervisor", True, 3)
-        near = {
+        loop_edges = {
             KV: LocalEdge(context, f"inproc://{KV}", False, 3),
             SUPERVISOR: LocalEdge(context, "inproc://supervisor", False, 3),
         }
-        if before:
-            self.kv.send([local.ReadIndex(number) for number in range(before)])
-        self.loop = Loop(handler, near, Config())
-        self.thread = threading.Thread(target=self._run, args=(near,))
+        if queued_count:
+            self.kv.send([local.ReadIndex(number) for number in range(queued_count)])
+        self.loop = Loop(handler, loop_edges, Config())
+        self.thread = threading.Thread(target=self._run, args=(loop_edges,))
         self.thread.start()
 
-    def _run(self, near):
+    def _run(self, loop_edges):
         self.loop.run()
-        for edge in near.values():
+        for edge in loop_edges.values():
             edge.close()
 
     def stop(self):
@@ -114,113 +114,113 @@ class Running:
         self.supervisor.close()
 
 
-def test_a_turn_drains_everything_works_once_and_answers_in_one_frame(context):
-    handler = Recorder()
-    running = Running(context, handler, before=5)
-    assert running.kv.socket.poll(WAIT_MS)
-    frame = running.kv.socket.recv()
-    running.stop()
+def test_iteration_drains_ticks_once_and_sends_one_frame(context):
+    handler = RecordingHandler()
+    loop_thread = LoopThread(context, handler, queued_count=5)
+    assert loop_thread.kv.socket.poll(WAIT_MS)
+    frame = loop_thread.kv.socket.recv()
+    loop_thread.stop()
     assert local.unpack(frame)[1] == [local.ReadReady(number, 0) for number in range(5)]
     assert handler.calls[:8] == ["start", "turn", *[f"receive {n}" for n in range(5)], "turn"]
 
 
-def test_ready_comes_first_and_progress_follows(context):
-    running = Running(context, Recorder())
-    assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drain(running.supervisor)]
-    running.stop()
-    assert heard[:2] == [local.Ready("consensus", os.getpid()), local.ProgressReport(1)]
+def test_ready_is_sent_before_progress(context):
+    loop_thread = LoopThread(context, RecordingHandler())
+    assert loop_thread.supervisor.socket.poll(WAIT_MS)
+    messages = [*drain(loop_thread.supervisor)]
+    loop_thread.stop()
+    assert messages[:2] == [local.Ready("consensus", os.getpid()), local.ProgressReport(1)]
 
 
-def test_the_report_goes_along_with_progress(context):
-    running = Running(context, Recorder())
-    assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drain(running.supervisor)]
-    running.stop()
-    assert heard[2:3] == [local.StatusReport({"turns": 2})]
+def test_status_report_accompanies_progress(context):
+    loop_thread = LoopThread(context, RecordingHandler())
+    assert loop_thread.supervisor.socket.poll(WAIT_MS)
+    messages = [*drain(loop_thread.supervisor)]
+    loop_thread.stop()
+    assert messages[2:3] == [local.StatusReport({"turns": 2})]
 
 
-def test_what_the_supervisor_asks_is_for_the_handler_and_only_stop_for_the_loop(context):
-    handler = Recorder()
-    running = Running(context, handler)
-    assert running.supervisor.socket.poll(WAIT_MS)
-    list(drain(running.supervisor))
-    running.supervisor.send([local.ReadIndex(7)])
-    assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drain(running.supervisor)]
-    running.stop()
-    assert local.ReadReady(7, 0) in heard
+def test_supervisor_messages_reach_the_handler(context):
+    handler = RecordingHandler()
+    loop_thread = LoopThread(context, handler)
+    assert loop_thread.supervisor.socket.poll(WAIT_MS)
+    list(drain(loop_thread.supervisor))
+    loop_thread.supervisor.send([local.ReadIndex(7)])
+    assert loop_thread.supervisor.socket.poll(WAIT_MS)
+    messages = [*drain(loop_thread.supervisor)]
+    loop_thread.stop()
+    assert local.ReadReady(7, 0) in messages
     assert "receive 7" in handler.calls
 
 
-def test_the_messages_of_a_patient_edge_wait_for_other_ones(context):
-    handler = Recorder()
+def test_muted_edge_does_not_wake_the_loop(context):
+    handler = RecordingHandler()
     handler.muted_edge = KV
-    running = Running(context, handler)
-    assert running.supervisor.socket.poll(WAIT_MS)
-    running.kv.send([local.ReadIndex(1)])
-    assert not running.kv.socket.poll(50)
-    running.supervisor.send([local.ReadIndex(2)])
-    assert running.kv.socket.poll(WAIT_MS)
+    loop_thread = LoopThread(context, handler)
+    assert loop_thread.supervisor.socket.poll(WAIT_MS)
+    loop_thread.kv.send([local.ReadIndex(1)])
+    assert not loop_thread.kv.socket.poll(50)
+    loop_thread.supervisor.send([local.ReadIndex(2)])
+    assert loop_thread.kv.socket.poll(WAIT_MS)
     handler.muted_edge = ""
-    running.supervisor.send([local.ReadIndex(3)])
-    list(drain(running.kv))
-    running.kv.send([local.ReadIndex(4)])
-    assert running.kv.socket.poll(WAIT_MS)
-    running.stop()
+    loop_thread.supervisor.send([local.ReadIndex(3)])
+    list(drain(loop_thread.kv))
+    loop_thread.kv.send([local.ReadIndex(4)])
+    assert loop_thread.kv.socket.poll(WAIT_MS)
+    loop_thread.stop()
     first = handler.calls.index("receive 1")
     assert handler.calls[first : first + 3] == ["receive 1", "receive 2", "turn"]
 
 
-def test_a_timer_wakes_the_loop(context):
-    handler = Recorder()
+def test_timer_wakes_the_loop(context):
+    handler = RecordingHandler()
     handler.timer = 0
-    running = Running(context, handler)
-    running.kv.send([local.ReadIndex(1)])
-    assert running.kv.socket.poll(WAIT_MS)
-    running.stop()
+    loop_thread = LoopThread(context, handler)
+    loop_thread.kv.send([local.ReadIndex(1)])
+    assert loop_thread.kv.socket.poll(WAIT_MS)
+    loop_thread.stop()
     assert "timer" in handler.calls
     assert handler.clock == sorted(handler.clock)
 
 
-def test_no_message_was_sent_after_the_time_of_its_turn(context):
+def test_tick_time_is_not_older_than_its_messages(context):
     """A timestamp older than its message would make a TTL expire early. Here messages arrive during the drain."""
     ticks = iter(range(1_000_000))
     sent_at = [next(ticks)]
 
-    class Busy(Recorder):
+    class Busy(RecordingHandler):
         def receive(self, edge, message, now):
             if len(sent_at) < 3:
                 sent_at.append(next(ticks))
-                far[KV].send([local.ReadIndex(1)])
+                test_edges[KV].send([local.ReadIndex(1)])
 
         def tick(self, now):
             super().tick(now)
             if len(sent_at) == 3:
-                far[SUPERVISOR].send([local.Stop()])
+                test_edges[SUPERVISOR].send([local.Stop()])
 
     handler = Busy()
-    near = {
+    loop_edges = {
         KV: LocalEdge(context, f"inproc://{KV}", True, 3),
         SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3),
     }
-    far = {name: LocalEdge(context, f"inproc://{name}", False, 3) for name in near}
-    far[KV].send([local.ReadIndex(1)])
-    Loop(handler, near, Config(), clock=lambda: next(ticks)).run()
+    test_edges = {name: LocalEdge(context, f"inproc://{name}", False, 3) for name in loop_edges}
+    test_edges[KV].send([local.ReadIndex(1)])
+    Loop(handler, loop_edges, Config(), clock=lambda: next(ticks)).run()
     assert handler.clock[1] > sent_at[-1], "all three came in the second turn"
-    for edge in (*near.values(), *far.values()):
+    for edge in (*loop_edges.values(), *test_edges.values()):
         edge.close()
 
 
 @pytest.mark.parametrize(("paused_ms", "at_message"), [(0, 0), (60_000, 0), (60_000, 2)])
-def test_after_a_pause_all_that_waits_comes_before_the_timers(context, paused_ms, at_message):
+def test_backlog_is_received_before_timers_after_pause(context, paused_ms, at_message):
     """More messages are pending than one iteration receives.
 
     Without a pause, a due timer need not wait for all of them. The process may also be paused while it is receiving.
     """
-    waiting, now = 50, 0
+    backlog_size, now = 50, 0
 
-    class Paused(Recorder):
+    class Paused(RecordingHandler):
         def receive(self, edge, message, now_ms):
             nonlocal now
             super().receive(edge, message, now_ms)
@@ -231,24 +231,24 @@ def test_after_a_pause_all_that_waits_comes_before_the_timers(context, paused_ms
             nonlocal now
             super().tick(now_ms)
             if len(self.clock) == 1:
-                far[KV].send([local.ReadIndex(0)])
-                for number in range(1, waiting):
-                    far[KV].send([local.ReadIndex(number)])
+                test_edges[KV].send([local.ReadIndex(0)])
+                for number in range(1, backlog_size):
+                    test_edges[KV].send([local.ReadIndex(number)])
                 now += 0 if at_message else paused_ms
                 self.timer = paused_ms
-            self.done = f"receive {waiting - 1}" in self.calls
+            self.done = f"receive {backlog_size - 1}" in self.calls
 
     handler = Paused()
-    near = {KV: LocalEdge(context, f"inproc://{KV}", True, 3)}
-    far = {KV: LocalEdge(context, f"inproc://{KV}", False, 3)}
-    Loop(handler, near, Config(drain_max_messages=5), clock=lambda: now).run()
-    before = handler.calls[: handler.calls.index("timer")]
-    assert sum(call.startswith("receive") for call in before) == (waiting if paused_ms else 5)
-    for edge in (*near.values(), *far.values()):
+    loop_edges = {KV: LocalEdge(context, f"inproc://{KV}", True, 3)}
+    test_edges = {KV: LocalEdge(context, f"inproc://{KV}", False, 3)}
+    Loop(handler, loop_edges, Config(drain_max_messages=5), clock=lambda: now).run()
+    calls_before_timer = handler.calls[: handler.calls.index("timer")]
+    assert sum(call.startswith("receive") for call in calls_before_timer) == (backlog_size if paused_ms else 5)
+    for edge in (*loop_edges.values(), *test_edges.values()):
         edge.close()
 
 
-def test_a_port_learns_of_a_pause_before_it_is_read(context):
+def test_port_is_resumed_before_it_is_read(context):
     calls = []
 
     class Port(LocalEdge):
@@ -259,28 +259,28 @@ def test_a_port_learns_of_a_pause_before_it_is_read(context):
             calls.append("receive")
             return super().receive()
 
-    class Reader(Recorder):
+    class Reader(RecordingHandler):
         def tick(self, now):
             super().tick(now)
             self.done = "receive" in calls
 
-    near, far = (Port(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
-    far.send([local.ReadIndex(0)])
+    loop_edges, test_edges = (Port(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
+    test_edges.send([local.ReadIndex(0)])
     handler = Reader()
     handler.timer = 1_000
     readings = itertools.chain([0, 0], itertools.repeat(4_000))  # the third reading follows the wait for messages
-    Loop(handler, {KV: near}, Config(), clock=lambda: next(readings)).run()
+    Loop(handler, {KV: loop_edges}, Config(), clock=lambda: next(readings)).run()
     assert calls[:2] == ["resume after 3000", "receive"]
-    near.close()
-    far.close()
+    loop_edges.close()
+    test_edges.close()
 
 
-def test_a_socket_that_was_used_during_a_long_turn_is_looked_at_again(context):
+def test_socket_used_during_long_tick_is_polled_again(context):
     """Its descriptor has already signalled the messages, and does not signal them again."""
-    far, near = (LocalEdge(context, f"inproc://{KV}", binds, 3) for binds in (True, False))
+    test_edges, loop_edges = (LocalEdge(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
     now = 0
 
-    class Busy(Recorder):
+    class Busy(RecordingHandler):
         def receive(self, edge, message, now):
             self.calls.append(f"receive {message.id}")
             self.done = message.id == 3
@@ -288,26 +288,26 @@ def test_a_socket_that_was_used_during_a_long_turn_is_looked_at_again(context):
         def tick(self, at):
             nonlocal now
             if "receive 1" in self.calls and now == 0:
-                far.send([local.ReadIndex(2)])
-                far.send([local.ReadIndex(3)])
-                assert near.socket.poll(WAIT_MS)
-                assert near.receive() == [local.ReadIndex(2)]
+                test_edges.send([local.ReadIndex(2)])
+                test_edges.send([local.ReadIndex(3)])
+                assert loop_edges.socket.poll(WAIT_MS)
+                assert loop_edges.receive() == [local.ReadIndex(2)]
                 now = 10_000
 
         def next_timer(self):
             return now + WAIT_MS
 
     handler = Busy()
-    far.send([local.ReadIndex(1)])
-    began = time.monotonic()
-    Loop(handler, {KV: near}, Config(), clock=lambda: now).run()
+    test_edges.send([local.ReadIndex(1)])
+    started_at = time.monotonic()
+    Loop(handler, {KV: loop_edges}, Config(), clock=lambda: now).run()
     assert handler.calls[-1] == "receive 3"
-    assert time.monotonic() - began < WAIT_MS / 1_000, "it has waited for its timer"
-    near.close()
-    far.close()
+    assert time.monotonic() - started_at < WAIT_MS / 1_000, "it has waited for its timer"
+    loop_edges.close()
+    test_edges.close()
 
 
-def test_a_flood_on_one_edge_does_not_keep_another_waiting(context):
+def test_flood_on_one_edge_does_not_starve_others(context):
     """Edges are served in the order in which they were given, whatever the order in which they were used.
 
     Each receive exceeds the time budget of an edge, so the edges after the first get one frame each.
@@ -315,7 +315,7 @@ def test_a_flood_on_one_edge_does_not_keep_another_waiting(context):
     now = 0
     order = []
 
-    class Slow(Recorder):
+    class Slow(RecordingHandler):
         def receive(self, edge, message, now_ms):
             nonlocal now
             now += 200
@@ -323,66 +323,66 @@ def test_a_flood_on_one_edge_does_not_keep_another_waiting(context):
             self.done = len(order) == 24
 
     edges = [f"edge-{number}" for number in range(8)]
-    near = {edge: LocalEdge(context, f"inproc://{edge}", True, 3) for edge in edges}
-    far = {edge: LocalEdge(context, f"inproc://{edge}", False, 3) for edge in edges}
+    loop_edges = {edge: LocalEdge(context, f"inproc://{edge}", True, 3) for edge in edges}
+    test_edges = {edge: LocalEdge(context, f"inproc://{edge}", False, 3) for edge in edges}
     for edge in edges:
         for _ in range(3):
-            far[edge].send([local.ReadIndex(1)])
-    Loop(Slow(), near, Config(), clock=lambda: now).run()
+            test_edges[edge].send([local.ReadIndex(1)])
+    Loop(Slow(), loop_edges, Config(), clock=lambda: now).run()
     assert order == edges * 3
-    for endpoint in (*near.values(), *far.values()):
+    for endpoint in (*loop_edges.values(), *test_edges.values()):
         endpoint.close()
 
 
-def test_a_long_queue_is_taken_in_turns(context):
+def test_long_queue_is_split_across_iterations(context):
     """Otherwise no progress would be reported, and no credit returned, until the queue is empty."""
     ticks = iter(range(0, 100_000_000, 30))
 
-    class Counting(Recorder):
+    class Counting(RecordingHandler):
         def receive(self, edge, message, now):
             self.calls.append("receive")
 
     handler = Counting()
-    near = {
+    loop_edges = {
         KV: LocalEdge(context, f"inproc://{KV}", True, 3),
         SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3),
     }
-    far = {name: LocalEdge(context, f"inproc://{name}", False, 3) for name in near}
+    test_edges = {name: LocalEdge(context, f"inproc://{name}", False, 3) for name in loop_edges}
     for number in range(40):
-        far[KV].send([local.ReadIndex(number)])
-    loop = Loop(handler, near, Config(), clock=lambda: next(ticks))
+        test_edges[KV].send([local.ReadIndex(number)])
+    loop = Loop(handler, loop_edges, Config(), clock=lambda: next(ticks))
     thread = threading.Thread(target=loop.run)
     thread.start()
     while handler.calls.count("receive") < 40 and thread.is_alive():
         thread.join(0.01)
-    far[SUPERVISOR].send([local.Stop()])
+    test_edges[SUPERVISOR].send([local.Stop()])
     thread.join(WAIT_MS / 1000)
     assert not thread.is_alive()
     assert max(len(row) for row in "".join(c[0] for c in handler.calls).split("t")) <= 5
-    for edge in (*near.values(), *far.values()):
+    for edge in (*loop_edges.values(), *test_edges.values()):
         edge.close()
 
 
-def test_a_send_to_a_process_that_is_gone_ends_the_boot(context):
-    near = LocalEdge(context, "inproc://edge", True, 3)
+def test_send_to_dead_process_raises_fatal(context):
+    loop_edges = LocalEdge(context, "inproc://edge", True, 3)
     with pytest.raises(Fatal, match="has died"):
-        near.send([local.Stop()])
-    near.close()
+        loop_edges.send([local.Stop()])
+    loop_edges.close()
 
 
 @pytest.mark.parametrize(
     ("number", "kind"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed), (errno.EADDRINUSE, Fatal)]
 )
-def test_no_room_for_a_socket_file_is_the_disks_failure(context, monkeypatch, number, kind):
+def test_socket_file_errors_map_to_disk_errors(context, monkeypatch, number, kind):
     """A full disk has its own exit code, because restarting does not free any space."""
 
-    def refuse(_socket, _address):
+    def fail(_socket, _address):
         raise zmq.ZMQError(number)
 
-    monkeypatch.setattr(zmq.Socket, "bind", refuse)
-    with pytest.raises(Fatal, match=zmq.strerror(number)) as refused:
+    monkeypatch.setattr(zmq.Socket, "bind", fail)
+    with pytest.raises(Fatal, match=zmq.strerror(number)) as raised:
         LocalEdge(context, "ipc://edge", True, 1)
-    assert type(refused.value) is kind
+    assert type(raised.value) is kind
 
 
 def test_messages_of_another_boot_epoch_are_dropped(context):
@@ -394,43 +394,43 @@ def test_messages_of_another_boot_epoch_are_dropped(context):
     old.close()
 
 
-def test_the_loop_ends_when_its_stop_descriptor_closes(context):
-    readable, writable = os.pipe()
-    near = {SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3)}
-    far = LocalEdge(context, "inproc://supervisor", False, 3)
-    thread = threading.Thread(target=Loop(Recorder(), near, Config(), (readable,)).run)
+def test_loop_exits_when_stop_descriptor_closes(context):
+    read_fd, write_fd = os.pipe()
+    loop_edges = {SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3)}
+    test_edges = LocalEdge(context, "inproc://supervisor", False, 3)
+    thread = threading.Thread(target=Loop(RecordingHandler(), loop_edges, Config(), (read_fd,)).run)
     thread.start()
-    os.close(writable)
+    os.close(write_fd)
     thread.join(WAIT_MS / 1000)
     assert not thread.is_alive()
-    os.close(readable)
-    near[SUPERVISOR].close()
-    far.close()
+    os.close(read_fd)
+    loop_edges[SUPERVISOR].close()
+    test_edges.close()
 
 
-def test_a_handler_that_does_not_leave_at_once_is_served_until_it_does(context):
-    class Lingering(Recorder):
+def test_loop_runs_until_handler_can_exit(context):
+    class Lingering(RecordingHandler):
         def can_exit(self, now):
             self.calls.append("leave")
             return "receive 7" in self.calls
 
-    readable, writable = os.pipe()
-    os.close(writable)
+    read_fd, write_fd = os.pipe()
+    os.close(write_fd)
     handler = Lingering()
-    near = LocalEdge(context, f"inproc://{KV}", True, 3)
-    far = LocalEdge(context, f"inproc://{KV}", False, 3)
-    thread = threading.Thread(target=Loop(handler, {KV: near}, Config(), (readable,)).run)
+    loop_edges = LocalEdge(context, f"inproc://{KV}", True, 3)
+    test_edges = LocalEdge(context, f"inproc://{KV}", False, 3)
+    thread = threading.Thread(target=Loop(handler, {KV: loop_edges}, Config(), (read_fd,)).run)
     thread.start()
     while "leave" not in handler.calls and thread.is_alive():
         thread.join(0.01)
-    far.send([local.ReadIndex(7)])
-    assert far.socket.poll(WAIT_MS), "the answers of the last turn leave too"
+    test_edges.send([local.ReadIndex(7)])
+    assert test_edges.socket.poll(WAIT_MS), "the answers of the last turn leave too"
     thread.join(WAIT_MS / 1000)
     assert not thread.is_alive()
     assert handler.calls.count("leave") == 2, "it spins"
-    os.close(readable)
-    near.close()
-    far.close()
+    os.close(read_fd)
+    loop_edges.close()
+    test_edges.close()
 
 
 # ---------------------------------------------------------------- ports
@@ -443,30 +443,30 @@ def dealer(context, address):
     return sock
 
 
-def received(port, count):
-    found = []
-    while len(found) < count and port.socket.poll(WAIT_MS):
-        found += drain(port)
-    return found
+def receive_messages(port, count):
+    messages = []
+    while len(messages) < count and port.socket.poll(WAIT_MS):
+        messages += drain(port)
+    return messages
 
 
-def test_the_last_answers_leave_before_the_client_port_closes():
-    address, answer = free_address(), b"x" * 20_000_000
+def test_last_replies_are_sent_before_client_port_closes():
+    address, reply = free_address(), b"x" * 20_000_000
     context, clients = open_context(), open_context()
     port = ClientPort(context, Config(client_listen=address), Counter())
     port.send([OpenPort()])
     client = dealer(clients, address)
     client.send_multipart([b"", b"question"])
-    (question,) = received(port, 1)
-    port.send([(question.envelope, answer)])
+    (request,) = receive_messages(port, 1)
+    port.send([(request.envelope, reply)])
     port.close()
     close_context(context)
     assert client.poll(WAIT_MS)
-    assert client.recv_multipart() == [b"", answer]
+    assert client.recv_multipart() == [b"", reply]
     clients.destroy(linger=0)
 
 
-def test_the_client_port_takes_bodies_and_drops_and_counts_the_rest(context):
+def test_client_port_drops_and_counts_malformed_frames(context):
     address, counters = free_address(), Counter[str]()
     port = ClientPort(context, Config(client_listen=address), counters)
     port.send([OpenPort()])
@@ -476,8 +476,8 @@ def test_the_client_port_takes_bodies_and_drops_and_counts_the_rest(context):
     client.send_multipart([b"not empty", b"body"])
     client.send_multipart([b"", b"body"])
     client.send_multipart([b"correlation", b"", b"body"])
-    alone, first, second = received(port, 3)
-    assert (alone.envelope[1:], alone.body) == ((), b"x")
+    bare, first, second = receive_messages(port, 3)
+    assert (bare.envelope[1:], bare.body) == ((), b"x")
     assert (first.envelope[1:], first.body) == ((b"",), b"body")
     assert (second.envelope[1:], second.body) == ((b"correlation", b""), b"body")
     assert counters == {"client_frames_refused": 2}
@@ -488,43 +488,43 @@ def test_the_client_port_takes_bodies_and_drops_and_counts_the_rest(context):
     port.close()
 
 
-def test_an_answer_to_a_connection_that_is_gone_is_reported(context):
+def test_reply_to_closed_connection_is_reported(context):
     port = ClientPort(context, Config(client_listen=free_address()), Counter())
     assert port.send([((b"nobody", b""), b"answer")] * 2) == [ClientDisconnected(b"nobody")]
     port.close()
 
 
-def test_a_full_connection_loses_everything_from_the_first_frame_on_and_is_reported(context):
+def test_full_queue_drops_all_later_replies_and_reports_it(context):
     """A later watch frame that arrived without an earlier one would leave an undetected gap."""
     address, counters = free_address(), Counter[str]()
     port = ClientPort(context, Config(client_listen=address, client_queue_max_messages=10), counters)
     port.send([OpenPort()])
-    slow, quick = (context.socket(zmq.DEALER) for _ in range(2))
+    slow, fast = (context.socket(zmq.DEALER) for _ in range(2))
     slow.rcvhwm = 1
-    for sock in (slow, quick):
+    for sock in (slow, fast):
         sock.linger = 0
         sock.connect(f"tcp://{address}")
         sock.send_multipart([b"", b"body"])
-        (item,) = received(port, 1)
+        (message,) = receive_messages(port, 1)
         if sock is slow:
-            envelope = item.envelope
+            envelope = message.envelope
         else:
-            other = item.envelope
+            other = message.envelope
     messages = [(envelope, b"%d" % n + b"x" * 1_000_000) for n in range(200)]
     assert port.send([*messages, (other, b"fine")]) == [ClientQueueFull(envelope[0])]
-    taken = 200 - counters["client_replies_dropped"]
-    assert 0 < taken < 200
-    assert quick.poll(WAIT_MS)
-    numbers = [int(slow.recv_multipart()[-1].split(b"x")[0]) for _ in range(taken)]
-    assert numbers == list(range(taken))
+    queued_count = 200 - counters["client_replies_dropped"]
+    assert 0 < queued_count < 200
+    assert fast.poll(WAIT_MS)
+    numbers = [int(slow.recv_multipart()[-1].split(b"x")[0]) for _ in range(queued_count)]
+    assert numbers == list(range(queued_count))
     assert not slow.poll(50)
-    for sock in (slow, quick):
+    for sock in (slow, fast):
         sock.close()
     port.close()
 
 
 @pytest.mark.parametrize("kind", [ClientPort, PeerPort])
-def test_what_a_node_has_not_received_yet_waits_at_the_sender(context, kind):
+def test_port_applies_backpressure_to_sender(context, kind):
     """Otherwise a thousand messages of 2 MiB (2 GiB) could be queued per connection."""
     address = free_address()
     port = kind(context, Config(client_listen=address, raft_listen=address), Counter())
@@ -542,9 +542,9 @@ def test_what_a_node_has_not_received_yet_waits_at_the_sender(context, kind):
     port.close()
 
 
-def test_nobody_can_foretell_the_number_of_a_connection():
+def test_routing_ids_are_unpredictable():
     """libzmq takes the first routing ID from `rand`, which it never seeds, so it was the same in every process."""
-    numbers = []
+    routing_ids = []
     for _ in range(2):
         ctypes.CDLL(None).srand(1)
         context, address = open_context(), free_address()
@@ -552,36 +552,36 @@ def test_nobody_can_foretell_the_number_of_a_connection():
         port.send([OpenPort()])
         client = dealer(context, address)
         client.send_multipart([b"", b"body"])
-        numbers.append(received(port, 1)[0].envelope[0])
+        routing_ids.append(receive_messages(port, 1)[0].envelope[0])
         client.close()
         port.close()
         context.term()
-    assert numbers[0] != numbers[1]
+    assert routing_ids[0] != routing_ids[1]
 
 
-def test_an_oversized_frame_costs_its_sender_the_connection_and_nobody_else(context):
+def test_oversized_frame_affects_only_its_sender(context):
     address = free_address()
     port = ClientPort(context, Config(client_listen=address, client_frame_max_bytes=4_096), Counter())
     port.send([OpenPort()])
     bad, good = dealer(context, address), dealer(context, address)
     bad.send_multipart([b"", b"x" * 5_000])
     good.send_multipart([b"", b"fine"])
-    (item,) = received(port, 1)
-    assert item.body == b"fine"
+    (message,) = receive_messages(port, 1)
+    assert message.body == b"fine"
     for sock in (bad, good):
         sock.close()
     port.close()
 
 
-def test_the_peer_port_takes_peer_messages_and_drops_and_counts_the_rest(context):
+def test_peer_port_drops_and_counts_malformed_frames(context):
     address, counters = free_address(), Counter[str]()
     port = PeerPort(context, Config(raft_listen=address), counters)
     sender = dealer(context, address)
     header = peer.Header(1, 2, 3, 4, 5)
     for frames in ([b""], [b"\xc1"], [b"a", b"b", b"c", b"d"], [peer.pack(header, peer.TimeoutNow())]):
         sender.send_multipart(frames)
-    (item,) = received(port, 1)
-    assert (item.header, item.message) == (header, peer.TimeoutNow())
+    (message,) = receive_messages(port, 1)
+    assert (message.header, message.message) == (header, peer.TimeoutNow())
     assert counters == {"peer_frames_refused": 3, "peer_received_bytes": 10}
     sender.close()
     port.close()
@@ -598,7 +598,7 @@ def connect(links, *peers):
             links.socket.poll(1)
 
 
-def test_a_closed_connection_is_reported_and_every_refused_attempt(context):
+def test_link_down_is_reported_for_every_failed_attempt(context):
     """The second report corrects a follower that received a last message of its leader after the first one."""
     one, two = free_address(), free_address()
     ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (one, two)]
@@ -606,12 +606,12 @@ def test_a_closed_connection_is_reported_and_every_refused_attempt(context):
     connect(links, (7, one), (8, two))
     assert links.receive() is None
     ports[0].close()
-    assert received(links, 3) == 3 * [LinkDown(7)]
+    assert receive_messages(links, 3) == 3 * [LinkDown(7)]
     links.close()
     ports[1].close()
 
 
-def test_a_link_that_is_closed_on_purpose_is_not_reported(context):
+def test_deliberately_closed_link_is_not_reported(context):
     """A new configuration has another address for the node."""
     one, two = free_address(), free_address()
     ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (one, two)]
@@ -624,7 +624,7 @@ def test_a_link_that_is_closed_on_purpose_is_not_reported(context):
     ports[1].close()
 
 
-def test_bytes_that_are_no_zeromq_at_all_do_no_harm(context):
+def test_non_zeromq_bytes_leave_port_working(context):
     address = free_address()
     port = ClientPort(context, Config(client_listen=address), Counter())
     port.send([OpenPort()])
@@ -633,13 +633,13 @@ def test_bytes_that_are_no_zeromq_at_all_do_no_harm(context):
         raw.sendall(b"GET / HTTP/1.1\r\n\r\n" + random.Random(1).randbytes(2_000))
     client = dealer(context, address)
     client.send_multipart([b"", b"body"])
-    (item,) = received(port, 1)
-    assert item.body == b"body"
+    (message,) = receive_messages(port, 1)
+    assert message.body == b"body"
     client.close()
     port.close()
 
 
-def test_a_port_listens_on_an_ipv6_address(context):
+def test_port_listens_on_ipv6_address(context):
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -653,13 +653,13 @@ def test_a_port_listens_on_an_ipv6_address(context):
     client.ipv6 = True
     client.connect(f"tcp://{address}")
     client.send_multipart([b"", b"body"])
-    (item,) = received(port, 1)
-    assert item.body == b"body"
+    (message,) = receive_messages(port, 1)
+    assert message.body == b"body"
     client.close()
     port.close()
 
 
-def test_a_taken_port_is_one_clear_error(context):
+def test_occupied_port_raises_port_in_use(context):
     address = free_address()
     first = PeerPort(context, Config(raft_listen=address), Counter())
     with pytest.raises(PortInUse, match=address):

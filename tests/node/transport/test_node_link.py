@@ -31,7 +31,7 @@ class AbsentNode:
         self.link.close()
         self.context.destroy(linger=0)
 
-    def ask(self, key, value=b"", timeout_ms=30_000, user=b"user"):
+    def put(self, key, value=b"", timeout_ms=30_000, user=b"user"):
         self.link.request(user, "put", (key, value), self.replies.put_nowait, timeout_ms=timeout_ms)
 
     async def reply(self):
@@ -40,10 +40,10 @@ class AbsentNode:
     async def start(self, count):
         """Listen, and return the first requests that arrive."""
         self._socket.bind(self._address)
-        found = []
-        while len(found) < count:
-            found += codec.unpack_stream((await asyncio.wait_for(self._socket.recv_multipart(), 20))[-1])
-        return found
+        received = []
+        while len(received) < count:
+            received += codec.unpack_stream((await asyncio.wait_for(self._socket.recv_multipart(), 20))[-1])
+        return received
 
 
 @pytest.fixture
@@ -53,75 +53,81 @@ def address(tmp_path_factory, monkeypatch):
     return f"ipc://{tmp_path_factory.mktemp('link')}/s"
 
 
-async def test_a_request_that_timed_out_in_the_queue_is_never_sent(address):
+async def test_request_timed_out_in_queue_is_never_sent(address):
     with AbsentNode(address) as node:
-        node.ask("late", timeout_ms=20)
-        node.ask("wanted")
+        node.put("late", timeout_ms=20)
+        node.put("wanted")
         assert await node.reply() == node_link.LOST_REPLY
         (request,) = await node.start(1)
         assert request[ARGS] == "wanted"
         assert request[TIMEOUT_MS] <= 30_000 - 19
 
 
-async def test_a_request_is_not_sent_between_its_deadline_and_its_reply(address, monkeypatch):
+async def test_request_past_deadline_is_not_sent_in_grace_period(address, monkeypatch):
     monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 60_000)
     with AbsentNode(address) as node:
-        node.ask("late", timeout_ms=1_000)
-        node.ask("wanted")
+        node.put("late", timeout_ms=1_000)
+        node.put("wanted")
         node.link._send_batch()
         monkeypatch.setattr(node_link, "monotonic", lambda: monotonic() + 2)
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
 @pytest.mark.parametrize(("limit", "value"), [("PENDING_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
-async def test_a_full_queue_rejects_clients_but_not_the_process(address, monkeypatch, limit, value):
+async def test_full_queue_rejects_clients_but_not_own_requests(address, monkeypatch, limit, value):
     monkeypatch.setattr(node_link, limit, value)
     with AbsentNode(address) as node:
         for key in "abc":
-            node.ask(key, bytes(1_000))
-        node.ask("own", user=b"")
+            node.put(key, bytes(1_000))
+        node.put("own", user=b"")
         assert await node.reply() == node_link.OVERLOADED_REPLY
         assert sorted(request[ARGS] for request in await node.start(3)) == ["a", "b", "own"]
         assert node.link._queued_bytes == 0
 
 
-async def test_more_frames_than_the_socket_holds_all_arrive_in_order(address, monkeypatch):
+async def test_frames_beyond_socket_queue_arrive_in_order(address, monkeypatch):
     monkeypatch.setattr(node_link, "FRAME_REQUESTS", 1)
     with AbsentNode(address) as node:
         keys = list(range(20 * node_link.SOCKET_QUEUE_FRAMES))
         for key in keys:
-            node.ask(key, bytes(10_000))
+            node.put(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
 
 
-IDS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63)
+REQUEST_IDS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63)
 
 
-def packed(number, revision, *result):
+def pack_reply(number, revision, *result):
     return codec.pack((VERSION, number, 0, 7, 1, 2, revision, *result))
 
 
-def frame(value):
+def event_frame(value):
     return FRAME_EVENTS, ((0, ("key", value, 5, 5, 1, 0, 0), None),), 5, False
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_replies_equal_those_of_the_plain_decoder(seed):
+def test_decoded_replies_match_plain_decoder(seed):
     rng = random.Random(seed)
-    results = [frame(b""), frame(b"a"), frame(b"b"), frame(packed(1, 5)), frame(bytes(70_000))]
+    results = [
+        event_frame(b""),
+        event_frame(b"a"),
+        event_frame(b"b"),
+        event_frame(pack_reply(1, 5)),
+        event_frame(bytes(70_000)),
+    ]
     results += [(), (FRAME_PROGRESS, 5), (FRAME_PROGRESS, 5, 0), ({"role": "leader"},)]
     for _ in range(100):
         parts = []
         for _ in range(rng.randrange(8)):
             revision, result = rng.choice((5, 300)), rng.choice(results)
-            parts += [packed(rng.choice(IDS), revision, *result) for _ in range(rng.randint(1, 4))]
+            parts += [pack_reply(rng.choice(REQUEST_IDS), revision, *result) for _ in range(rng.randint(1, 4))]
         body = b"".join(parts)
-        assert list(node_link._decode_replies(body, rng.sample(IDS, 8))) == list(codec.unpack_stream(body))
+        assert list(node_link._decode_replies(body, rng.sample(REQUEST_IDS, 8))) == list(codec.unpack_stream(body))
 
 
 @pytest.mark.parametrize("count", [30, 300])
-def test_a_frame_is_decoded_once_for_any_number_of_watches(count):
-    body = b"".join(packed(number, 5, *frame(value)) for value in (b"a", b"b") for number in range(count))
-    found = list(node_link._decode_replies(body, range(count)))
-    assert len(found) == 2 * count
-    assert len({id(reply[R_RESULT + 1]) for reply in found}) == 2
+def test_shared_watch_frame_is_decoded_once(count):
+    body = b"".join(pack_reply(number, 5, *event_frame(value)) for value in (b"a", b"b") for number in range(count))
+    received = list(node_link._decode_replies(body, range(count)))
+    assert len(received) == 2 * count
+    assert len({id(reply[R_RESULT + 1]) for reply in received}) == 2

@@ -23,7 +23,7 @@ WAIT_S = 20.0
 HEADER = peer.Header(0, 1, 0, 0, 0)
 
 
-def configs(directory, count):
+def make_configs(directory, count):
     ports = free_ports(count)
     seeds = tuple(f"127.0.0.1:{port}" for port in ports)
     return [
@@ -32,36 +32,36 @@ def configs(directory, count):
     ]
 
 
-def test_a_question_is_answered_on_the_link_that_asked_and_the_rest_is_refused(tmp_path):
-    one, two = configs(tmp_path, 2)
+def test_seed_link_receives_replies_and_drops_malformed(tmp_path):
+    one, two = make_configs(tmp_path, 2)
     edge = f"seed:{two.raft_listen}"
-    with bootstrap_endpoints(one) as mine:
-        assert set(mine) == {PEERS, edge}
-        link = mine[edge]
-        question = ToPeer(HEADER, peer.GetNodeInfo(7))
-        assert link.send([question]) == [SendFailed(*question)]
-        with bootstrap_endpoints(two) as theirs:
-            port = theirs[PEERS]
+    with bootstrap_endpoints(one) as own_endpoints:
+        assert set(own_endpoints) == {PEERS, edge}
+        link = own_endpoints[edge]
+        request = ToPeer(HEADER, peer.GetNodeInfo(7))
+        assert link.send([request]) == [SendFailed(*request)]
+        with bootstrap_endpoints(two) as seed_endpoints:
+            port = seed_endpoints[PEERS]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
-            assert link.send([question]) == []
+            assert link.send([request]) == []
             assert port.socket.poll(WAIT_S * 1000)
-            (asked,) = port.receive()
-            assert asked[1:3] == question
-            answer = peer.PrepareInitReply(True, "", 5)
-            port.send([(asked.envelope, b"\xc1"), (asked.envelope, peer.pack(HEADER, answer))])
+            (received,) = port.receive()
+            assert received[1:3] == request
+            reply = peer.PrepareInitReply(True, "", 5)
+            port.send([(received.envelope, b"\xc1"), (received.envelope, peer.pack(HEADER, reply))])
             assert link.socket.poll(WAIT_S * 1000)
             assert link.receive() == ()
             assert link.socket.poll(WAIT_S * 1000)
-            assert link.receive() == (FromPeer((), HEADER, answer),)
+            assert link.receive() == (FromPeer((), HEADER, reply),)
             assert link.receive() is None
 
 
-def test_the_port_is_free_as_soon_as_the_phase_is_over(tmp_path):
-    one, two = configs(tmp_path, 2)
+def test_raft_port_is_free_after_bootstrap(tmp_path):
+    one, two = make_configs(tmp_path, 2)
     host, port = one.raft_listen.split(":")
     for _ in range(20):
-        with bootstrap_endpoints(one), bootstrap_endpoints(two) as theirs:
-            link = theirs[f"seed:{one.raft_listen}"]
+        with bootstrap_endpoints(one), bootstrap_endpoints(two) as seed_endpoints:
+            link = seed_endpoints[f"seed:{one.raft_listen}"]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
             with pytest.raises(PortInUse), bootstrap_endpoints(one):
                 pass
@@ -72,61 +72,61 @@ def test_the_port_is_free_as_soon_as_the_phase_is_over(tmp_path):
             probe.listen()
 
 
-def test_a_seed_that_is_no_address_is_one_error_and_leaves_nothing_open(tmp_path):
-    (one,) = configs(tmp_path, 1)
-    bad = replace(one, seed_nodes=(one.raft_listen, "no host:1"))
+def test_invalid_seed_address_raises_and_leaks_nothing(tmp_path):
+    (one,) = make_configs(tmp_path, 1)
+    invalid_config = replace(one, seed_nodes=(one.raft_listen, "no host:1"))
     for _ in range(2):
         with (
             pytest.raises(ConfigInvalid, match="seed_nodes = 'no host:1': cannot connect"),
-            bootstrap_endpoints(bad),
+            bootstrap_endpoints(invalid_config),
         ):
             pass
 
 
-class Waiting:
+class BootstrapThread:
     """`ensure_cluster` in a thread, as the supervisor runs it."""
 
     def __init__(self, config):
-        self._stop, self._stopped = socket.socketpair()
+        self._stop_writer, self._stop_reader = socket.socketpair()
         self.result = None
-        self.found = (0, None)
+        self.stored_state = (0, None)
         self._config = config
         self.thread = threading.Thread(target=self._run)
         self.thread.start()
 
     def _run(self):
         with locked_data_dir(self._config, inheritable=False) as data_dir:
-            self.result = ensure_cluster(self._config, data_dir, (self._stopped.fileno(),))
+            self.result = ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),))
             identity = data_dir.identity()
-            self.found = (identity.cluster_id, data_dir.founding())
+            self.stored_state = (identity.cluster_id, data_dir.founding())
 
-    def end(self, *, stop):
+    def join(self, *, stop):
         if stop:
-            self._stop.close()
+            self._stop_writer.close()
         self.thread.join(WAIT_S)
         assert not self.thread.is_alive()
-        self._stop.close()
-        self._stopped.close()
+        self._stop_writer.close()
+        self._stop_reader.close()
 
 
-def test_a_stop_ends_the_wait_at_once_and_a_promise_binds_the_next_start(tmp_path):
-    one, _ = configs(tmp_path, 2)
-    waiting = Waiting(one)
-    waiting.end(stop=True)
-    assert (waiting.result, waiting.found) == (False, (0, None))
+def test_bootstrap_stops_on_request_and_agreement_persists(tmp_path):
+    one, _ = make_configs(tmp_path, 2)
+    bootstrap = BootstrapThread(one)
+    bootstrap.join(stop=True)
+    assert (bootstrap.result, bootstrap.stored_state) == (False, (0, None))
     with locked_data_dir(one, inheritable=False) as data_dir:
         data_dir.promise(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
-        alone = replace(one, seed_nodes=())
+        without_seeds = replace(one, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
-            ensure_cluster(alone, data_dir, ())
+            ensure_cluster(without_seeds, data_dir, ())
 
 
-def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path):
-    (one,) = configs(tmp_path, 1)
-    waiting = Waiting(one)
-    waiting.end(stop=False)
-    assert waiting.result
-    cluster_id, founding = waiting.found
+def test_member_starts_regardless_of_its_seeds(tmp_path):
+    (one,) = make_configs(tmp_path, 1)
+    bootstrap = BootstrapThread(one)
+    bootstrap.join(stop=False)
+    assert bootstrap.result
+    cluster_id, founding = bootstrap.stored_state
     assert founding.cluster_id == cluster_id > 0
     with locked_data_dir(one, inheritable=False) as data_dir:
         for seeds in ((), ("a:1",)):
@@ -135,31 +135,31 @@ def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path
         assert identity.cluster_id == cluster_id
 
 
-def answer_all(endpoints, reply, enough):
+def reply_to_probes(endpoints, reply, stop_event):
     """Reply to every probe that arrives at the Raft port while the test runs."""
     authenticator, port = endpoints[AUTHENTICATOR], endpoints[PEERS]
-    while not enough.is_set():
+    while not stop_event.is_set():
         zmq.select([authenticator.socket, port.socket], [], [], 0.02)
         authenticator.receive()
         for item in port.receive() or ():
             port.send([(item.envelope, peer.pack(HEADER, reply))])
 
 
-@pytest.mark.parametrize("held", [1, 2])
-def test_with_keys_a_seed_answers_whoever_knows_one_of_them(tmp_path, held):
+@pytest.mark.parametrize("key_count", [1, 2])
+def test_probe_needs_the_seeds_active_cluster_key(tmp_path, key_count):
     """During a cluster key rotation, a seed may already use the next key."""
     keys = ClusterKeys(tmp_path / "cluster.key")
-    after = ClusterKey(bytes(32), keys.cluster.admin)
-    ours = (keys.cluster, after)[:held]
-    (one,) = configs(tmp_path, 1)
+    next_key = ClusterKey(bytes(32), keys.cluster.admin)
+    probe_keys = (keys.cluster, next_key)[:key_count]
+    (one,) = make_configs(tmp_path, 1)
     info = peer.NodeInfo(1, 7, one.raft_listen, "h:1", (), True, 1, 1)
-    enough = threading.Event()
-    with bootstrap_endpoints(one, NodeKeys((after, keys.cluster), bytes(32))) as endpoints:
-        seed = threading.Thread(target=answer_all, args=(endpoints, info, enough))
+    stop_event = threading.Event()
+    with bootstrap_endpoints(one, NodeKeys((next_key, keys.cluster), bytes(32))) as endpoints:
+        seed = threading.Thread(target=reply_to_probes, args=(endpoints, info, stop_event))
         seed.start()
         try:
-            found = probe_seeds(one, ours, 1_000 if held == 1 else round(WAIT_S * 1000))
+            stored_state = probe_seeds(one, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
         finally:
-            enough.set()
+            stop_event.set()
             seed.join()
-    assert found == ({one.raft_listen: info} if held == 2 else {})
+    assert stored_state == ({one.raft_listen: info} if key_count == 2 else {})

@@ -13,7 +13,7 @@ from danube_raft.node.transport import socket_dir
 from danube_raft.node.transport.local_edge import LocalEdge, open_context
 
 
-class NoSockets(socket.socket):
+class UnsupportedSocket(socket.socket):
     """A socket on exFAT, which leaves an ordinary file behind."""
 
     def bind(self, address):
@@ -28,7 +28,7 @@ def run_dir(tmp_path, monkeypatch):
     (tmp_path / "tmp").mkdir()
     socket_dir._temporary_dir.cache_clear()
     with monkeypatch.context() as patch:
-        patch.setattr("danube_raft.node.transport.socket_dir.socket.socket", NoSockets)
+        patch.setattr("danube_raft.node.transport.socket_dir.socket.socket", UnsupportedSocket)
         patch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
         yield tmp_path / "run"
     socket_dir._temporary_dir.cache_clear()
@@ -39,25 +39,25 @@ def test_sockets_are_in_the_data_directory(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_without_unix_sockets_all_processes_meet_in_a_private_directory_elsewhere(run_dir):
-    found = Path(socket_dir.choose_socket_dir(run_dir))
-    assert found.parent == run_dir.parent / "tmp"
-    assert found.stat().st_mode & 0o777 == 0o700
+def test_unsupported_file_system_uses_private_temp_dir(run_dir):
+    directory = Path(socket_dir.choose_socket_dir(run_dir))
+    assert directory.parent == run_dir.parent / "tmp"
+    assert directory.stat().st_mode & 0o777 == 0o700
     context = open_context()
-    edges = [LocalEdge(context, f"ipc://{found}/a-b", bind, 1) for bind in (True, False)]
+    edges = [LocalEdge(context, f"ipc://{directory}/a-b", bind, 1) for bind in (True, False)]
     for edge in edges:
         edge.close()
     context.term()
     assert list(run_dir.iterdir()) == []
 
 
-def test_a_disk_that_takes_no_files_either_is_not_blamed_for_its_kind(run_dir, monkeypatch):
-    monkeypatch.setattr(NoSockets, "bind", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOSPC, "")))
+def test_failing_disk_does_not_trigger_temp_dir(run_dir, monkeypatch):
+    monkeypatch.setattr(UnsupportedSocket, "bind", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOSPC, "")))
     run_dir.rmdir()
     assert socket_dir.choose_socket_dir(run_dir) == str(run_dir)
 
 
-def test_the_file_system_is_named_if_there_is_no_other_place_for_sockets(run_dir, monkeypatch):
+def test_missing_temp_dir_raises_error_with_remedy(run_dir, monkeypatch):
     (run_dir.parent / "tmp").rmdir()
     with pytest.raises(ConfigInvalid, match=r"does not support Unix sockets.* Set TMPDIR"):
         socket_dir.choose_socket_dir(run_dir)

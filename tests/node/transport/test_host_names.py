@@ -19,10 +19,10 @@ from danube_raft.node.transport.peer_probe import ProbeSocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 
-DEAD = "127.0.0.2"
+DEAD_HOST = "127.0.0.2"
 """Nothing listens at this address."""
 HEADER = peer.Header(1, 2, 7, 4, 5)
-ASKED = peer.GetNodeInfo(1)
+REQUEST = peer.GetNodeInfo(1)
 
 
 @pytest.fixture
@@ -40,52 +40,52 @@ def context():
 @pytest.fixture
 def listen(context):
     """Opens the port of a node."""
-    with ExitStack() as opened:
-        yield lambda address: opened.enter_context(closing(PeerPort(context, Config(raft_listen=address), Counter())))
+    with ExitStack() as stack:
+        yield lambda address: stack.enter_context(closing(PeerPort(context, Config(raft_listen=address), Counter())))
 
 
-def arrives(sender, messages, port):
+def send_until_received(sender, messages, port):
     """Send until a message arrives, and return it."""
 
-    def arrived():
+    def try_receive():
         sender.receive()
         sender.send(messages)
         return port.receive()
 
-    return until(arrived, "a message")[0]
+    return until(try_receive, "a message")[0]
 
 
 @pytest.mark.parametrize("kind", ["link", "question", "seed"])
-@pytest.mark.parametrize("addresses", [[DEAD, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
-def test_a_node_is_reached_at_the_address_that_answers(context, names, listen, kind, addresses):
+@pytest.mark.parametrize("addresses", [[DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
+def test_sender_connects_to_the_responding_address(context, names, listen, kind, addresses):
     if addresses == ["::1"] and not has_ipv6():
         pytest.skip(NO_IPV6)
-    (number,) = free_ports(1)
-    address, names.addresses["host1"] = f"host1:{number}", addresses
-    port = listen(f"[::1]:{number}" if addresses == ["::1"] else f"127.0.0.1:{number}")
-    message = ToPeer(HEADER, ASKED)
+    (port_number,) = free_ports(1)
+    address, names.addresses["host1"] = f"host1:{port_number}", addresses
+    port = listen(f"[::1]:{port_number}" if addresses == ["::1"] else f"127.0.0.1:{port_number}")
+    message = ToPeer(HEADER, REQUEST)
     if kind == "question":
         sender = ProbeSocket(context, Config(), Counter())
-        message = PeerProbe(address, HEADER, ASKED)
+        message = PeerProbe(address, HEADER, REQUEST)
     elif kind == "seed":
         sender = SeedLink(context, address, Config(), Counter(), None)
     else:
         sender = PeerLinks(context, Counter())
         sender.send([SetPeers(((7, address),))])
     with closing(sender):
-        asked = arrives(sender, [message], port)
-        assert asked[1:3] == (HEADER, ASKED)
+        request = send_until_received(sender, [message], port)
+        assert request[1:3] == (HEADER, REQUEST)
         if kind == "question":
-            port.send([(asked.envelope, peer.pack(HEADER, ASKED))])
-            assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, ASKED),)
+            port.send([(request.envelope, peer.pack(HEADER, REQUEST))])
+            assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, REQUEST),)
 
 
 @pytest.mark.parametrize("kind", [PeerLinks, ProbeSocket, SeedLink])
-def test_a_node_that_returns_with_another_address_is_found(context, names, listen, kind):
+def test_sender_follows_node_to_new_address(context, names, listen, kind):
     """Kubernetes pods behave this way."""
-    (number,) = free_ports(1)
-    address, names.addresses["host1"] = f"host1:{number}", [DEAD]
-    message = PeerProbe(address, HEADER, ASKED) if kind is ProbeSocket else ToPeer(HEADER, ASKED)
+    (port_number,) = free_ports(1)
+    address, names.addresses["host1"] = f"host1:{port_number}", [DEAD_HOST]
+    message = PeerProbe(address, HEADER, REQUEST) if kind is ProbeSocket else ToPeer(HEADER, REQUEST)
     if kind is PeerLinks:
         sender = PeerLinks(context, Counter())
         sender.send([SetPeers(((7, address),))])
@@ -94,14 +94,14 @@ def test_a_node_that_returns_with_another_address_is_found(context, names, liste
     else:
         sender = SeedLink(context, address, Config(), Counter(), None)
     with closing(sender):
-        first = listen(f"{DEAD}:{number}")
-        arrives(sender, [message], first)
+        first = listen(f"{DEAD_HOST}:{port_number}")
+        send_until_received(sender, [message], first)
         first.close()
         names.addresses["host1"] = ["127.0.0.1"]
-        assert arrives(sender, [message], listen(f"127.0.0.1:{number}"))[1:3] == (HEADER, ASKED)
+        assert send_until_received(sender, [message], listen(f"127.0.0.1:{port_number}"))[1:3] == (HEADER, REQUEST)
 
 
-def test_the_log_names_a_host_that_cannot_be_resolved_once(context, names, caplog, monkeypatch):
+def test_unresolvable_host_is_logged_once(context, names, caplog, monkeypatch):
     monkeypatch.setattr("danube_raft.node.transport.peers.RECONNECT_MAX_MS", 1)
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
         links.send([SetPeers(((7, "no-such-host:1"),))])
@@ -111,28 +111,28 @@ def test_the_log_names_a_host_that_cannot_be_resolved_once(context, names, caplo
     assert text.startswith("cannot connect to no-such-host:1 (node 7): cannot resolve 'no-such-host' (")
 
 
-def test_an_address_that_is_none_is_one_line_in_the_log(context, caplog):
+def test_invalid_address_is_logged_once(context, caplog):
     """The address is another node's setting, so it must not stop this node."""
-    dead = f"127.0.0.1:{free_ports(1)[0]}"
+    dead_address = f"127.0.0.1:{free_ports(1)[0]}"
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
-        links.send([SetPeers(((6, "no host:1"), (7, dead)))])
+        links.send([SetPeers(((6, "no host:1"), (7, dead_address)))])
         for _ in range(2):
             assert LinkDown(6) in until(links.receive, "a refused attempt")
     (text,) = caplog.messages
     assert text.startswith("cannot connect to no host:1 (node 6): not a valid host name; check raft_advertise")
 
 
-def test_a_name_server_that_does_not_answer_cuts_off_nobody_else(context, names, listen):
-    names.silent["lost"] = answers = threading.Event()
+def test_hung_dns_lookup_does_not_block_other_links(context, names, listen):
+    names.silent["lost"] = dns_released = threading.Event()
     address = f"127.0.0.1:{free_ports(1)[0]}"
     port = listen(address)
     with closing(PeerLinks(context, Counter())) as links:
         links.send([SetPeers(((6, "lost:1"), (7, address)))])
-        assert arrives(links, [ToPeer(HEADER, ASKED)], port)[1:3] == (HEADER, ASKED)
-    answers.set()
+        assert send_until_received(links, [ToPeer(HEADER, REQUEST)], port)[1:3] == (HEADER, REQUEST)
+    dns_released.set()
 
 
-def listened(listen, address):
+def try_listen(listen, address):
     """Listen where another port may just be closing."""
     with suppress(PortInUse):
         return listen(address)
@@ -140,23 +140,25 @@ def listened(listen, address):
 
 
 @pytest.mark.parametrize("kind", [PeerLinks, SeedLink])
-@pytest.mark.parametrize("meanwhile", [[DEAD], []])
-def test_a_node_is_found_although_another_one_got_its_old_address(context, names, listen, monkeypatch, meanwhile, kind):
+@pytest.mark.parametrize("interim_addresses", [[DEAD_HOST], []])
+def test_sender_follows_node_whose_old_address_was_reused(context, names, listen, monkeypatch, interim_addresses, kind):
     """Containers may restart in a different order. For a while, DNS may return the old address or none."""
     monkeypatch.setattr("danube_raft.node.transport.peers.RESOLVE_INTERVAL_S", 0.05)
-    (number,) = free_ports(1)
-    names.addresses["host1"] = [DEAD]
-    address, message = f"host1:{number}", ToPeer(HEADER, ASKED)
+    (port_number,) = free_ports(1)
+    names.addresses["host1"] = [DEAD_HOST]
+    address, message = f"host1:{port_number}", ToPeer(HEADER, REQUEST)
     if kind is PeerLinks:
         sender = PeerLinks(context, Counter())
         sender.send([SetPeers(((7, address),))])
     else:
         sender = SeedLink(context, address, Config(), Counter(), None)
     with closing(sender):
-        first = listen(f"{DEAD}:{number}")
-        arrives(sender, [message], first)
+        first = listen(f"{DEAD_HOST}:{port_number}")
+        send_until_received(sender, [message], first)
         first.close()
-        names.addresses["host1"] = meanwhile
-        arrives(sender, [message], until(lambda: listened(listen, f"{DEAD}:{number}"), "the port to be free"))
+        names.addresses["host1"] = interim_addresses
+        send_until_received(
+            sender, [message], until(lambda: try_listen(listen, f"{DEAD_HOST}:{port_number}"), "the port to be free")
+        )
         names.addresses["host1"] = ["127.0.0.1"]
-        assert arrives(sender, [message], listen(f"127.0.0.1:{number}"))[1:3] == (HEADER, ASKED)
+        assert send_until_received(sender, [message], listen(f"127.0.0.1:{port_number}"))[1:3] == (HEADER, REQUEST)

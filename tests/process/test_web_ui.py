@@ -23,28 +23,28 @@ pytestmark = [
 
 
 @contextmanager
-def opened(browser, cluster, key_file, **options):
+def open_web_ui(browser, cluster, key_file, **options):
     """Open the web UI with this access key. It must raise no errors and load nothing from other origins."""
     command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", key_file]
-    with ExitStack() as ends:
-        ui = ends.enter_context(
+    with ExitStack() as stack:
+        ui = stack.enter_context(
             subprocess.Popen([*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True)
         )
-        ends.callback(ui.kill)
-        address, wrong = ui.stdout.readline().strip(), []
-        page = ends.enter_context(browser.new_page(**options))
-        page.on("pageerror", lambda error: wrong.append(str(error)))
-        page.on("console", lambda message: "Content Security" in message.text and wrong.append(message.text))
-        page.on("request", lambda request: request.url.startswith(address) or wrong.append(request.url))
+        stack.callback(ui.kill)
+        address, errors = ui.stdout.readline().strip(), []
+        page = stack.enter_context(browser.new_page(**options))
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
+        page.on("request", lambda request: request.url.startswith(address) or errors.append(request.url))
         page.goto(address)
         yield page
-        assert not wrong
+        assert not errors
         ui.terminate()
         assert ui.wait(WAIT_S) == 0
         expect(page.locator("#troubles")).to_contain_text("danube-raft ui is not responding")
 
 
-def go(page, *links):
+def follow_links(page, *links):
     """Follow the links with the keyboard."""
     for name in links:
         page.get_by_role("link", name=name, exact=True).press("Enter")
@@ -54,19 +54,19 @@ def editor(page):
     return page.get_by_role("textbox", name="Value")
 
 
-def fits(page):
+def fits_viewport(page):
     return page.evaluate("() => document.documentElement.scrollWidth <= document.documentElement.clientWidth")
 
 
-def as_admin(page, cluster, store):
+def check_as_admin(page, cluster, store):
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
     expect(page.locator("#nodes")).to_contain_text("leader")
     expect(page.locator("#cluster")).to_have_text(f"cluster {store.status()['cluster_id']} at {cluster.endpoints[0]}")
     expect(page.locator("#me")).to_have_text("cluster admin")
 
-    go(page, "Keys", "/topics/", MARKUP)
+    follow_links(page, "Keys", "/topics/", MARKUP)
     expect(editor(page)).to_have_value(f'"{MARKUP}"')
-    go(page, "orders")
+    follow_links(page, "orders")
     expect(editor(page)).to_have_value("2")
     editor(page).fill("3")
     page.keyboard.press("Tab")
@@ -76,24 +76,24 @@ def as_admin(page, cluster, store):
     page.get_by_role("button", name="History").press("Enter")
     expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
 
-    go(page, "Changes")
+    follow_links(page, "Changes")
     expect(page.locator("#following")).to_contain_text("0 changes so far")
     store.put(f"/news/{MARKUP}", MARKUP)
     expect(page.locator("#events")).to_contain_text(f"/news/{MARKUP}")
     store.delete(f"/news/{MARKUP}")
     expect(page.locator("#events td:nth-child(3)")).to_have_text(["delete", "put"])
 
-    go(page, "Locks")
+    follow_links(page, "Locks")
     expect(page.locator("#held tbody tr")).to_contain_text([MARKUP])
     expect(page.locator("#held .waiters .data")).to_have_text(['"worker-b"', '"worker-a"'])
 
     with store.watch("/watched/") as watch:
         until(lambda: watch.changes(10) or watch.connected, "the watch")
-        go(page, "Load")
+        follow_links(page, "Load")
         expect(page.locator("#usage")).to_contain_text("/watched/")
     assert page.locator("img, main script").count() == 0
 
-    go(page, "Cluster")
+    follow_links(page, "Cluster")
     expect(page.locator("#plots svg")).to_have_count(4)
     # This node is the only endpoint that the command was given.
     cluster.nodes[0].kill_all()
@@ -103,16 +103,16 @@ def as_admin(page, cluster, store):
     expect(page.locator("#troubles .problem").first).to_contain_text("majority: 1 of 3 voters")
 
 
-def as_viewer(page):
+def check_as_viewer(page):
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
-    assert fits(page)
+    assert fits_viewport(page)
     assert page.evaluate("() => getComputedStyle(document.body).backgroundColor") == "rgb(17, 22, 28)"
-    go(page, "Load")
+    follow_links(page, "Load")
     expect(page.locator("#usage")).to_contain_text("Only admins")
-    go(page, "Keys", "/topics/", MARKUP)
+    follow_links(page, "Keys", "/topics/", MARKUP)
     expect(page.locator("#record")).to_contain_text("You have no write permission for this key.")
     expect(page.get_by_role("button", name="Save")).to_have_count(0)
-    assert fits(page)
+    assert fits_viewport(page)
     page.goto(f"{page.url.partition('#')[0]}#keys//{b'/secret'.hex()}")
     expect(page.locator("#record .problem")).to_contain_text("/secret")
     expect(page.locator("#folder")).not_to_contain_text("/secret")
@@ -128,7 +128,7 @@ def as_viewer(page):
     expect(page.locator(".diff > div")).to_have_text(["1+1"])
     expect(page.get_by_role("button", name="Restore")).to_have_count(0)
 
-    go(page, "← Key list")
+    follow_links(page, "← Key list")
     page.get_by_label("Search key names").fill("S")
     page.keyboard.press("Enter")
     expect(page.locator("#entries a")).to_have_text(["/topics", f"/topics/{MARKUP}", "/topics/orders"])
@@ -136,7 +136,7 @@ def as_viewer(page):
     expect(page.locator("#entries a")).to_have_text(["/topics/deleted"])
 
 
-def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatch):
+def test_web_ui_works_for_mobile_viewer_and_keyboard_admin(tmp_path, monkeypatch):
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", admin := str(keys.write_admin(tmp_path / "admin.key")))
     expect.set_options(timeout=30_000)
@@ -166,13 +166,13 @@ def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatc
         arguments = ("user", "add", "viewer", "--read", "/topics", "--endpoints", cluster.endpoints[1])
         cluster.nodes[1].run(*arguments, cwd=tmp_path, env=os.environ, check=True)
 
-        with opened(
+        with open_web_ui(
             browser,
             cluster,
             tmp_path / "viewer.key",
             viewport={"width": 360, "height": 640},
             color_scheme="dark",
         ) as page:
-            as_viewer(page)
-        with opened(browser, cluster, admin) as page:
-            as_admin(page, cluster, store)
+            check_as_viewer(page)
+        with open_web_ui(browser, cluster, admin) as page:
+            check_as_admin(page, cluster, store)

@@ -6,7 +6,7 @@ from danube_raft.node.handler import LOG
 from danube_raft.wire import local, peer
 
 
-def test_it_has_what_is_committed_only_when_its_disk_does():
+def test_follower_acknowledges_snapshot_only_when_durable():
     """A follower must persist before it acknowledges.
 
     Regression (seed 65): a follower with a hung disk had learned that its newest entries were committed, and reported

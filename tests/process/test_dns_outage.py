@@ -25,12 +25,12 @@ pytestmark = pytest.mark.process
 
 
 @needs_namespaces
-def test_a_node_that_is_down_and_has_no_address_costs_the_others_nothing(tmp_path):
-    told = run_inside(__file__, tmp_path, 90)
-    assert max(map(float, told.split())) < LIMIT_MS, told
+def test_dns_timeout_for_dead_node_does_not_delay_writes(tmp_path):
+    output = run_inside(__file__, tmp_path, 90)
+    assert max(map(float, output.split())) < LIMIT_MS, output
 
 
-def _inside(directory):
+def _run_in_namespace(directory):
     """In the namespaces: print how long each put took with one of three nodes gone, and its name with it."""
     from danube_raft import MetadataStore
 
@@ -40,16 +40,16 @@ def _inside(directory):
     raft = [f"{name}:{port}" for name, port in zip(NAMES, ports, strict=False)]
     clients = [f"{name}:{port}" for name, port in zip(NAMES, ports[len(NAMES) :], strict=True)]
     seeds = ("--seed-nodes", ",".join(raft))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-        silent.bind((SILENT_DNS, 53))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent_dns:
+        silent_dns.bind((SILENT_DNS, 53))
         nodes = [
             subprocess.Popen(
                 [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", str(directory / name), "--insecure",
-                 "--raft-listen", f"127.0.0.1:{own.partition(':')[2]}", "--raft-advertise", own,
+                 "--raft-listen", f"127.0.0.1:{raft_address.partition(':')[2]}", "--raft-advertise", raft_address,
                  "--client-listen", f"127.0.0.1:{client.partition(':')[2]}", "--client-advertise", client, *seeds],
                 stdout=subprocess.PIPE,
             )
-            for name, own, client in zip(NAMES, raft, clients, strict=True)
+            for name, raft_address, client in zip(NAMES, raft, clients, strict=True)
         ]  # fmt: skip
         try:
             for node in nodes:
@@ -60,9 +60,9 @@ def _inside(directory):
             with MetadataStore(clients[::-1], timeout_ms=10_000) as store:
                 store.put("/k", -1)
                 for number in range(PUTS):
-                    began = time.monotonic()
+                    started_at = time.monotonic()
                     store.put("/k", number)
-                    print((time.monotonic() - began) * 1_000)
+                    print((time.monotonic() - started_at) * 1_000)
                     # The links try again several times a second.
                     select.select([], [], [], PAUSE_S)
         finally:
@@ -73,4 +73,4 @@ def _inside(directory):
 
 
 if __name__ == "__main__":
-    _inside(Path(sys.argv[1]))
+    _run_in_namespace(Path(sys.argv[1]))

@@ -14,14 +14,14 @@ pytestmark = pytest.mark.process
 EXIT_LIMIT_S = 30
 
 
-def wal(data_dir):
-    found = [path for path in (data_dir / "log").glob("*.log") if path.stat().st_size]
-    assert found, "a log that was killed has a WAL"
-    return found
+def wal_files(data_dir):
+    paths = [path for path in (data_dir / "log").glob("*.log") if path.stat().st_size]
+    assert paths, "a log that was killed has a WAL"
+    return paths
 
 
 def truncate_wal(data_dir):
-    for path in wal(data_dir):
+    for path in wal_files(data_dir):
         with path.open("r+b") as file:
             file.truncate(path.stat().st_size // 2)
 
@@ -30,7 +30,7 @@ def delete_identity(data_dir):
     (data_dir / "identity.json").unlink()
 
 
-def fill(node, count=30):
+def write_keys(node, count=30):
     """Acknowledged writes, and a mark that has followed them."""
     with node.store() as store:
         for number in range(count):
@@ -41,13 +41,13 @@ def fill(node, count=30):
 
 
 @pytest.mark.parametrize(
-    ("damage", "why"),
+    ("damage", "reason"),
     [(truncate_wal, "the log ends at entry"), (delete_identity, "identity.json is missing")],
 )
-def test_a_node_without_others_stops_and_names_the_way_out(tmp_path, damage, why):
+def test_lone_node_with_data_loss_exits_with_remedy(tmp_path, damage, reason):
     with RealNode(tmp_path / "data") as node:
-        fill(node)
+        write_keys(node)
         node.kill_all()
         damage(node.data_dir)
         assert node.spawn().wait(EXIT_LIMIT_S) == 11
-        assert node.logged(f"{why}.*danube-raft node recover --data-dir {node.data_dir}")
+        assert node.logged(f"{reason}.*danube-raft node recover --data-dir {node.data_dir}")

@@ -15,9 +15,9 @@ from danube_raft.config import Config
 PUTS = 50
 PAUSE_MS = 2
 """The interval between two puts of the only client."""
-TURNS = {"leader": 12.4, "follower": 13.8}
-CALLS = {"leader": 520, "follower": 560}
-COUNTED = Counter()
+MAX_ITERATIONS = {"leader": 12.4, "follower": 13.8}
+MAX_CALLS = {"leader": 520, "follower": 560}
+TOTALS = Counter()
 
 
 class CountingNode(ClusterNode):
@@ -30,30 +30,30 @@ class CountingNode(ClusterNode):
             nonlocal calls
             calls += event == "call" and "/danube_raft/" in frame.f_code.co_filename
 
-        before = sys.getprofile()
+        previous_profiler = sys.getprofile()
         sys.setprofile(count)
         try:
-            busy = super().step(name)
+            had_work = super().step(name)
         finally:
-            sys.setprofile(before)
-        if busy:
-            COUNTED["turns"] += 1
-            COUNTED["calls"] += calls
-        return busy
+            sys.setprofile(previous_profiler)
+        if had_work:
+            TOTALS["turns"] += 1
+            TOTALS["calls"] += calls
+        return had_work
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_put_takes_few_turns(role):
+def test_put_stays_within_iteration_and_call_budget(role):
     cluster = SteppedCluster([CountingNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     # Until the cluster has reached its feature level, digests also cost iterations.
     cluster.advance(3_000)
-    node = next(each for each in cluster.up() if (each is leader) == (role == "leader"))
-    COUNTED.clear()
+    node = next(candidate for candidate in cluster.up() if (candidate is leader) == (role == "leader"))
+    TOTALS.clear()
     for _ in range(PUTS):
         number = node.send("put", "/key", b"value", timeout_ms=5_000)
         while not node.take(number):
             cluster.step()
         cluster.advance(PAUSE_MS)
-    assert COUNTED["turns"] / PUTS <= TURNS[role]
-    assert COUNTED["calls"] / PUTS <= CALLS[role]
+    assert TOTALS["turns"] / PUTS <= MAX_ITERATIONS[role]
+    assert TOTALS["calls"] / PUTS <= MAX_CALLS[role]

@@ -25,59 +25,59 @@ def systemd(monkeypatch):
         yield port
 
 
-def told(systemd, *wanted):
+def receive_until(systemd, *prefixes):
     """Receive messages until each of these prefixes has been seen."""
-    found, deadline = [], time.monotonic() + 3 * WAIT_S
-    while not all(any(message.startswith(each) for message in found) for each in wanted):
-        found.append(systemd.recv(4_096).decode())
-        assert time.monotonic() < deadline, found
-    return found
+    messages, deadline = [], time.monotonic() + 3 * WAIT_S
+    while not all(any(message.startswith(prefix) for message in messages) for prefix in prefixes):
+        messages.append(systemd.recv(4_096).decode())
+        assert time.monotonic() < deadline, messages
+    return messages
 
 
-def test_a_node_reports_its_life(tmp_path, systemd):
+def test_systemd_is_notified_of_start_restart_and_stop(tmp_path, systemd):
     with RealNode(tmp_path / "data", progress_ms=100) as node:
-        found = told(systemd, "READY=1", "STATUS=leader")
+        messages = receive_until(systemd, "READY=1", "STATUS=leader")
         assert "NOTIFY_SOCKET" not in node.child("kv-server").environ()
-        found += told(systemd, "WATCHDOG=1")
+        messages += receive_until(systemd, "WATCHDOG=1")
         node.kill_child("kv-server")
-        found += told(systemd, "STATUS=restarting: ")
-        found += told(systemd, "STATUS=leader")
+        messages += receive_until(systemd, "STATUS=restarting: ")
+        messages += receive_until(systemd, "STATUS=leader")
         node.process.terminate()
-        found += told(systemd, "STOPPING=1")
+        messages += receive_until(systemd, "STOPPING=1")
         assert node.process.wait(WAIT_S) == 0
-    assert found.count("READY=1") == 1
+    assert messages.count("READY=1") == 1
 
 
-def test_ready_waits_for_the_etcd_port(tmp_path, systemd):
+def test_ready_notification_waits_for_etcd_port(tmp_path, systemd):
     with socket.create_server(("127.0.0.1", 0)) as occupant:
         address = occupant.getsockname()
         with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{address[1]}"):
-            assert "READY=1" not in told(systemd, "STATUS=the etcd port is not listening: ")
+            assert "READY=1" not in receive_until(systemd, "STATUS=the etcd port is not listening: ")
             occupant.close()
-            told(systemd, "READY=1")
+            receive_until(systemd, "READY=1")
             socket.create_connection(address).close()
 
 
-def test_a_cluster_at_feature_level_1_is_ready_without_the_etcd_port(tmp_path, systemd):
+def test_level_1_node_is_ready_without_etcd_port(tmp_path, systemd):
     """A rolling upgrade would otherwise stop at its first node."""
     (port,) = free_ports(1)
     with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{port}").hold_level_1() as node:
-        told(systemd, "READY=1")
+        receive_until(systemd, "READY=1")
         with node.store() as store:
             assert store.status()["feature_level"] == 1
 
 
-def test_ready_is_not_lost_in_a_full_queue(systemd):
+def test_ready_notification_is_retried_after_full_queue(systemd):
     sender = Systemd()
     for now in range(0, 1_000_000, 1_000):
         sender.ping_watchdog(now)
     sender.notify_ready()
     systemd.recv(4_096)
     sender.ping_watchdog(0)
-    told(systemd, "READY=1")
+    receive_until(systemd, "READY=1")
 
 
-def test_an_embedded_node_does_not_speak_for_its_program(tmp_path, systemd):
+def test_embedded_node_sends_no_notifications(tmp_path, systemd):
     with own_node(tmp_path / "data", threads=False):
         pass
     systemd.setblocking(False)

@@ -24,34 +24,34 @@ from danube_raft.wire import peer
 SECOND_MS = 1_000
 
 
-def connections(port):
+def keepalive_options(port):
     """For each TCP connection of this process to or from the port: its keepalive flag and its user timeout in ms."""
-    found = []
-    for each in psutil.Process().net_connections("tcp4"):
-        if each.raddr and port in (each.laddr.port, each.raddr.port):
-            with socket.socket(fileno=os.dup(each.fd)) as probe:
-                alive = probe.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                found.append((bool(alive), probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)))
-    return found
+    options = []
+    for connection in psutil.Process().net_connections("tcp4"):
+        if connection.raddr and port in (connection.laddr.port, connection.raddr.port):
+            with socket.socket(fileno=os.dup(connection.fd)) as probe:
+                has_keepalive = probe.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                options.append((bool(has_keepalive), probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)))
+    return options
 
 
-def by_client(context, address):
+def connect_client(context, address):
     return Link(context, address, Keyring(key_file=""))
 
 
-def by_peer(context, address):
+def connect_peer(context, address):
     links = PeerLinks(context, Counter())
     links.send([SetPeers(((7, address),))])
     return links
 
 
-def by_question(context, address):
-    questions = ProbeSocket(context, Config(), Counter())
-    questions.send([PeerProbe(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
-    return questions
+def connect_probe(context, address):
+    probes = ProbeSocket(context, Config(), Counter())
+    probes.send([PeerProbe(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
+    return probes
 
 
-def by_seed(context, address):
+def connect_seed(context, address):
     return SeedLink(context, address, Config(), Counter(), None)
 
 
@@ -63,17 +63,24 @@ def context():
 
 @pytest.mark.parametrize(
     ("kind", "connect", "count"),
-    [(ClientPort, by_client, 2), (PeerPort, by_peer, 4), (PeerPort, by_question, 2), (PeerPort, by_seed, 2)],
+    [
+        (ClientPort, connect_client, 2),
+        (PeerPort, connect_peer, 4),
+        (PeerPort, connect_probe, 2),
+        (PeerPort, connect_seed, 2),
+    ],
 )
-def test_a_connection_to_a_vanished_host_ends_without_heartbeats_of_zeromq(context, kind, connect, count):
+def test_connections_use_tcp_keepalive_not_heartbeats(context, kind, connect, count):
     """libzmq 4.3.5 aborts a process that reads from a connection with heartbeats after a fast sender has closed it."""
-    (number,) = free_ports(1)
-    address = f"127.0.0.1:{number}"
+    (port_number,) = free_ports(1)
+    address = f"127.0.0.1:{port_number}"
     with closing(kind(context, Config(client_listen=address, raft_listen=address), Counter())) as port:
         if kind is ClientPort:
             port.send([OpenPort()])
         with closing(connect(context, address)) as sender:
-            until(lambda: len(connections(number)) == count, "the connection")
-            assert all(alive and timeout >= SECOND_MS for alive, timeout in connections(number))
-            for end in (port, sender):
-                assert end.socket.get(zmq.HEARTBEAT_IVL) <= 0 or end.socket.type == zmq.PULL
+            until(lambda: len(keepalive_options(port_number)) == count, "the connection")
+            assert all(
+                has_keepalive and timeout >= SECOND_MS for has_keepalive, timeout in keepalive_options(port_number)
+            )
+            for endpoint in (port, sender):
+                assert endpoint.socket.get(zmq.HEARTBEAT_IVL) <= 0 or endpoint.socket.type == zmq.PULL
