@@ -19,7 +19,7 @@ from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 NODE = 7
 WALL_MS = 1_700_000_000_000
 BOUNDS = reads.PageLimits(5_000, 1 << 20)
-ACCOUNTS = ("by_name", "roles", "is_enabled", "revision", "exposed")
+ACCOUNTS = ("by_name", "roles", "is_enabled", "revision", "exposed_members")
 CREDIT = 1 << 30
 
 
