@@ -32,32 +32,32 @@ from pathlib import Path
 
 from release import RELEASES
 
-from tests.bench import clients, comparison, curves, programs, table
-from tests.bench.alone import ALONE
+from tests.bench import build, clients, comparison, curves, table
 from tests.bench.big_delete import big_delete
-from tests.bench.broker_day import broker_day
-from tests.bench.broker_mix import danube
+from tests.bench.broker_failover import broker_failover
+from tests.bench.broker_load import broker_load
 from tests.bench.bulk import bulk
-from tests.bench.danube import Danube
-from tests.bench.etcd import Etcd
+from tests.bench.danube_cluster import DanubeCluster
+from tests.bench.etcd_cluster import EtcdCluster
 from tests.bench.exactly_once import exactly_once
+from tests.bench.guarantees import GuaranteeViolation
 from tests.bench.mirror import mirror
-from tests.bench.promises import BrokenPromise
-from tests.bench.record import Record, Run
-from tests.bench.scenarios import SCENARIOS, Measure
+from tests.bench.results import Results, Run
+from tests.bench.scenarios import SCENARIOS, Measurement
 from tests.bench.slow_watcher import slow_watcher
 from tests.bench.soak import soak
+from tests.bench.standalone_cases import STANDALONE_CASES
 from tests.bench.systems import Scale, System
-from tests.bench.upgrade import LATEST, upgrade
+from tests.bench.upgrade import LATEST_RELEASE, upgrade
 
-ROUNDS = 3
+DEFAULT_ROUNDS = 3
 SECONDS_MIN = 0.5
-COMPARED = (*comparison.CASES, *ALONE)
-PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
+COMPARISON_CASES = (*comparison.CASES, *STANDALONE_CASES)
+GUARANTEE_CHECKS: dict[str, Callable[[Path, Scale], Iterator[Measurement | str]]] = {
     "big-delete": big_delete,
-    "broker-day": broker_day,
+    "broker-day": broker_failover,
     "bulk": bulk,
-    "danube": danube,
+    "danube": broker_load,
     "exactly-once": exactly_once,
     "mirror": mirror,
     "slow-watcher": slow_watcher,
@@ -67,27 +67,33 @@ PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
 """Scenarios that check guarantees under load. They run only if they are named."""
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         description="Benchmark real nodes on this machine, which should be otherwise idle.",
-        epilog=f"""Scenarios: {", ".join(SCENARIOS)}. Guarantee checks, which run only if named: {", ".join(PROMISES)}. With --compare: {", ".join(COMPARED)}.
+        epilog=f"""Scenarios: {", ".join(SCENARIOS)}.
+            Guarantee checks, which run only if named: {", ".join(GUARANTEE_CHECKS)}.
+            With --compare: {", ".join(COMPARISON_CASES)}.
             With --curves: {", ".join(curves.CURVES)}.""",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: all)")
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument(
+    mode_group = parser.add_mutually_exclusive_group()
+    mode_group.add_argument(
         "--compare",
         action="store_true",
         help="benchmark danube-raft and etcd alternately, and print tables (12 minutes)",
     )
-    what.add_argument("--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison")
-    what.add_argument("--curves", type=Path, metavar="FILE", help="measure curves, and record them in FILE")
-    what.add_argument("--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR")
+    mode_group.add_argument(
+        "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
+    )
+    mode_group.add_argument("--curves", type=Path, metavar="FILE", help="measure curves, and record them in FILE")
+    mode_group.add_argument("--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR")
     parser.add_argument("--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE")
     _add_comparison_options(parser)
     parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help="number of runs per case (default: 3)")
+    parser.add_argument(
+        "--rounds", type=int, default=DEFAULT_ROUNDS, metavar="N", help="number of runs per case (default: 3)"
+    )
     parser.add_argument(
         "--share",
         type=float,
@@ -96,7 +102,7 @@ def _parser() -> argparse.ArgumentParser:
         help="fraction of the keys, requests or duration, for a shorter run (default: 1.0)",
     )
     parser.add_argument(
-        "--release", choices=RELEASES, help=f"with upgrade: the release to start from (default: {LATEST})"
+        "--release", choices=RELEASES, help=f"with upgrade: the release to start from (default: {LATEST_RELEASE})"
     )
     return parser
 
@@ -114,7 +120,7 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--seconds",
         type=float,
-        default=clients.SECONDS,
+        default=clients.DEFAULT_DURATION_S,
         metavar="S",
         help="length of each measurement (default: %(default)s)",
     )
@@ -126,102 +132,107 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
-    if not 0 < given.share <= 1 or given.rounds < 1:
+def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    if not 0 < options.share <= 1 or options.rounds < 1:
         parser.error("--share must be above 0 and at most 1, and --rounds at least 1")
-    if not SECONDS_MIN <= given.seconds <= 3_600:
+    if not SECONDS_MIN <= options.seconds <= 3_600:
         parser.error(f"--seconds must be between {SECONDS_MIN} and 3600")
     for option in ("record", "clients", "networks", "tree"):
-        if getattr(given, option) and not given.compare:
+        if getattr(options, option) and not options.compare:
             parser.error(f"--{option} works only with --compare")
-    if given.release and "upgrade" not in given.names:
+    if options.release and "upgrade" not in options.names:
         parser.error("--release works only with upgrade")
-    if given.tree and not programs.python_of(given.tree.resolve()).exists():
-        parser.error(f"--tree {given.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
-    if given.tree and ALONE.keys() & given.names:
-        parser.error(f"--tree does not work with {', '.join(ALONE)}")
+    if options.tree and not build.python_for_checkout(options.tree.resolve()).exists():
+        parser.error(f"--tree {options.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
+    if options.tree and STANDALONE_CASES.keys() & options.names:
+        parser.error(f"--tree does not work with {', '.join(STANDALONE_CASES)}")
 
 
 def main() -> int:
-    """The command; returns the exit code."""
-    parser = _parser()
-    given = parser.parse_args()
-    known: Collection[str] = COMPARED if given.compare else curves.CURVES if given.curves else SCENARIOS | PROMISES
-    unknown = [name for name in given.names if name not in known]
-    if unknown:
-        parser.error(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
-    _check(parser, given)
-    names, scale = given.names or [name for name in known if name not in PROMISES | ALONE], Scale(given.share)
-    if given.show:
-        record = Record.read(given.show)
-        if "commit" not in record.conditions:
-            parser.error(f"{given.show} has an older format: show it with the checkout that recorded it")
-        return _show(record)
-    if given.draw:
-        source, directory = given.draw
-        print(*curves.draw_all(Record.read(source), directory), sep="\n")
+    """Run the command, and return its exit code."""
+    parser = _build_parser()
+    options = parser.parse_args()
+    valid_names: Collection[str] = (
+        COMPARISON_CASES if options.compare else curves.CURVES if options.curves else SCENARIOS | GUARANTEE_CHECKS
+    )
+    unknown_names = [name for name in options.names if name not in valid_names]
+    if unknown_names:
+        parser.error(f"unknown: {', '.join(unknown_names)}; choose from {', '.join(valid_names)}")
+    _validate_options(parser, options)
+    names, scale = (
+        options.names or [name for name in valid_names if name not in GUARANTEE_CHECKS | STANDALONE_CASES],
+        Scale(options.share),
+    )
+    if options.show:
+        results = Results.read(options.show)
+        if "commit" not in results.conditions:
+            parser.error(f"{options.show} has an older format: show it with the checkout that recorded it")
+        return _print_tables(results)
+    if options.draw:
+        source, directory = options.draw
+        print(*curves.draw_all(Results.read(source), directory), sep="\n")
         return 0
-    if not given.compare and not given.curves:
-        return _scenarios(names, scale, given.release)
+    if not options.compare and not options.curves:
+        return _run_scenarios(names, scale, options.release)
     try:
-        return _measure(parser, given, names, scale)
-    except programs.CannotBuild as error:
+        return _measure(parser, options, names, scale)
+    except build.BuildError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
 
 
-def _measure(parser: argparse.ArgumentParser, given: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
-    """The comparison, or the curves. Raises CannotBuild."""
-    systems: list[type[System]] = [Danube] if given.alone else [Danube, Etcd]
-    tree = given.tree.resolve() if given.tree else programs.ROOT
-    seconds = max(SECONDS_MIN, given.seconds * scale.share)
-    record = Record(given.curves or given.record, scale.share, seconds, tree)
-    if given.curves:
-        curves.measure_curves(record, names, given.rounds, scale, systems)
+def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
+    """Run the comparison or measure the curves. Raises BuildError."""
+    systems: list[type[System]] = [DanubeCluster] if options.alone else [DanubeCluster, EtcdCluster]
+    tree = options.tree.resolve() if options.tree else build.ROOT
+    seconds = max(SECONDS_MIN, options.seconds * scale.share)
+    results = Results(options.curves or options.record, scale.share, seconds, tree)
+    if options.curves:
+        curves.measure_curves(results, names, options.rounds, scale, systems)
         return 0
-    plan = comparison.steps(names, given.clients or table.TITLES, given.networks or comparison.PLAN)
-    own = [name for name in names if name in ALONE]
-    if not plan and not own:
+    plan = comparison.select_steps(names, options.clients or table.TITLES, options.networks or comparison.PLAN)
+    standalone_names = [name for name in names if name in STANDALONE_CASES]
+    if not plan and not standalone_names:
         parser.error("none of these cases runs with these clients on these networks")
     print("building the programs, which takes some minutes the first time", file=sys.stderr, flush=True)
     for step in plan:
         for system in systems:
-            clients.command(step.client, system.name, tree)
-    comparison.compare(record, plan, given.rounds, systems, tree)
-    for number in range(1, given.rounds + 1):
-        for name in own:
+            clients.load_command(step.client, system.name, tree)
+    comparison.compare(results, plan, options.rounds, systems, tree)
+    for round_number in range(1, options.rounds + 1):
+        for name in standalone_names:
             with tempfile.TemporaryDirectory() as directory:
-                figures = ALONE[name](Path(directory), scale)
-            record.add(Run(name, Danube.name, figures, round=number), f"round {number}")
-    return _show(record)
+                figures = STANDALONE_CASES[name](Path(directory), scale)
+            results.add(Run(name, DanubeCluster.name, figures, round=round_number), f"round {round_number}")
+    return _print_tables(results)
 
 
-def _show(record: Record) -> int:
-    print(table.tables(record))
-    failed = not all(run.figures for run in record.runs)
-    return 1 if failed or any(row.missed(record) for row in table.ALONE_ROWS) else 0
+def _print_tables(results: Results) -> int:
+    print(table.format_tables(results))
+    has_failed_run = not all(run.figures for run in results.runs)
+    return 1 if has_failed_run or any(row.misses_target(results) for row in table.STANDALONE_ROWS) else 0
 
 
-def _scenarios(names: Collection[str], scale: Scale, release: str | None = None) -> int:
-    missed = 0
+def _run_scenarios(names: Collection[str], scale: Scale, release: str | None = None) -> int:
+    failure_count = 0
     for name in names:
-        scenario = (SCENARIOS | PROMISES)[name]
+        scenario = (SCENARIOS | GUARANTEE_CHECKS)[name]
         print(f"{name}: {scenario.__doc__}", flush=True)
         if scenario is upgrade and release:
             scenario = partial(upgrade, version=release)
-        began = time.monotonic()
+        started_at = time.monotonic()
         directory = Path(tempfile.mkdtemp())
         try:
-            for measure in scenario(directory, scale):
-                missed += isinstance(measure, Measure) and not measure.reached
-                print(textwrap.indent(str(measure), "  "), flush=True)
-        except BrokenPromise as error:
-            print(f"  BROKEN: {error}\n  (data and logs are in {directory})", flush=True)
-            missed += 1
+            for measurement in scenario(directory, scale):
+                failure_count += isinstance(measurement, Measurement) and not measurement.meets_target
+                print(textwrap.indent(str(measurement), "  "), flush=True)
+        except GuaranteeViolation as error:
+            print(f"  VIOLATED: {error}\n  (data and logs are in {directory})", flush=True)
+            failure_count += 1
         else:
             shutil.rmtree(directory)
-        print(f"  ({time.monotonic() - began:.0f} s)", flush=True)
-    return 1 if missed else 0
+        print(f"  ({time.monotonic() - started_at:.0f} s)", flush=True)
+    return 1 if failure_count else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Deletes 3.4 million keys at once. No node may stop, and no other client may be blocked for long.
 
 The scenario also covers a lease and a transaction that each delete 300,000 keys, and nodes that are killed during a
-large delete and replay it on restart. `bystanders.py` has the other clients.
+large delete and replay it on restart. `background_clients.py` has the other clients.
 
     python -m tests.bench.big_delete ENDPOINTS KEYS LEASE     writes KEYS keys, attached to LEASE unless it is 0
 """
@@ -23,32 +23,32 @@ from real_cluster import RealCluster, waited
 
 from danube_raft import AsyncMetadataStore, Key, Prefix, when
 from danube_raft.wire.limits import MAX_STEPS
-from tests.bench.bystanders import LONG_S, TIMEOUT_MS, Watcher, Writers
-from tests.bench.promises import BrokenPromise
-from tests.bench.scenarios import MIB, Measure
+from tests.bench.background_clients import TIMEOUT_MS, WAIT_LIMIT_S, Watcher, Writers
+from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.scenarios import MIB, Measurement
 from tests.bench.systems import Scale
 
 KEYS = 3_400_000
-SOME_KEYS = 300_000
-"""Of the lease and of the transaction."""
+SMALL_DELETE_KEYS = 300_000
+"""The number of keys that the lease and the transaction each delete."""
 PREFIX = "/many/"
 VALUE = b"v" * 32
-"""With its key and what a record takes, 366 bytes of the state: 3.4 million keys are 1.2 of the 2 GiB that a store takes."""
-IN_FLIGHT = 16
-"""Transactions of MAX_STEPS puts each, while the store is filled.
+"""With its key and overhead, a record counts as 366 bytes, so 3.4 million keys use 1.2 GiB of the 2 GiB quota."""
+TRANSACTIONS_IN_FLIGHT = 16
+"""The number of concurrent transactions, of MAX_STEPS puts each, that fill the store.
 
 Nodes apply them together, and other writes wait for that.
 """
-LEASE_MS = 5_000
-LONGEST_MS = 1_000
+LEASE_TTL_MS = 5_000
+LATENCY_TARGET_MS = 1_000
 """How long other clients may wait for a write."""
 
 
-async def write_keys(endpoints: str, keys: int, lease: int) -> None:
-    """Fill the store as fast as it can take it, in no order: memory that is laid out in the order of the keys is kinder than life."""
-    numbers = list(range(keys))
+async def write_keys(endpoints: str, key_count: int, lease: int) -> None:
+    """Fill the store at full speed. The order is random, because key order gives unrealistic memory locality."""
+    numbers = list(range(key_count))
     random.shuffle(numbers)
-    batches = (numbers[start : start + MAX_STEPS] for start in range(0, keys, MAX_STEPS))
+    batches = (numbers[start : start + MAX_STEPS] for start in range(0, key_count, MAX_STEPS))
 
     async def write(store: AsyncMetadataStore) -> None:
         for batch in batches:
@@ -58,12 +58,12 @@ async def write_keys(endpoints: str, keys: int, lease: int) -> None:
         AsyncMetadataStore(endpoints, raw=True, timeout_ms=TIMEOUT_MS) as store,
         asyncio.TaskGroup() as writers,
     ):
-        for _ in range(IN_FLIGHT):
+        for _ in range(TRANSACTIONS_IN_FLIGHT):
             writers.create_task(write(store))
 
 
-class Trial:
-    """The cluster, its other clients, and what a large operation does to them."""
+class DeleteBenchmark:
+    """Runs large operations on a cluster, and measures their effect on its background clients."""
 
     def __init__(self, cluster: RealCluster, directory: Path) -> None:
         self._cluster = cluster
@@ -71,136 +71,152 @@ class Trial:
         self.store = self._stack.enter_context(cluster.store(timeout_ms=TIMEOUT_MS, consistency="linearizable"))
         self.writers = self._stack.enter_context(Writers(cluster.endpoints, directory / "writers.log"))
         self._watcher = self._stack.enter_context(Watcher(cluster.endpoints[-1], PREFIX, directory / "watcher.log"))
-        self.starts = 1
+        self.start_count = 1
         """How often the processes of each node were started on purpose."""
 
     def __enter__(self) -> Self:
-        self.writers.await_past(time.monotonic())
+        self.writers.await_writes_after(time.monotonic())
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    # ---------------------------------------------------------------- what is done
+    # ---------------------------------------------------------------- operations
 
-    def fill(self, keys: int, lease: int = 0) -> Iterator[Measure]:
-        """Write the keys, and tell at what rate."""
-        arguments = [",".join(self._cluster.endpoints), str(keys), str(lease)]
-        began = time.monotonic()
-        with subprocess.Popen([sys.executable, "-m", "tests.bench.big_delete", *arguments]) as program:
-            while program.poll() is None:
+    def fill(self, key_count: int, lease: int = 0) -> Iterator[Measurement]:
+        """Write the keys, and yield the write rate and the latency of the background clients."""
+        arguments = [",".join(self._cluster.endpoints), str(key_count), str(lease)]
+        started_at = time.monotonic()
+        with subprocess.Popen([sys.executable, "-m", "tests.bench.big_delete", *arguments]) as writer_process:
+            while writer_process.poll() is None:
                 if lease:
                     self.store.lease_keep_alive(lease)
-                waited(LEASE_MS / 10_000)
-        ended = time.monotonic()
-        if program.returncode or self.store.count(PREFIX) != keys:
-            raise BrokenPromise(f"{self.store.count(PREFIX):,} of {keys:,} keys were written")
-        yield Measure(f"{keys:,} keys written", keys / (ended - began), "keys/s")
-        yield from self._waits(began, ended)
+                waited(LEASE_TTL_MS / 10_000)
+        ended_at = time.monotonic()
+        if writer_process.returncode or self.store.count(PREFIX) != key_count:
+            raise GuaranteeViolation(f"{self.store.count(PREFIX):,} of {key_count:,} keys were written")
+        yield Measurement(f"{key_count:,} keys written", key_count / (ended_at - started_at), "keys/s")
+        yield from self._latency_measurements(started_at, ended_at)
 
-    def delete(self, what: str, keys: int, delete: Callable[[], int]) -> Iterator[Measure]:
-        """Delete all keys in some way, which returns their number.
+    def delete(self, label: str, key_count: int, delete: Callable[[], int]) -> Iterator[Measurement]:
+        """Measure `delete`, which deletes all keys and returns their number.
 
-        Raises BrokenPromise if anything is wrong afterwards.
+        Raises GuaranteeViolation if that number is wrong, keys remain, or a node has restarted.
         """
-        memory, first, began = self._memory(), self.store.revision(), time.monotonic()
-        deleted = delete()
-        ended, last = time.monotonic(), self.store.revision()
+        memory_before, revision_before, started_at = (
+            self._kv_server_memory_mib(),
+            self.store.revision(),
+            time.monotonic(),
+        )
+        deleted_count = delete()
+        ended_at, revision_after = time.monotonic(), self.store.revision()
         self.check()
-        if deleted != keys:
-            raise BrokenPromise(f"{what} returned {deleted:,}, but there were {keys:,} keys")
-        yield Measure(f"{what}, {keys:,} keys", ended - began, "s")
-        yield from self._waits(began, ended, LONGEST_MS)
-        self.writers.await_past(time.monotonic())
-        others = sum(first < write.revision <= last for write in self.writers.writes)
-        yield Measure("revisions used", last - first - others, "revisions")
-        yield Measure("largest kv-server memory before the delete", memory, "MiB")
-        yield Measure("largest kv-server memory after the delete", self._memory(), "MiB")
+        if deleted_count != key_count:
+            raise GuaranteeViolation(f"{label} returned {deleted_count:,}, but there were {key_count:,} keys")
+        yield Measurement(f"{label}, {key_count:,} keys", ended_at - started_at, "s")
+        yield from self._latency_measurements(started_at, ended_at, LATENCY_TARGET_MS)
+        self.writers.await_writes_after(time.monotonic())
+        background_writes = sum(revision_before < write.revision <= revision_after for write in self.writers.writes)
+        yield Measurement("revisions used", revision_after - revision_before - background_writes, "revisions")
+        yield Measurement("largest kv-server memory before the delete", memory_before, "MiB")
+        yield Measurement("largest kv-server memory after the delete", self._kv_server_memory_mib(), "MiB")
 
-    def await_end(self, keys: int) -> int:
-        """Wait until the lease of the keys has ended."""
-        self._cluster.until(lambda: self.store.count(PREFIX) == 0, "the lease to end", LONG_S)
-        return keys
+    def await_lease_expiry(self, key_count: int) -> int:
+        """Wait until the lease of the keys has expired, and return `key_count`."""
+        self._cluster.until(lambda: self.store.count(PREFIX) == 0, "the lease to expire", WAIT_LIMIT_S)
+        return key_count
 
-    def kill_while_deleting(self, keys: int) -> Iterator[Measure]:
-        """Kill all nodes when half of the keys are gone, and start them again.
+    def kill_while_deleting(self, key_count: int) -> Iterator[Measurement]:
+        """Kill all nodes when half of the keys are deleted, and restart the nodes.
 
-        The client repeats its request until it is answered.
+        The client retries its request until it gets a response.
         """
         nodes = self._cluster.nodes
-        with ThreadPoolExecutor(1) as client:
-            deleting = client.submit(self.store.delete_prefix, PREFIX)
+        with ThreadPoolExecutor(1) as executor:
+            delete_future = executor.submit(self.store.delete_prefix, PREFIX)
             with self._cluster.store(timeout_ms=TIMEOUT_MS) as store:
-                self._cluster.until(lambda: store.count(PREFIX) <= keys // 2, "half of the keys to go", LONG_S)
+                self._cluster.until(
+                    lambda: store.count(PREFIX) <= key_count // 2, "half of the keys to be deleted", WAIT_LIMIT_S
+                )
             self._cluster.kill_everything()
-            self.starts += 1
-            began = time.monotonic()
+            self.start_count += 1
+            started_at = time.monotonic()
             for node in nodes:
                 node.spawn()
             with self._cluster.store(timeout_ms=TIMEOUT_MS) as store:
                 store.put("/served", True)
-            ended = time.monotonic()
+            ended_at = time.monotonic()
             for node in nodes:
-                node.await_ready(LONG_S)
-            deleted = deleting.result()
-        deleted += self.store.delete_prefix(PREFIX)
+                node.await_ready(WAIT_LIMIT_S)
+            deleted_count = delete_future.result()
+        deleted_count += self.store.delete_prefix(PREFIX)
         self.check()
-        if deleted != keys:
-            raise BrokenPromise(f"{deleted:,} of {keys:,} keys were reported as deleted after the restart")
-        yield Measure("time until writes resumed after a kill during the delete", ended - began, "s")
-        yield from self._waits(began, ended)
+        if deleted_count != key_count:
+            raise GuaranteeViolation(
+                f"{deleted_count:,} of {key_count:,} keys were reported as deleted after the restart"
+            )
+        yield Measurement("time until writes resumed after a kill during the delete", ended_at - started_at, "s")
+        yield from self._latency_measurements(started_at, ended_at)
 
-    # ---------------------------------------------------------------- what is seen
+    # ---------------------------------------------------------------- measurements and checks
 
-    def _waits(self, began: float, ended: float, target: float | None = None) -> Iterator[Measure]:
-        waits = self.writers.waits(began, ended)
-        yield Measure("maximum latency of concurrent writes", waits[-1] * 1e3, "ms", target)
-        for share in (0.5, 0.99):
-            yield Measure(f"{share:.0%} of {len(waits):,} within", waits[int(share * len(waits))] * 1e3, "ms")
-        yield Measure("mirror lag", self.writers.mirror_lag(began, ended) * 1e3, "ms")
+    def _latency_measurements(
+        self, started_at: float, ended_at: float, target: float | None = None
+    ) -> Iterator[Measurement]:
+        latencies = self.writers.latencies(started_at, ended_at)
+        yield Measurement("maximum latency of concurrent writes", latencies[-1] * 1e3, "ms", target)
+        for quantile in (0.5, 0.99):
+            yield Measurement(
+                f"{quantile:.0%} of {len(latencies):,} within", latencies[int(quantile * len(latencies))] * 1e3, "ms"
+            )
+        yield Measurement("mirror lag", self.writers.mirror_lag(started_at, ended_at) * 1e3, "ms")
 
-    def _memory(self) -> float:
+    def _kv_server_memory_mib(self) -> float:
         servers = [node.child("kv-server") for node in self._cluster.nodes]
         return max(server.memory_info().rss / MIB for server in servers if server is not None)
 
     def check(self) -> None:
-        """No key may be left, and no process may have ended: each start of a node has a boot epoch of its own."""
-        left = self.store.count(PREFIX)
-        if left:
-            raise BrokenPromise(f"{left:,} keys are left")
+        """Check that no key remains, and that no node has restarted unexpectedly, which would raise its boot epoch."""
+        remaining = self.store.count(PREFIX)
+        if remaining:
+            raise GuaranteeViolation(f"{remaining:,} keys are left")
         for node in self._cluster.nodes:
             with node.store(timeout_ms=TIMEOUT_MS) as store:
-                restarts = store.status()["boot_epoch"] - self.starts
+                restarts = store.status()["boot_epoch"] - self.start_count
             if restarts:
-                raise BrokenPromise(f"{node.name} has restarted its processes {restarts} times\n{self._cluster.told()}")
+                raise GuaranteeViolation(
+                    f"{node.name} has restarted its processes {restarts} times\n{self._cluster.told()}"
+                )
 
-    def watched(self) -> Iterator[Measure]:
-        """What the watcher of the keys has got, once it knows that there are none."""
+    def watcher_measurements(self) -> Iterator[Measurement]:
+        """Wait until the watcher has seen all keys deleted, and yield its counters."""
         self._watcher.await_keys(0)
-        yield Measure("received so far by a watcher of the keys", self._watcher.events, "events")
-        yield Measure("the watcher got Compacted", self._watcher.compactions, "times")
+        yield Measurement("received so far by a watcher of the keys", self._watcher.events, "events")
+        yield Measurement("the watcher got Compacted", self._watcher.compactions, "times")
 
 
-def big_delete(directory: Path, scale: Scale) -> Iterator[Measure]:
-    """3.4 million keys are deleted at once, then half as many while all nodes are killed; then 300,000 by a lease and a transaction"""
-    keys, some_keys = scale.of(KEYS), scale.of(SOME_KEYS)
-    with RealCluster(directory, log_level="warning") as cluster, Trial(cluster, directory) as trial:
-        store = trial.store
-        yield from trial.fill(keys)
-        yield from trial.delete("delete_prefix", keys, lambda: store.delete_prefix(PREFIX))
-        yield from trial.watched()
-        yield from trial.fill(keys // 2)
-        yield from trial.kill_while_deleting(keys // 2)
-        yield from trial.watched()
+def big_delete(directory: Path, scale: Scale) -> Iterator[Measurement]:
+    """delete 3.4 million keys, then half as many while all nodes are killed, then 300,000 by lease and transaction"""
+    key_count, small_key_count = scale.apply(KEYS), scale.apply(SMALL_DELETE_KEYS)
+    with RealCluster(directory, log_level="warning") as cluster, DeleteBenchmark(cluster, directory) as benchmark:
+        store = benchmark.store
+        yield from benchmark.fill(key_count)
+        yield from benchmark.delete("delete_prefix", key_count, lambda: store.delete_prefix(PREFIX))
+        yield from benchmark.watcher_measurements()
+        yield from benchmark.fill(key_count // 2)
+        yield from benchmark.kill_while_deleting(key_count // 2)
+        yield from benchmark.watcher_measurements()
 
-        lease = store.lease_grant(LEASE_MS)
-        yield from trial.fill(some_keys, lease)
-        yield from trial.delete("a lease that ends", some_keys, lambda: trial.await_end(some_keys))
-        yield from trial.fill(some_keys)
+        lease = store.lease_grant(LEASE_TTL_MS)
+        yield from benchmark.fill(small_key_count, lease)
+        yield from benchmark.delete(
+            "a lease expiry", small_key_count, lambda: benchmark.await_lease_expiry(small_key_count)
+        )
+        yield from benchmark.fill(small_key_count)
         step = Prefix(PREFIX).delete()
-        yield from trial.delete("a transaction", some_keys, lambda: store.txn(when().then(step))[step])
-        yield from trial.watched()
-        trial.writers.compare()
+        yield from benchmark.delete("a transaction", small_key_count, lambda: store.txn(when().then(step))[step])
+        yield from benchmark.watcher_measurements()
+        benchmark.writers.stop_and_verify()
 
 
 if __name__ == "__main__":

@@ -5,8 +5,8 @@ import time
 from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
-from tests.bench.promises import BrokenPromise
-from tests.bench.scenarios import Measure
+from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.scenarios import Measurement
 
 KEYS = 1_000_000
 VALUE_BYTES = 256
@@ -14,25 +14,25 @@ VALUE_BYTES = 256
 
 def bulk(directory, scale):
     """one Python thread writes a million keys with put_many, and reads them with get_many"""
-    numbers = range(scale.of(KEYS))
+    numbers = range(scale.apply(KEYS))
     with (
         RealCluster(directory, log_level="warning") as cluster,
         MetadataStore(cluster.endpoints, raw=True) as store,
     ):
         cluster.await_leader()
-        started = time.monotonic()
-        store.put_many((key_of(number), value_of(number)) for number in numbers)
-        yield Measure("put_many", len(numbers) / (time.monotonic() - started), "keys/s")
-        started = time.monotonic()
-        for number, record in zip(numbers, store.get_many(map(key_of, numbers)), strict=True):
-            if record is None or (record.raw, record.version) != (value_of(number), 1):
-                raise BrokenPromise(f"{key_of(number)} was not written exactly once: {record}")
-        yield Measure("get_many", len(numbers) / (time.monotonic() - started), "keys/s")
+        started_at = time.monotonic()
+        store.put_many((make_key(number), make_value(number)) for number in numbers)
+        yield Measurement("put_many", len(numbers) / (time.monotonic() - started_at), "keys/s")
+        started_at = time.monotonic()
+        for number, record in zip(numbers, store.get_many(map(make_key, numbers)), strict=True):
+            if record is None or (record.raw, record.version) != (make_value(number), 1):
+                raise GuaranteeViolation(f"{make_key(number)} was not written exactly once: {record}")
+        yield Measurement("get_many", len(numbers) / (time.monotonic() - started_at), "keys/s")
 
 
-def key_of(number):
+def make_key(number):
     return f"/bulk/{number:08}"
 
 
-def value_of(number):
+def make_value(number):
     return b"%0*d" % (VALUE_BYTES, number)

@@ -25,20 +25,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.bench import programs
+from tests.bench import build
 from tests.bench.systems import ETCD, Figures, System
 
 GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
-SECONDS = 1.75
+DEFAULT_DURATION_S = 1.75
 WARM_UP_S = 0.75
 OVERTIME_S = 300.0
 """A load program is killed if it takes this much longer than its measurement."""
-GENERATOR_PER_S = 40_000
+GENERATOR_REQUESTS_PER_S = 40_000
 """The generator is bounded by a number of requests: this many for each second that a client would run."""
 
 
 class Load(NamedTuple):
-    """The work of one run.
+    """The parameters of one run.
 
     `mode` is put or get (linearizable); with Go also watch (puts beside watchers) or next-write.
     """
@@ -52,39 +52,41 @@ class Load(NamedTuple):
     watchers: int = 100
 
 
-def command(client: str, store: str, tree: Path) -> list[str | Path]:
-    """The command of a load program, which is built first if necessary. Raises CannotBuild."""
+def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
+    """The command of a load program, which is built first if necessary. Raises BuildError."""
     if client == GO:
-        return [programs.go_program("load")]
+        return [build.build_go_program("load")]
     if client == RUST:
-        return [programs.rust_program(tree)]
+        return [build.build_rust_program(tree)]
     if client == GENERATOR:
-        return [programs.python_of(tree), "-P", "-m", "danube_raft_cli", "bench"]
-    python = programs.python_with_etcd_client() if store == ETCD else programs.python_of(tree)
-    return [python, programs.HERE / "python" / "load.py"]
+        return [build.python_for_checkout(tree), "-P", "-m", "danube_raft_cli", "bench"]
+    python = build.python_with_etcd_client() if store == ETCD else build.python_for_checkout(tree)
+    return [python, build.BENCH_DIR / "python" / "load.py"]
 
 
 def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     """Measure a load for `seconds`, after a warm-up."""
     # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the
     # election.
-    leader = nodes.leader()
+    leader = nodes.await_leader()
     endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
-    ordered = ",".join(endpoints[leader + 1 :] + endpoints[: leader + 1])
-    start = command(client, nodes.name, nodes.tree)
+    endpoint_list = ",".join(endpoints[leader + 1 :] + endpoints[: leader + 1])
+    base_command = load_command(client, nodes.name, nodes.tree)
     if client == GENERATOR:
-        return _capacity(start, ordered, load, seconds)
+        return _measure_capacity(base_command, endpoint_list, load, seconds)
     if load.mode == "next-write":
         seconds = WARM_UP_S
-    given = {"store": nodes.name, "endpoints": ordered, "warm_up_s": WARM_UP_S, "seconds": seconds}
-    with _running([*start, json.dumps(load._asdict() | given)], seconds + OVERTIME_S) as program:
-        _line(program)
-        began, used = time.monotonic(), nodes.cpu_s()
-        _line(program)
-        cores = (nodes.cpu_s() - used) / (time.monotonic() - began)
+    parameters = {"store": nodes.name, "endpoints": endpoint_list, "warm_up_s": WARM_UP_S, "seconds": seconds}
+    with _run_with_time_limit(
+        [*base_command, json.dumps(load._asdict() | parameters)], seconds + OVERTIME_S
+    ) as process:
+        _read_line(process)
+        started_at, cpu_before_s = time.monotonic(), nodes.cpu_s()
+        _read_line(process)
+        cores = (nodes.cpu_s() - cpu_before_s) / (time.monotonic() - started_at)
         if load.mode == "next-write":
-            return _fail_over(nodes, leader, program)
-        figures = json.loads(_line(program))
+            return _measure_failover(nodes, leader, process)
+        figures = json.loads(_read_line(process))
     assert figures["p50_ms"] >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
     return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
 
@@ -94,21 +96,21 @@ def fill(nodes: System, keys: int) -> None:
     run(nodes, GO, Load("get", keys=keys), WARM_UP_S)
 
 
-def _fail_over(nodes: System, leader: int, program: subprocess.Popen[str]) -> Figures:
+def _measure_failover(nodes: System, leader: int, process: subprocess.Popen[str]) -> Figures:
     """Kill the leader when the program prints `idle`, and report that on the program's standard input."""
-    _line(program)
+    _read_line(process)
     nodes.kill(leader)
-    print("killed", file=program.stdin, flush=True)
-    figures = json.loads(_line(program))
+    print("killed", file=process.stdin, flush=True)
+    figures = json.loads(_read_line(process))
     nodes.restart(leader)
     return figures
 
 
-def _capacity(start: list[str | Path], endpoints: str, load: Load, seconds: float) -> Figures:
+def _measure_capacity(base_command: list[str | Path], endpoints: str, load: Load, seconds: float) -> Figures:
     options = {
         "clients": load.clients,
         "connections": load.instances,
-        "total": max(load.clients, round(GENERATOR_PER_S * seconds)),
+        "total": max(load.clients, round(GENERATOR_REQUESTS_PER_S * seconds)),
         "keys": load.keys,
         "value-size": load.value_bytes,
         "endpoints": endpoints,
@@ -116,25 +118,25 @@ def _capacity(start: list[str | Path], endpoints: str, load: Load, seconds: floa
         "output": "json",
     }
     arguments = [load.mode, "--keep", *(f"--{name}={value}" for name, value in options.items())]
-    done = subprocess.run([*start, *arguments], stdout=subprocess.PIPE, timeout=OVERTIME_S, check=True)
-    figures = json.loads(done.stdout)
+    result = subprocess.run([*base_command, *arguments], stdout=subprocess.PIPE, timeout=OVERTIME_S, check=True)
+    figures = json.loads(result.stdout)
     return {name: figures[name] for name in ("ops_per_s", "p50_ms", "p99_ms", "nodes_cpu_us_per_op")}
 
 
 @contextmanager
-def _running(arguments: list[str | Path], limit_s: float) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
-        limit = threading.Timer(limit_s, program.kill)
-        limit.start()
+def _run_with_time_limit(arguments: list[str | Path], limit_s: float) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        kill_timer = threading.Timer(limit_s, process.kill)
+        kill_timer.start()
         try:
-            yield program
+            yield process
         finally:
-            limit.cancel()
-            program.kill()
+            kill_timer.cancel()
+            process.kill()
 
 
-def _line(program: subprocess.Popen[str]) -> str:
-    line = program.stdout.readline()
+def _read_line(process: subprocess.Popen[str]) -> str:
+    line = process.stdout.readline()
     if not line:
-        raise subprocess.CalledProcessError(program.wait(), program.args)
+        raise subprocess.CalledProcessError(process.wait(), process.args)
     return line

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from tests.bench import clients
 from tests.bench.clients import GENERATOR, GO, PYTHON, RUST, Load
-from tests.bench.record import Record, Run
+from tests.bench.results import Results, Run
 from tests.bench.systems import DANUBE, System
 
 
@@ -43,11 +43,11 @@ CASES = {
     "capacity": Case("puts/s, 1,000 requests in flight", Load("put", 1_000, instances=10)),
     "put-large": Case("puts/s of 64 KiB, 30 clients", Load("put", 30, value_bytes=64 << 10)),
 }
-"""In the order in which they run. The failover is first because a node with little data restarts quickly. Large values are last
-because they leave work in the background."""
+"""The cases in run order. The failover is first because a node with little data restarts quickly. Large values are
+last because they leave work in the background."""
 
-_NATIVE = ("put-1", "put-1000", "get-1", "get-1000")
-_DELAYED = {
+_NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
+_DELAYED_NETWORK_CASES = {
     GO: ("put-1", "put-300", "get-linearizable"),
     PYTHON: ("put-1", "put-1000"),
     RUST: ("put-1", "put-1000"),
@@ -55,12 +55,12 @@ _DELAYED = {
 PLAN: dict[int, dict[str, Collection[str]]] = {
     0: {
         GO: CASES.keys() - {"get-1000", "capacity"},
-        PYTHON: _NATIVE,
-        RUST: _NATIVE,
+        PYTHON: _NATIVE_CLIENT_CASES,
+        RUST: _NATIVE_CLIENT_CASES,
         GENERATOR: ("capacity",),
     },
-    2: _DELAYED,
-    60: _DELAYED,
+    2: _DELAYED_NETWORK_CASES,
+    60: _DELAYED_NETWORK_CASES,
 }
 """The cases, by the round trip between the nodes in ms, and by client."""
 
@@ -73,37 +73,37 @@ class Step(NamedTuple):
     case: str
 
 
-def steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
+def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
     """The selected part of the plan, in the order in which it runs."""
     return [
         Step(delay_ms, client, case)
-        for delay_ms, planned in PLAN.items()
+        for delay_ms, cases_by_client in PLAN.items()
         for case in CASES
-        for client in planned
-        if case in planned[client] and case in cases and client in chosen_clients and delay_ms in delays_ms
+        for client in cases_by_client
+        if case in cases_by_client[client] and case in cases and client in chosen_clients and delay_ms in delays_ms
     ]
 
 
-def compare(record: Record, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path) -> None:
+def compare(results: Results, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path) -> None:
     """Run the plan. A run whose load program fails is recorded without figures, and the comparison continues."""
-    for number in range(1, rounds + 1):
+    for round_number in range(1, rounds + 1):
         for delay_ms in dict.fromkeys(step.delay_ms for step in plan):
             with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
                 clusters = [
                     stack.enter_context(system(Path(directory, system.name), delay_ms, tree))
-                    for system in (systems if number % 2 else reversed(systems))
+                    for system in (systems if round_number % 2 else reversed(systems))
                 ]
                 for step in plan:
                     for nodes in clusters:
                         if step.delay_ms == delay_ms and (step.client != GENERATOR or nodes.name == DANUBE):
-                            _measure(record, step, nodes, number)
+                            _measure(results, step, nodes, round_number)
 
 
-def _measure(record: Record, step: Step, nodes: System, number: int) -> None:
+def _measure(results: Results, step: Step, nodes: System, round_number: int) -> None:
     try:
-        figures = clients.run(nodes, step.client, CASES[step.case].load, record.conditions["seconds"])
+        figures = clients.run(nodes, step.client, CASES[step.case].load, results.conditions["seconds"])
     except subprocess.SubprocessError as error:
         print(f"error: {error}", file=sys.stderr)
         figures = {}
-    run = Run(step.case, nodes.name, figures, step.delay_ms, step.client, number)
-    record.add(run, f"round {number}, {step.delay_ms} ms, {step.client}")
+    run = Run(step.case, nodes.name, figures, step.delay_ms, step.client, round_number)
+    results.add(run, f"round {round_number}, {step.delay_ms} ms, {step.client}")

@@ -8,9 +8,9 @@ import tempfile
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from tests.bench.charts import Chart, draw
 from tests.bench.clients import GO, Load, fill, run
-from tests.bench.drawing import Picture, draw
-from tests.bench.record import Record, Run
+from tests.bench.results import Results, Run
 from tests.bench.systems import Scale, System
 
 CURVES: dict[str, dict[int, Load]] = {
@@ -23,50 +23,50 @@ CURVES: dict[str, dict[int, Load]] = {
 }
 
 
-def size(count: int) -> str:
-    """A number of bytes."""
+def format_size(byte_count: int) -> str:
+    """Format a number of bytes with a binary unit."""
     for shift, unit in ((20, "MiB"), (10, "KiB")):
-        if count >= 1 << shift:
-            return f"{count >> shift} {unit}"
-    return f"{count} B"
+        if byte_count >= 1 << shift:
+            return f"{byte_count >> shift} {unit}"
+    return f"{byte_count} B"
 
 
-PICTURES = (
-    Picture("clients", "ops_per_s", "puts per second", "clients"),
-    Picture("clients", "p50_ms", "median latency of a put, in ms", "clients"),
-    Picture("clients", "nodes_cpu_us_per_op", "processor time of three nodes per put, in µs", "clients"),
-    Picture("keys", "ops_per_s", "puts per second, 300 clients", "keys"),
-    Picture("watchers", "events_per_s", "events per second, 30 writers", "watchers"),
-    Picture("values", "ops_per_s", "puts per second, 30 clients", "size of each value", size),
+CHARTS = (
+    Chart("clients", "ops_per_s", "puts per second", "clients"),
+    Chart("clients", "p50_ms", "median latency of a put, in ms", "clients"),
+    Chart("clients", "nodes_cpu_us_per_op", "CPU time of three nodes per put, in µs", "clients"),
+    Chart("keys", "ops_per_s", "puts per second, 300 clients", "keys"),
+    Chart("watchers", "events_per_s", "events per second, 30 writers", "watchers"),
+    Chart("values", "ops_per_s", "puts per second, 30 clients", "size of each value", format_size),
 )
 
 
 def measure_curves(
-    record: Record, names: Collection[str], rounds: int, scale: Scale, systems: Sequence[type[System]]
+    results: Results, names: Collection[str], rounds: int, scale: Scale, systems: Sequence[type[System]]
 ) -> None:
-    """Run every point of these curves, each on fresh clusters.
+    """Run every point of these curves, each on new clusters.
 
     With a small scale the highest numbers of keys are left out.
     """
-    for number in range(1, rounds + 1):
+    for round_number in range(1, rounds + 1):
         for name in names:
             for x, load in CURVES[name].items():
-                if load.keys > max(1_000, scale.of(1_000_000)):
+                if load.keys > max(1_000, scale.apply(1_000_000)):
                     continue
                 for system in systems:
                     with tempfile.TemporaryDirectory() as directory, system(Path(directory)) as nodes:
                         fill(nodes, load.keys)
-                        figures = run(nodes, GO, load, record.conditions["seconds"])
-                    record.add(Run(name, system.name, figures, x), f"round {number}, {x:,} {name}")
+                        figures = run(nodes, GO, load, results.conditions["seconds"])
+                    results.add(Run(name, system.name, figures, x), f"round {round_number}, {x:,} {name}")
 
 
-def draw_all(record: Record, directory: Path) -> list[Path]:
-    """Write a picture for everything that was measured; returns the files."""
-    known = {each.case for each in record.runs}
+def draw_all(results: Results, directory: Path) -> list[Path]:
+    """Write the charts of all measured curves, and return their paths."""
+    measured_curves = {each.case for each in results.runs}
     directory.mkdir(parents=True, exist_ok=True)
     files = []
-    for picture in PICTURES:
-        if picture.curve in known:
-            files.append(directory / f"{picture.curve}-{picture.figure.replace('_', '-')}.svg")
-            files[-1].write_text(draw(record, picture))
+    for chart in CHARTS:
+        if chart.curve in measured_curves:
+            files.append(directory / f"{chart.curve}-{chart.figure.replace('_', '-')}.svg")
+            files[-1].write_text(draw(results, chart))
     return files

@@ -15,34 +15,34 @@ from pathlib import Path
 from real_cluster import RealCluster, waited
 
 from danube_raft import AsyncMetadataStore, DanubeRaftError, Key, when
-from tests.bench.promises import BrokenPromise
-from tests.bench.scenarios import Measure
+from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.scenarios import Measurement
 from tests.bench.systems import Scale
 
 CLIENTS = 64
 INCREMENTS = 100_000
 KILLS = 20
-KILL_EVERY_S = 10.0
+KILL_INTERVAL_S = 10.0
 KEYS = 16
-"""Fewer than clients, so that transactions often fail and are repeated."""
+"""There are fewer keys than clients, so that transactions often conflict and are retried."""
 TIMEOUT_MS = 30_000
 
 
-class Counting:
-    """The clients, which spread their increments evenly over the time."""
+class CounterClients:
+    """The clients, which spread their increments evenly over the duration of the run."""
 
-    def __init__(self, endpoints: list[str], increments: int, lasts_s: float) -> None:
+    def __init__(self, endpoints: list[str], increments: int, duration_s: float) -> None:
         self.ids: list[int] = []
-        """What `allocate_monotonic_id` returned."""
-        self.stored = 0
-        """Transactions that stored a new count."""
-        self.refused = 0
-        """Transactions that another client was faster than."""
+        """The IDs that `allocate_monotonic_id` returned."""
+        self.commit_count = 0
+        """The number of transactions that stored a new count."""
+        self.conflict_count = 0
+        """The number of transactions whose condition failed because of another client's write."""
         self.latencies: list[float] = []
         self.errors: list[str] = []
         self._endpoints = endpoints
-        self._each = max(2, increments // CLIENTS)
-        self._pause_s = lasts_s / self._each
+        self._increments_per_client = max(2, increments // CLIENTS)
+        self._interval_s = duration_s / self._increments_per_client
 
     def run(self) -> None:
         """Do all increments."""
@@ -51,70 +51,72 @@ class Counting:
     async def _run(self) -> None:
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as clients:
             for number in range(CLIENTS):
-                first = number % len(self._endpoints)
-                endpoints = self._endpoints[first:] + self._endpoints[:first]
+                first_endpoint = number % len(self._endpoints)
+                endpoints = self._endpoints[first_endpoint:] + self._endpoints[:first_endpoint]
                 store = AsyncMetadataStore(endpoints, timeout_ms=TIMEOUT_MS)
-                clients.create_task(self._count(await stack.enter_async_context(store)))
+                clients.create_task(self._run_client(await stack.enter_async_context(store)))
 
-    async def _count(self, store: AsyncMetadataStore) -> None:
+    async def _run_client(self, store: AsyncMetadataStore) -> None:
         loop = asyncio.get_running_loop()
-        begin = loop.time() + random.random() * self._pause_s
-        for turn in range(self._each):
-            due = loop.create_future()
-            loop.call_at(begin + turn * self._pause_s, due.set_result, None)
-            await due
-            sent = time.monotonic()
+        first_at = loop.time() + random.random() * self._interval_s
+        for iteration in range(self._increments_per_client):
+            timer = loop.create_future()
+            loop.call_at(first_at + iteration * self._interval_s, timer.set_result, None)
+            await timer
+            sent_at = time.monotonic()
             try:
-                if turn % 2:
+                if iteration % 2:
                     self.ids.append(await store.allocate_monotonic_id("counted"))
                 else:
-                    await self._add_one(store, f"/counted/{random.randrange(KEYS)}")
+                    await self._increment(store, f"/counted/{random.randrange(KEYS)}")
             except DanubeRaftError as error:
                 self.errors.append(repr(error))
-            self.latencies.append(time.monotonic() - sent)
+            self.latencies.append(time.monotonic() - sent_at)
 
-    async def _add_one(self, store: AsyncMetadataStore, key: str) -> None:
+    async def _increment(self, store: AsyncMetadataStore, key: str) -> None:
         while True:
             record = await store.get(key)
             if record is None:
-                change = when(Key(key).is_absent()).then(Key(key).put(1))
+                transaction = when(Key(key).is_absent()).then(Key(key).put(1))
             else:
-                change = when(Key(key).has(version=record.version)).then(Key(key).put(record.value + 1))
-            if await store.txn(change):
-                self.stored += 1
+                transaction = when(Key(key).has(version=record.version)).then(Key(key).put(record.value + 1))
+            if await store.txn(transaction):
+                self.commit_count += 1
                 return
-            self.refused += 1
+            self.conflict_count += 1
 
 
-def exactly_once(directory: Path, scale: Scale) -> Iterator[Measure]:
+def exactly_once(directory: Path, scale: Scale) -> Iterator[Measurement]:
     """64 clients make 100,000 increments with IDs and transactions, while the leader is killed every 10 s, 20 times"""
-    kills = scale.of(KILLS)
+    kills = scale.apply(KILLS)
     with RealCluster(directory, log_level="warning") as cluster:
-        counting = Counting(cluster.endpoints, scale.of(INCREMENTS), kills * KILL_EVERY_S)
-        load = threading.Thread(target=counting.run, daemon=True)
-        began = time.monotonic()
+        clients = CounterClients(cluster.endpoints, scale.apply(INCREMENTS), kills * KILL_INTERVAL_S)
+        load = threading.Thread(target=clients.run, daemon=True)
+        started_at = time.monotonic()
         load.start()
         for number in range(kills):
-            waited(max(0.0, began + (number + 0.5) * KILL_EVERY_S - time.monotonic()))
+            waited(max(0.0, started_at + (number + 0.5) * KILL_INTERVAL_S - time.monotonic()))
             assert load.is_alive(), "all increments were done before the last kill"
             leader = cluster.await_leader()
             leader.kill_all()
             cluster.restart(leader)
         load.join()
-        took_s = time.monotonic() - began
+        duration_s = time.monotonic() - started_at
         with cluster.store(consistency="linearizable") as store:
-            stored = sum(record.value for record in store.get_prefix("/counted/"))
-    if counting.errors:
-        raise BrokenPromise(f"{len(counting.errors)} increments failed, such as: {counting.errors[0]}")
-    if sorted(counting.ids) != list(range(1, len(counting.ids) + 1)):
-        raise BrokenPromise(f"{len(counting.ids)} allocated IDs are not exactly 1 to {len(counting.ids)}")
-    if stored != counting.stored:
-        raise BrokenPromise(f"the keys count {stored} increments, but {counting.stored} transactions succeeded")
-    latencies = sorted(counting.latencies)
-    yield Measure("the leader was killed", kills, "times")
-    yield Measure("allocated without gaps or duplicates", len(counting.ids), "IDs")
-    yield Measure("applied exactly once by transactions", stored, "increments")
-    yield Measure("a transaction was retried after a conflict", counting.refused, "times")
-    yield Measure("total rate", len(latencies) / took_s, "/s")
-    for share in (0.5, 0.99, 1):
-        yield Measure(f"{share:.0%} took at most", latencies[int(share * (len(latencies) - 1))] * 1e3, "ms")
+            stored_total = sum(record.value for record in store.get_prefix("/counted/"))
+    if clients.errors:
+        raise GuaranteeViolation(f"{len(clients.errors)} increments failed, such as: {clients.errors[0]}")
+    if sorted(clients.ids) != list(range(1, len(clients.ids) + 1)):
+        raise GuaranteeViolation(f"{len(clients.ids)} allocated IDs are not exactly 1 to {len(clients.ids)}")
+    if stored_total != clients.commit_count:
+        raise GuaranteeViolation(
+            f"the keys count {stored_total} increments, but {clients.commit_count} transactions succeeded"
+        )
+    latencies = sorted(clients.latencies)
+    yield Measurement("the leader was killed", kills, "times")
+    yield Measurement("allocated without gaps or duplicates", len(clients.ids), "IDs")
+    yield Measurement("applied exactly once by transactions", stored_total, "increments")
+    yield Measurement("a transaction was retried after a conflict", clients.conflict_count, "times")
+    yield Measurement("total rate", len(latencies) / duration_s, "/s")
+    for quantile in (0.5, 0.99, 1):
+        yield Measurement(f"{quantile:.0%} took at most", latencies[int(quantile * (len(latencies) - 1))] * 1e3, "ms")

@@ -19,208 +19,210 @@ from danube_raft_cli.bench.cpu_time import CpuMeter
 from tests.bench.systems import Scale
 
 MIB = 1 << 20
-LONG_S = 300.0
-LOOK_S = 0.05
-CALM_S = 3.0
-NEVER_BYTES = 1 << 40
+WAIT_LIMIT_S = 300.0
+SAMPLE_INTERVAL_S = 0.05
+BASELINE_S = 3.0
+UNREACHABLE_LOG_BYTES = 1 << 40
 
 
-class Measure(NamedTuple):
-    """A number that is to stay below its target; no target: only told."""
+class Measurement(NamedTuple):
+    """A measured value, which must stay below its target if it has one."""
 
-    what: str
+    label: str
     value: float
     unit: str
     target: float | None = None
 
     @property
-    def reached(self) -> bool:
-        """Whether it is."""
+    def meets_target(self) -> bool:
+        """Whether the value is below the target, or there is no target."""
         return self.target is None or self.value < self.target
 
     def __str__(self) -> str:
-        said = f"{self.what}: {self.value:,.1f} {self.unit}"
+        text = f"{self.label}: {self.value:,.1f} {self.unit}"
         if self.target is None:
-            return said
-        return f"{said} (target below {self.target:,.0f}){'' if self.reached else ' MISSED'}"
+            return text
+        return f"{text} (target below {self.target:,.0f}){'' if self.meets_target else ' MISSED'}"
 
 
-class Highest:
-    """Looks at a number again and again, in a thread, and keeps the highest."""
+class PeakSampler:
+    """Samples a value periodically in a thread, and keeps the maximum."""
 
     def __init__(self, read: Callable[[], float]) -> None:
         self.value = 0.0
-        self.spent_s = 0.0
-        """Processor time that the looks have cost."""
+        self.cpu_s = 0.0
+        """The CPU time that the sampling has used."""
         self._read = read
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._sample, daemon=True)
 
-    def _look(self) -> None:
-        while not self._ended.wait(LOOK_S):
+    def _sample(self) -> None:
+        while not self._stop.wait(SAMPLE_INTERVAL_S):
             self.value = max(self.value, self._read())
-            self.spent_s = time.thread_time()
+            self.cpu_s = time.thread_time()
 
     def __enter__(self) -> Self:
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
+        self._stop.set()
         self._thread.join()
 
 
 def directory_bytes(path: Path) -> int:
-    """What the files below take on the disk."""
+    """Return the disk usage of the files below a directory."""
     size = 0
-    for each in path.rglob("*"):
+    for file in path.rglob("*"):
         try:
-            if each.is_file():
-                size += each.stat().st_blocks * 512
+            if file.is_file():
+                size += file.stat().st_blocks * 512
         except FileNotFoundError:
             continue
     return size
 
 
 def snapshot_files(node: RealNode) -> list[Path]:
-    """The finished ones, the newest last."""
+    """Return the node's completed snapshots, the newest last."""
     return sorted((node.data_dir / "snapshots").glob("*.snap"))
 
 
-def _rss(process: psutil.Process | None) -> float:
+def _rss_mib(process: psutil.Process | None) -> float:
     try:
         return 0.0 if process is None else process.memory_info().rss / MIB
     except psutil.NoSuchProcess:
         return 0.0
 
 
-def _child_rss(node: RealNode) -> float:
-    """Of the process that writes a snapshot, a child of the kv-server."""
+def _snapshot_process_rss_mib(node: RealNode) -> float:
+    """Return the memory of the process that writes a snapshot, which is a child of the kv-server."""
     server = node.child("kv-server")
     try:
         children = [] if server is None else server.children()
     except psutil.NoSuchProcess:
         return 0.0
-    return sum(_rss(child) for child in children)
+    return sum(_rss_mib(child) for child in children)
 
 
-def _filled(keys: int, value_bytes: int, prefix: str = "/topics/default/t") -> Iterator[tuple[str, bytes]]:
+def _generate_puts(key_count: int, value_bytes: int, prefix: str = "/topics/default/t") -> Iterator[tuple[str, bytes]]:
     value = b"v" * value_bytes
-    return ((f"{prefix}{number}", value) for number in range(keys))
+    return ((f"{prefix}{number}", value) for number in range(key_count))
 
 
-def _written(
+def _measure_puts(
     endpoint: str,
     nodes: Sequence[RealNode],
     puts: Iterator[tuple[str, bytes]],
-    looks: Sequence[Highest] = (),
-) -> Iterator[Measure]:
-    """Writes all of them, and tells at what rate, and what a put costs the nodes and the load generator. `looks` go on
-    meanwhile in this process, and are no part of the load."""
+    samplers: Sequence[PeakSampler] = (),
+) -> Iterator[Measurement]:
+    """Send all puts, and yield their rate and the CPU time per put of the nodes and of the load generator.
+
+    `samplers` run concurrently in this process, so their CPU time is subtracted.
+    """
     children = [node.child(name) for node in nodes for name in PROCESSES]
-    cost = CpuMeter([child for child in children if child is not None])
-    began = time.monotonic()
-    with closing(Pipe(endpoint)) as pipe, cost:
+    cpu_time = CpuMeter([child for child in children if child is not None])
+    started_at = time.monotonic()
+    with closing(Pipe(endpoint)) as pipe, cpu_time:
         count = pipe.write(puts)
-    yield Measure("rate", count / (time.monotonic() - began), "puts/s")
-    assert cost.nodes_s is not None, "a process of a node restarted"
-    generator_s = cost.generator_s - sum(look.spent_s for look in looks)
-    yield Measure("CPU time of the nodes", cost.nodes_s / count * 1e6, "µs per put")
-    yield Measure("CPU time of the load generator", generator_s / count * 1e6, "µs per put")
+    yield Measurement("rate", count / (time.monotonic() - started_at), "puts/s")
+    assert cpu_time.nodes_s is not None, "a process of a node restarted"
+    generator_s = cpu_time.generator_s - sum(sampler.cpu_s for sampler in samplers)
+    yield Measurement("CPU time of the nodes", cpu_time.nodes_s / count * 1e6, "µs per put")
+    yield Measurement("CPU time of the load generator", generator_s / count * 1e6, "µs per put")
 
 
-def a_million_keys(directory: Path, scale: Scale) -> Iterator[Measure]:
+def million_keys(directory: Path, scale: Scale) -> Iterator[Measurement]:
     """a million keys of 256 bytes on one node: size, latency while a snapshot is written, restart"""
-    keys = scale.of(1_000_000)
-    # No snapshot but the one that is asked for.
-    node = RealNode(directory / "n0", snapshot_log_bytes=NEVER_BYTES, slow_request_ms=0)
+    key_count = scale.apply(1_000_000)
+    # Disable automatic snapshots.
+    node = RealNode(directory / "n0", snapshot_log_bytes=UNREACHABLE_LOG_BYTES, slow_request_ms=0)
     with node:
-        yield from _written(node.endpoint, [node], _filled(keys, 256))
-        yield Measure("kv-server's memory", _rss(node.child("kv-server")), "MiB", 1_200)
-        yield from _paced(node, keys)
-        yield Measure("kv-server's memory after the snapshot", _rss(node.child("kv-server")), "MiB", 1_200)
+        yield from _measure_puts(node.endpoint, [node], _generate_puts(key_count, 256))
+        yield Measurement("kv-server's memory", _rss_mib(node.child("kv-server")), "MiB", 1_200)
+        yield from _measure_snapshot(node, key_count)
+        yield Measurement("kv-server's memory after the snapshot", _rss_mib(node.child("kv-server")), "MiB", 1_200)
         node.stop()
-        began = time.monotonic()
+        started_at = time.monotonic()
         node.start()
         with node.store(timeout_ms=60_000) as store:
             store.get("/topics/default/t0")
-            yield Measure("restart to the first read", time.monotonic() - began, "s", 15)
-        yield Measure("kv-server's memory after the restart", _rss(node.child("kv-server")), "MiB", 1_200)
+            yield Measurement("restart to the first read", time.monotonic() - started_at, "s", 15)
+        yield Measurement("kv-server's memory after the restart", _rss_mib(node.child("kv-server")), "MiB", 1_200)
 
 
-def _paced(node: RealNode, keys: int) -> Iterator[Measure]:
-    """5,000 puts/s until a snapshot is whole."""
-    before = len(snapshot_files(node))
-    fresh = itertools.cycle(_filled(min(keys, 10_000), 256))
-    calm_until = time.monotonic() + CALM_S
-    with closing(Pipe(node.endpoint)) as pipe, Highest(lambda: _child_rss(node)) as child:
-        pipe.pace(fresh, 5_000, lambda: time.monotonic() > calm_until)
-        calm = sorted(pipe.latencies)
+def _measure_snapshot(node: RealNode, key_count: int) -> Iterator[Measurement]:
+    """Send 5,000 puts/s before and during a snapshot, and yield their latency and the snapshot's cost."""
+    snapshots_before = len(snapshot_files(node))
+    puts = itertools.cycle(_generate_puts(min(key_count, 10_000), 256))
+    baseline_until = time.monotonic() + BASELINE_S
+    with closing(Pipe(node.endpoint)) as pipe, PeakSampler(lambda: _snapshot_process_rss_mib(node)) as snapshot_memory:
+        pipe.pace(puts, 5_000, lambda: time.monotonic() > baseline_until)
+        baseline_latencies = sorted(pipe.latencies)
         pipe.latencies.clear()
-        deadline = time.monotonic() + LONG_S
-        began = time.monotonic()
+        deadline = time.monotonic() + WAIT_LIMIT_S
+        started_at = time.monotonic()
         with node.store() as store:
             store.snapshot_take()
-        pipe.pace(fresh, 5_000, lambda: len(snapshot_files(node)) > before or time.monotonic() > deadline)
-        took = time.monotonic() - began
-    assert len(snapshot_files(node)) > before, "no snapshot was written"
+        pipe.pace(puts, 5_000, lambda: len(snapshot_files(node)) > snapshots_before or time.monotonic() > deadline)
+        duration_s = time.monotonic() - started_at
+    assert len(snapshot_files(node)) > snapshots_before, "no snapshot was written"
     latencies = sorted(pipe.latencies)
-    yield Measure("maximum write latency before the snapshot", calm[-1] * 1e3, "ms")
-    yield Measure("snapshot duration", took, "s")
-    yield Measure("maximum write latency during the snapshot", latencies[-1] * 1e3, "ms", 300)
-    yield Measure("p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms")
-    yield Measure("memory of the snapshot process", child.value, "MiB")
-    yield Measure("snapshot size", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
+    yield Measurement("maximum write latency before the snapshot", baseline_latencies[-1] * 1e3, "ms")
+    yield Measurement("snapshot duration", duration_s, "s")
+    yield Measurement("maximum write latency during the snapshot", latencies[-1] * 1e3, "ms", 300)
+    yield Measurement("p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms")
+    yield Measurement("memory of the snapshot process", snapshot_memory.value, "MiB")
+    yield Measurement("snapshot size", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
 
 
-def endless_overwrites(directory: Path, scale: Scale) -> Iterator[Measure]:
+def endless_overwrites(directory: Path, scale: Scale) -> Iterator[Measurement]:
     """10 million puts of 256 bytes to 1,000 keys, three nodes: size of the data directories"""
-    puts = scale.of(10_000_000)
+    put_count = scale.apply(10_000_000)
     with RealCluster(directory, slow_request_ms=0, log_level="warning") as cluster:
         leader = cluster.await_leader()
-        largest = [Highest(lambda node=node: directory_bytes(node.data_dir) / 1e6) for node in cluster.nodes]  # type: ignore[misc]
-        for each in largest:
-            each.__enter__()
-        overwrites = itertools.islice(itertools.cycle(_filled(1_000, 256)), puts)
-        yield from _written(leader.endpoint, cluster.nodes, overwrites, largest)
-        for each in largest:
-            each.__exit__()
-        for node, each in zip(cluster.nodes, largest, strict=True):
-            yield Measure(f"peak size of the data directory of {node.name}", each.value, "MB", 400)
+        samplers = [PeakSampler(lambda node=node: directory_bytes(node.data_dir) / 1e6) for node in cluster.nodes]  # type: ignore[misc]
+        for sampler in samplers:
+            sampler.__enter__()
+        overwrites = itertools.islice(itertools.cycle(_generate_puts(1_000, 256)), put_count)
+        yield from _measure_puts(leader.endpoint, cluster.nodes, overwrites, samplers)
+        for sampler in samplers:
+            sampler.__exit__()
+        for node, sampler in zip(cluster.nodes, samplers, strict=True):
+            yield Measurement(f"peak size of the data directory of {node.name}", sampler.value, "MB", 400)
 
 
-def a_lagging_node(directory: Path, scale: Scale) -> Iterator[Measure]:
+def lagging_node(directory: Path, scale: Scale) -> Iterator[Measurement]:
     """a state of 200 MB is sent as one snapshot to a node that was down, while writes continue"""
-    keys = scale.of(200_000)
+    key_count = scale.apply(200_000)
     with RealCluster(directory, slow_request_ms=0, snapshot_backoff_max_ms=2_000) as cluster:
         leader = cluster.await_leader()
-        away = cluster.follower()
-        away.kill_all()
+        lagging_follower = cluster.follower()
+        lagging_follower.kill_all()
         with closing(Pipe(leader.endpoint)) as pipe:
-            pipe.write(_filled(keys, 1_000))
-            whole = _status(cluster, leader)["applied_index"]
+            pipe.write(_generate_puts(key_count, 1_000))
+            applied_index = _status(cluster, leader)["applied_index"]
             with leader.store() as store:
-                # Again and again: one that was begun before does not reach that far.
-                until(lambda: store.snapshot_take(whole)[1], "a snapshot of all", LONG_S)
+                # Repeat the request, because a snapshot that started earlier does not cover this index.
+                until(lambda: store.snapshot_take(applied_index)[1], "a snapshot of all writes", WAIT_LIMIT_S)
             pipe.latencies.clear()
-            # Not `restart`: it is ready only when it has caught up, and that is what is measured.
-            began = time.monotonic()
-            away.spawn()
-            asked = _status(cluster, leader)["commit_index"]
-            # Not from the thread that writes: a node that does not answer yet would hold the writes up.
-            with Highest(lambda: _applied(cluster, away)) as applied:
+            # `restart` would block until the node has caught up, which is the time to measure.
+            started_at = time.monotonic()
+            lagging_follower.spawn()
+            target_index = _status(cluster, leader)["commit_index"]
+            # Poll in another thread, because a node that does not respond yet would delay the writes.
+            with PeakSampler(lambda: _applied_index(cluster, lagging_follower)) as applied_sampler:
                 pipe.pace(
-                    itertools.cycle(_filled(1_000, 1_000)),
+                    itertools.cycle(_generate_puts(1_000, 1_000)),
                     1_000,
-                    lambda: applied.value >= asked or time.monotonic() > began + LONG_S,
+                    lambda: applied_sampler.value >= target_index or time.monotonic() > started_at + WAIT_LIMIT_S,
                 )
-                took = time.monotonic() - began
-        assert applied.value >= asked, "it never caught up"
-        away.await_ready()
-        yield Measure("time from start until caught up", took, "s")
-        yield Measure("maximum write latency during catch-up", max(pipe.latencies) * 1e3, "ms")
-        received = sum(path.stat().st_size for path in snapshot_files(away)[-1:])
-        yield Measure("snapshot received (0 if the log was sufficient)", received / 1e6, "MB")
+                duration_s = time.monotonic() - started_at
+        assert applied_sampler.value >= target_index, "the lagging node never caught up"
+        lagging_follower.await_ready()
+        yield Measurement("time from start until caught up", duration_s, "s")
+        yield Measurement("maximum write latency during catch-up", max(pipe.latencies) * 1e3, "ms")
+        snapshot_bytes = sum(path.stat().st_size for path in snapshot_files(lagging_follower)[-1:])
+        yield Measurement("snapshot received (0 if the log was sufficient)", snapshot_bytes / 1e6, "MB")
 
 
 def _status(cluster: RealCluster, node: ClusterNode) -> dict[str, Any]:
@@ -228,13 +230,13 @@ def _status(cluster: RealCluster, node: ClusterNode) -> dict[str, Any]:
     return status
 
 
-def _applied(cluster: RealCluster, node: ClusterNode) -> int:
+def _applied_index(cluster: RealCluster, node: ClusterNode) -> int:
     status = cluster.status(node)
     return 0 if status is None else int(status["applied_index"])
 
 
-SCENARIOS: dict[str, Callable[[Path, Scale], Iterator[Measure]]] = {
-    "million": a_million_keys,
+SCENARIOS: dict[str, Callable[[Path, Scale], Iterator[Measurement]]] = {
+    "million": million_keys,
     "overwrites": endless_overwrites,
-    "lagging": a_lagging_node,
+    "lagging": lagging_node,
 }

@@ -26,22 +26,22 @@ from real_node import until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import Compacted
-from tests.bench.promises import BrokenPromise
-from tests.bench.scenarios import LONG_S, MIB, Measure
+from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.scenarios import MIB, WAIT_LIMIT_S, Measurement
 from tests.bench.systems import Scale
 
-LASTS_S = 300
-RATE = 1_000
+DURATION_S = 300
+PUTS_PER_S = 1_000
 KEYS = 1_000
-HISTORY = 100_000
-EVENT_S = 1.0
+HISTORY_EVENTS = 100_000
+EVENT_INTERVAL_S = 1.0
 PREFIX = "/cursors/"
 
 
-def watch_slowly(endpoint: str, lasts_s: float) -> None:
-    """Print one revision per second, later as many as there are, and each compaction that overtakes this watch."""
+def watch_slowly(endpoint: str, duration_s: float) -> None:
+    """Print one event per second for `duration_s`, then at full speed. Also print each `Compacted` error."""
     revision = 1
-    end = time.monotonic() + lasts_s
+    end = time.monotonic() + duration_s
     with MetadataStore(endpoint) as store:
         while True:
             try:
@@ -50,14 +50,14 @@ def watch_slowly(endpoint: str, lasts_s: float) -> None:
                         revision = event.revision
                         print("event", revision, flush=True)
                         if time.monotonic() < end:
-                            threading.Event().wait(EVENT_S)
+                            threading.Event().wait(EVENT_INTERVAL_S)
             except Compacted as error:
                 revision = error.details
                 print("compacted", revision, flush=True)
 
 
-def check_slow(lines: list[str]) -> tuple[int, int]:
-    """Nothing may be left out silently. Returns the number of events and that of compactions."""
+def check_slow_watcher_output(lines: list[str]) -> tuple[int, int]:
+    """Check that only compacted events are missing. Returns the numbers of events and of compactions."""
     expected = 2
     compactions = 0
     for line in lines:
@@ -66,28 +66,28 @@ def check_slow(lines: list[str]) -> tuple[int, int]:
             compactions += 1
             expected = int(revision) + 1
         elif int(revision) != expected:
-            raise BrokenPromise(f"the slow watcher got revision {revision}, but {expected} was the next")
+            raise GuaranteeViolation(f"the slow watcher got revision {revision}, but {expected} was the next")
         else:
             expected += 1
     return len(lines) - compactions, compactions
 
 
 class SlowWatcher:
-    """`watch_slowly` in a process of its own."""
+    """Runs `watch_slowly` in a child process."""
 
-    def __init__(self, endpoint: str, lasts_s: float, log: Path) -> None:
+    def __init__(self, endpoint: str, duration_s: float, log: Path) -> None:
         self._log = log
-        command = [sys.executable, "-m", "tests.bench.slow_watcher", endpoint, str(lasts_s)]
+        command = [sys.executable, "-m", "tests.bench.slow_watcher", endpoint, str(duration_s)]
         with log.open("wb") as output:
             self._process = subprocess.Popen(command, stdout=output)
 
     def lines(self) -> list[str]:
-        """What it has printed so far."""
+        """Return all lines that the watcher has printed."""
         return self._log.read_text().splitlines()
 
-    def memory(self) -> float:
-        """In MiB."""
-        assert self._process.poll() is None, "the slow watcher has ended"
+    def memory_mib(self) -> float:
+        """Return the resident memory of the process, in MiB."""
+        assert self._process.poll() is None, "the slow watcher has exited"
         return float(psutil.Process(self._process.pid).memory_info().rss / MIB)
 
     def __enter__(self) -> Self:
@@ -98,74 +98,76 @@ class SlowWatcher:
         self._process.wait()
 
 
-class QuickWatcher:
+class FastWatcher:
     """Follows the same keys as fast as it can, in a thread."""
 
     def __init__(self, endpoint: str) -> None:
         self.lags: list[float] = []
-        """Seconds from when a put was sent until its event was here."""
-        self.last = 0
+        """The seconds from sending each put to receiving its event."""
+        self.last_revision = 0
         self._store = MetadataStore(endpoint, raw=True)
         self._watch = self._store.watch(PREFIX, from_revision=2)
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._consume_events, daemon=True)
         self._thread.start()
 
-    def _look(self) -> None:
+    def _consume_events(self) -> None:
         for event in self._watch:
             self.lags.append(time.monotonic() - float(event.value))
-            self.last = event.revision
+            self.last_revision = event.revision
 
     def close(self) -> None:
-        """End the watch."""
+        """Close the watch."""
         self._watch.close()
         self._thread.join()
         self._store.close()
 
 
-def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measure]:
+def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measurement]:
     """a watcher reads one event per second under 1,000 puts/s for five minutes"""
-    lasts_s = LASTS_S * scale.share
-    history = scale.of(HISTORY)
+    duration_s = DURATION_S * scale.share
+    history = scale.apply(HISTORY_EVENTS)
     with RealCluster(directory, log_level="warning", history_max_events=history) as cluster:
         leader = cluster.await_leader()
-        node, other = (each for each in cluster.nodes if each is not leader)
+        node, idle_node = (each for each in cluster.nodes if each is not leader)
         with (
-            closing(QuickWatcher(node.endpoint)) as quick,
+            closing(FastWatcher(node.endpoint)) as fast,
             closing(Pipe(node.endpoint)) as pipe,
-            SlowWatcher(node.endpoint, lasts_s, directory / "slow.log") as slow,
+            SlowWatcher(node.endpoint, duration_s, directory / "slow.log") as slow,
         ):
             puts = ((f"{PREFIX}t{number % KEYS}", b"%-256f" % time.monotonic()) for number in itertools.count())
-            end = time.monotonic() + lasts_s
-            pipe.pace(puts, RATE, until=lambda: len(slow.lines()) > 1)
-            before = slow.memory()
-            pipe.pace(puts, RATE, until=lambda: time.monotonic() >= end)
-            memory = [_kv_memory(each) for each in (node, other)]
-            gained = slow.memory() - before
-            written = len(pipe.latencies)
-            until(lambda: quick.last == written + 1, "the last event at the quick watcher")
-            if len(quick.lags) != written:
-                raise BrokenPromise(f"the quick watcher got {len(quick.lags)} events of {written} puts")
+            end = time.monotonic() + duration_s
+            pipe.pace(puts, PUTS_PER_S, until=lambda: len(slow.lines()) > 1)
+            memory_before = slow.memory_mib()
+            pipe.pace(puts, PUTS_PER_S, until=lambda: time.monotonic() >= end)
+            memory = [_kv_server_memory_mib(each) for each in (node, idle_node)]
+            memory_growth = slow.memory_mib() - memory_before
+            put_count = len(pipe.latencies)
+            until(lambda: fast.last_revision == put_count + 1, "the last event at the fast watcher")
+            if len(fast.lags) != put_count:
+                raise GuaranteeViolation(f"the fast watcher got {len(fast.lags)} events of {put_count} puts")
             until(
-                lambda: slow.lines()[-1] == f"event {quick.last}",
+                lambda: slow.lines()[-1] == f"event {fast.last_revision}",
                 "the last event at the slow watcher",
-                LONG_S,
+                WAIT_LIMIT_S,
             )
-            events, compactions = check_slow(slow.lines())
-    yield Measure("puts", written / lasts_s, "/s")
-    yield Measure("received in total by the slow watcher", events, "events")
-    yield Measure("the slow watcher got Compacted", compactions, "times")
-    yield Measure("its memory growth while it was slow", gained, "MiB", 10)
-    yield Measure("memory of its node", memory[0], "MiB")
-    yield Measure("excess over a node without watchers", memory[0] - memory[1], "MiB", 30)
-    for what, seconds in (("puts", pipe.latencies), ("events at a quick watcher", quick.lags)):
-        ordered = sorted(seconds)
-        for share in (0.5, 0.99, 1):
-            yield Measure(f"{what}, {share:.0%} within", ordered[int(share * (written - 1))] * 1e3, "ms")
+            events, compactions = check_slow_watcher_output(slow.lines())
+    yield Measurement("puts", put_count / duration_s, "/s")
+    yield Measurement("received in total by the slow watcher", events, "events")
+    yield Measurement("the slow watcher got Compacted", compactions, "times")
+    yield Measurement("its memory growth while it was slow", memory_growth, "MiB", 10)
+    yield Measurement("memory of its node", memory[0], "MiB")
+    yield Measurement("excess over a node without watchers", memory[0] - memory[1], "MiB", 30)
+    for label, seconds in (("puts", pipe.latencies), ("events at a fast watcher", fast.lags)):
+        sorted_seconds = sorted(seconds)
+        for quantile in (0.5, 0.99, 1):
+            yield Measurement(
+                f"{label}, {quantile:.0%} within", sorted_seconds[int(quantile * (put_count - 1))] * 1e3, "ms"
+            )
 
 
-def _kv_memory(node: ClusterNode) -> float:
+def _kv_server_memory_mib(node: ClusterNode) -> float:
     server = node.child("kv-server")
-    assert server is not None, f"the kv-server of {node.name} has ended"
+    assert server is not None, f"the kv-server of {node.name} has exited"
     return float(server.memory_info().rss / MIB)
 
 

@@ -21,8 +21,8 @@ from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft_cli.migrate.etcd_grpc import GrpcTransport
 from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, Server
-from tests.bench.promises import BrokenPromise
-from tests.bench.scenarios import Measure
+from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.scenarios import Measurement
 from tests.etcd import calls
 
 WINDOWS = 12
@@ -38,7 +38,7 @@ GROWTH_PERCENT_MAX = 15
 RESOURCES = {"memory": "MiB", "disk space": "MiB", "file descriptors": "open"}
 
 
-class Load:
+class MixedLoad:
     """The clients of both ports. Each call of `tick` sends one round of requests."""
 
     def __init__(self, cluster, store):
@@ -66,19 +66,19 @@ class Load:
             self.errors.append(repr(error))
 
     def _read_and_write(self, number):
-        first, node = number * BATCH_KEYS, number % len(self._etcd)
-        self._store.put_many((f"/soak/keys/{(first + step) % KEYS}", VALUE) for step in range(BATCH_KEYS))
+        first_key, node = number * BATCH_KEYS, number % len(self._etcd)
+        self._store.put_many((f"/soak/keys/{(first_key + step) % KEYS}", VALUE) for step in range(BATCH_KEYS))
         value = b"%d" % number
         with self._timed("put"):
             self._store.put("/soak/counter", value)
         with self._timed("etcd get"):
-            found = self._call(node, "KV/Range", key=b"/soak/counter")["kvs"][0]["value"]
+            etcd_value = self._call(node, "KV/Range", key=b"/soak/counter")["kvs"][0]["value"]
         with self._timed("etcd put"):
             self._call(node, "KV/Put", key=b"/soak/etcd", value=value)
         with self._timed("get"):
             record = self._store.get("/soak/etcd", consistency="linearizable")
-        if found not in (value, b64encode(value).decode()) or record.raw != value:
-            raise BrokenPromise(f"a read missed the write of {value} through the other port")
+        if etcd_value not in (value, b64encode(value).decode()) or record.raw != value:
+            raise GuaranteeViolation(f"a read missed the write of {value} through the other port")
 
     def _churn_native(self, number):
         with MetadataStore(self._endpoints[number % len(self._endpoints)], raw=True) as store:
@@ -108,9 +108,9 @@ class Load:
 
     @contextmanager
     def _timed(self, name):
-        started = time.monotonic()
+        started_at = time.monotonic()
         yield
-        self.latencies[name].append(time.monotonic() - started)
+        self.latencies[name].append(time.monotonic() - started_at)
 
 
 class Watchers:
@@ -134,16 +134,16 @@ class Watchers:
     def _read_native(self):
         with suppress(DanubeRaftError):
             for event in self._native:
-                self._take("native", event.record.version)
+                self._record_version("native", event.record.version)
 
     def _read_etcd(self, call):
         # The stream fails when the cluster stops. `soak` reports a watch that has failed earlier.
         with closing(call), suppress(OSError, AssertionError):
             while "code" not in (response := call.receive()):
                 for event in response.get("events", ()):
-                    self._take("etcd", int(event["kv"]["version"]))
+                    self._record_version("etcd", int(event["kv"]["version"]))
 
-    def _take(self, port, version):
+    def _record_version(self, port, version):
         if version != self.versions[port] + 1:
             self.gaps.append(f"the {port} watch received version {version} after {self.versions[port]}")
         self.versions[port] = version
@@ -157,31 +157,34 @@ def soak(directory, scale):
     backups.mkdir()
     for node in cluster.nodes:
         node.environment["DANUBE_RAFT_BACKUP_DIR"] = str(backups)
-    with cluster, cluster.store(raw=True) as store, closing(Load(cluster, store)) as load:
-        store.put_many((f"/soak/keys/{number % KEYS}", VALUE) for number in range(scale.of(HISTORY_EVENTS)))
+    with cluster, cluster.store(raw=True) as store, closing(MixedLoad(cluster, store)) as load:
+        store.put_many((f"/soak/keys/{number % KEYS}", VALUE) for number in range(scale.apply(HISTORY_EVENTS)))
         watchers, peaks = Watchers(cluster, store), []
         for window in range(1, WINDOWS + 1):
             store.transfer_leadership()
             cpu_s = _cpu_s(cluster)
             peaks.append(_run_window(cluster, load, window_s))
-            used = ", ".join(f"{name} {value:,.0f} {RESOURCES[name]}" for name, value in peaks[-1].items())
+            usage = ", ".join(f"{name} {value:,.0f} {RESOURCES[name]}" for name, value in peaks[-1].items())
             p99 = ", ".join(f"{name} {_p99_ms(times):.0f}" for name, times in load.latencies.items())
-            yield f"window {window}: peak {used}; CPU time {_cpu_s(cluster) - cpu_s:.0f} s; p99 in ms: {p99}"
+            yield f"window {window}: peak {usage}; CPU time {_cpu_s(cluster) - cpu_s:.0f} s; p99 in ms: {p99}"
             load.latencies.clear()
-        written = store.get("/soak/counter").version
-        cluster.until(lambda: watchers.gaps or min(watchers.versions.values()) == written, "both watches")
+        last_version = store.get("/soak/counter").version
+        cluster.until(lambda: watchers.gaps or min(watchers.versions.values()) == last_version, "both watches")
         if watchers.gaps:
-            raise BrokenPromise(watchers.gaps[0])
+            raise GuaranteeViolation(watchers.gaps[0])
         yield from load.errors[:10]
-        yield Measure("failed requests", len(load.errors), "requests", 1)
-        kept = list(backups.glob("*.snap"))
-        if not kept:
-            raise BrokenPromise("the cluster took no backup")
-        yield Measure("age of the newest backup", time.time() - max(map(os.path.getmtime, kept)), "s")
-    third = WINDOWS // 3
+        yield Measurement("failed requests", len(load.errors), "requests", 1)
+        backup_files = list(backups.glob("*.snap"))
+        if not backup_files:
+            raise GuaranteeViolation("the cluster took no backup")
+        yield Measurement("age of the newest backup", time.time() - max(map(os.path.getmtime, backup_files)), "s")
+    windows_per_third = WINDOWS // 3
     for name in RESOURCES:
-        middle, last = (max(peak[name] for peak in peaks[start:][:third]) for start in (third, 2 * third))
-        yield Measure(f"growth of {name}", 100 * (last / middle - 1), "%", GROWTH_PERCENT_MAX)
+        middle_peak, last_peak = (
+            max(peak[name] for peak in peaks[start:][:windows_per_third])
+            for start in (windows_per_third, 2 * windows_per_third)
+        )
+        yield Measurement(f"growth of {name}", 100 * (last_peak / middle_peak - 1), "%", GROWTH_PERCENT_MAX)
 
 
 def _run_window(cluster, load, seconds):
@@ -189,13 +192,13 @@ def _run_window(cluster, load, seconds):
     end, pause = time.monotonic() + seconds, threading.Event()
     peaks = dict.fromkeys(RESOURCES, 0)
     for number in itertools.count():
-        started = time.monotonic()
-        if started >= end:
+        started_at = time.monotonic()
+        if started_at >= end:
             return peaks
         load.tick()
         if number % 40 == 0:
             peaks = {name: max(peaks[name], value) for name, value in _resources(cluster).items()}
-        pause.wait(started + TICK_S - time.monotonic())
+        pause.wait(started_at + TICK_S - time.monotonic())
     return peaks
 
 

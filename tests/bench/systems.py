@@ -1,4 +1,4 @@
-"""The setup that danube-raft and etcd share in a comparison: three nodes on this machine, and the network between them."""
+"""The setup that danube-raft and etcd share in a comparison: three local nodes, and the network between them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import ClassVar, NamedTuple, Self
 
 import psutil
 
-from tests.bench.programs import ROOT, go_program
+from tests.bench.build import ROOT, build_go_program
 
 Figures = dict[str, float]
 """What a run measured. Each name ends with its unit."""
@@ -21,12 +21,12 @@ DANUBE, ETCD = "danube-raft", "etcd"
 
 
 class Scale(NamedTuple):
-    """How much of the whole is done."""
+    """The fraction of the full workload to run, as set by `--share`."""
 
     share: float
 
-    def of(self, count: int) -> int:
-        """That share of it."""
+    def apply(self, count: int) -> int:
+        """Scale a count, to a minimum of 1."""
         return max(1, round(count * self.share))
 
 
@@ -61,11 +61,11 @@ class System(abc.ABC):
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def _advertised(self, listening: Sequence[str]) -> list[str]:
+    def _advertised_addresses(self, listen_addresses: Sequence[str]) -> list[str]:
         """The addresses at which peers reach these listeners. Starts the proxy if there is a delay."""
         if not self.delay_ms:
-            return list(listening)
-        command = [go_program("delay"), f"{self.delay_ms}ms", *listening]
+            return list(listen_addresses)
+        command = [build_go_program("delay"), f"{self.delay_ms}ms", *listen_addresses]
         proxy = self._stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         self._stack.callback(proxy.kill)
         report = json.loads(proxy.stdout.readline())
@@ -91,7 +91,7 @@ class System(abc.ABC):
         """The processes of all nodes."""
 
     @abc.abstractmethod
-    def leader(self) -> int:
+    def await_leader(self) -> int:
         """Wait until the nodes agree on a leader, and return it."""
 
     @abc.abstractmethod

@@ -5,68 +5,68 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from tests.bench import comparison, curves, table
-from tests.bench.alone import ALONE
+from tests.bench.build import ROOT
+from tests.bench.charts import Chart, choose_ticks, draw
 from tests.bench.comparison import Step
-from tests.bench.drawing import Picture, draw, ticks
-from tests.bench.programs import ROOT
-from tests.bench.record import Record, Run
-from tests.bench.table import Row, alone, compared
+from tests.bench.results import Results, Run
+from tests.bench.standalone_cases import STANDALONE_CASES
+from tests.bench.table import TargetRow, comparison_table, standalone_table
 
 PUT = Step(0, "go", "put-1")
 
 
-def recorded(own, etcd, figure, path=None, step=PUT):
+def make_results(danube_values, etcd_values, figure, path=None, step=PUT):
     """Return a record with one round for each value. None stands for a failed run."""
-    record = Record(path)
-    for system, values in (("danube-raft", own), ("etcd", etcd)):
+    results = Results(path)
+    for system, values in (("danube-raft", danube_values), ("etcd", etcd_values)):
         for number, value in enumerate(values, 1):
             figures = {} if value is None else {figure: value}
-            record.add(Run(step.case, system, figures, step.delay_ms, step.client, number), "here")
-    return record
+            results.add(Run(step.case, system, figures, step.delay_ms, step.client, number), "here")
+    return results
 
 
-def cells(text):
+def first_row_cells(text):
     """Return the cells of the first row below the table header."""
     return [cell.strip() for cell in text.splitlines()[2].strip("|").split("|")]
 
 
 def test_ratios_are_computed_within_each_round():
-    record = recorded([100, 400, 900], [200, 100, 300], "ops_per_s")
-    assert cells(compared(record, [PUT]))[4] == "3.00 (0.50–4.00)"
+    results = make_results([100, 400, 900], [200, 100, 300], "ops_per_s")
+    assert first_row_cells(comparison_table(results, [PUT]))[4] == "3.00 (0.50–4.00)"
 
 
-def test_a_shorter_time_gives_a_ratio_above_one():
+def test_ratio_is_above_one_for_shorter_duration():
     step = Step(0, "go", "next-write")
-    assert table.ratios(recorded([0.5], [1.5], "next_write_s", step=step), step) == [3]
+    assert table.ratios(make_results([0.5], [1.5], "next_write_s", step=step), step) == [3]
 
 
-def test_a_failed_run_is_reported_and_has_no_ratio():
-    record = recorded([None, 400], [200, 100], "ops_per_s")
-    assert table.ratios(record, PUT) == [4]
-    assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.tables(record)
+def test_failed_run_is_reported_and_has_no_ratio():
+    results = make_results([None, 400], [200, 100], "ops_per_s")
+    assert table.ratios(results, PUT) == [4]
+    assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.format_tables(results)
 
 
-def test_runs_of_other_clients_and_networks_stay_out_of_a_row():
-    record = recorded([100], [], "ops_per_s")
-    record.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
-    record.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")
-    assert cells(compared(record, [PUT]))[2:5] == ["–", "100", "–"]
+def test_row_excludes_runs_of_other_clients_and_networks():
+    results = make_results([100], [], "ops_per_s")
+    results.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
+    results.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")
+    assert first_row_cells(comparison_table(results, [PUT]))[2:5] == ["–", "100", "–"]
 
 
-def test_the_generator_is_never_compared_with_etcd():
+def test_load_generator_table_has_no_etcd_columns():
     step = Step(0, "generator", "capacity")
-    text = table.tables(recorded([40_000], [], "ops_per_s", step=step)).partition("**Server capacity")[2]
+    text = table.format_tables(make_results([40_000], [], "ops_per_s", step=step)).partition("**Server capacity")[2]
     assert ("40,000" in text, "etcd" in text, "ratio" in text) == (True, False, False)
 
 
-def test_a_cell_has_the_median_and_the_range():
-    record = recorded([9_000, 7_000, 30_000], [1.234], "ops_per_s")
-    assert cells(compared(record, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
+def test_table_cell_shows_median_and_range():
+    results = make_results([9_000, 7_000, 30_000], [1.234], "ops_per_s")
+    assert first_row_cells(comparison_table(results, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
 
 
-def test_a_percentage_below_its_target_is_missed():
-    row = Row("kept", "%", "put-1", "kept", 85, more=True)
-    assert cells(alone(recorded([84.0], [], "kept"), [row])) == [
+def test_percentage_below_target_is_marked_missed():
+    row = TargetRow("kept", "%", "put-1", "kept", 85, is_higher_better=True)
+    assert first_row_cells(standalone_table(make_results([84.0], [], "kept"), [row])) == [
         "kept",
         "%",
         "84.0",
@@ -75,23 +75,23 @@ def test_a_percentage_below_its_target_is_missed():
     ]
 
 
-def test_a_record_is_the_same_after_it_was_read_again(tmp_path):
-    written = recorded([1, 2], [3], "cpu", tmp_path / "record.json")
-    read = Record.read(tmp_path / "record.json")
-    assert (read.runs, read.conditions) == (written.runs, written.conditions)
+def test_results_round_trip_through_json_file(tmp_path):
+    original = make_results([1, 2], [3], "cpu", tmp_path / "record.json")
+    reloaded = Results.read(tmp_path / "record.json")
+    assert (reloaded.runs, reloaded.conditions) == (original.runs, original.conditions)
 
 
-def test_every_row_has_a_case_and_every_case_a_row():
+def test_table_rows_and_charts_match_benchmark_cases():
     """Otherwise a figure would be measured but never shown, or a row would stay empty."""
-    planned = comparison.steps(comparison.CASES, table.TITLES, comparison.PLAN)
-    assert {step.case for step in planned} == set(comparison.CASES)
-    assert len(planned) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
-    assert {row.case for row in table.ALONE_ROWS} == set(ALONE)
-    assert {picture.curve for picture in curves.PICTURES} == set(curves.CURVES)
+    steps = comparison.select_steps(comparison.CASES, table.TITLES, comparison.PLAN)
+    assert {step.case for step in steps} == set(comparison.CASES)
+    assert len(steps) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
+    assert {row.case for row in table.STANDALONE_ROWS} == set(STANDALONE_CASES)
+    assert {chart.curve for chart in curves.CHARTS} == set(curves.CURVES)
 
 
 @pytest.mark.parametrize(
-    ("low", "high", "wanted"),
+    ("low", "high", "expected"),
     [
         (30, 90, [20, 50, 100]),
         (1, 1, [1, 10]),
@@ -99,25 +99,25 @@ def test_every_row_has_a_case_and_every_case_a_row():
         (0.4, 0.6, [0.2, 0.5, 1]),
     ],
 )
-def test_ticks_are_round_and_few(low, high, wanted):
-    assert ticks(low, high) == pytest.approx(wanted)
+def test_axis_ticks_are_few_round_numbers_covering_the_range(low, high, expected):
+    assert choose_ticks(low, high) == pytest.approx(expected)
 
 
-def test_a_picture_has_a_line_for_each_system_inside_of_its_frame():
-    record = Record()
+def test_chart_draws_one_line_per_system_within_frame():
+    results = Results()
     for clients, rate in ((1, 300.0), (1, 500.0), (1_000, 31_000.0)):
-        record.add(Run("clients", "danube-raft", {"ops_per_s": rate}, clients), "here")
-        record.add(Run("clients", "etcd", {"ops_per_s": rate / 2}, clients), "here")
-    root = ET.fromstring(draw(record, Picture("clients", "ops_per_s", "puts < all", "clients")))
-    name = "{http://www.w3.org/2000/svg}"
-    lines = [line.attrib["points"].split() for line in root.iter(f"{name}polyline")]
+        results.add(Run("clients", "danube-raft", {"ops_per_s": rate}, clients), "here")
+        results.add(Run("clients", "etcd", {"ops_per_s": rate / 2}, clients), "here")
+    root = ET.fromstring(draw(results, Chart("clients", "ops_per_s", "puts < all", "clients")))
+    svg_namespace = "{http://www.w3.org/2000/svg}"
+    lines = [line.attrib["points"].split() for line in root.iter(f"{svg_namespace}polyline")]
     assert [len(line) for line in lines] == [2, 2]
     for point in (point for line in lines for point in line):
         x, y = map(float, point.split(","))
         assert (80 <= x <= 620, 50 <= y <= 290) == (True, True)
-    assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{name}text")}
+    assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{svg_namespace}text")}
 
 
-def test_the_documentation_shows_the_recorded_comparison():
-    record = Record.read(ROOT / "docs" / "performance" / "comparison.json")
-    assert table.tables(record) in (ROOT / "docs" / "performance.md").read_text()
+def test_performance_page_matches_recorded_comparison():
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    assert table.format_tables(results) in (ROOT / "docs" / "performance.md").read_text()

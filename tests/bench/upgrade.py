@@ -31,23 +31,24 @@ from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft_cli.commands.digest import collect_reports
-from tests.bench import travellers
-from tests.bench.promises import BrokenPromise
+from tests.bench import upgrade_clients
+from tests.bench.guarantees import GuaranteeViolation
 from tests.bench.systems import Scale
-from tests.bench.table import markdown
+from tests.bench.table import markdown_table
 
 ROUNDS = 10
-HOLD = "/danube-raft/hold-feature-level"
+HOLD_LEVEL_KEY = "/danube-raft/hold-feature-level"
 """While this key exists, the feature level does not rise, so the nodes can be downgraded."""
-LATEST = list(RELEASES)[-1]
-LONG_S = 60.0
-"""How long the clients may take to end, or a command."""
+LATEST_RELEASE = list(RELEASES)[-1]
+WAIT_LIMIT_S = 60.0
+"""The time limit for the clients to exit, and for collecting digests."""
 
 
 def released_cluster(directory: Path, old: Release, **settings: object) -> RealCluster:
-    """Three nodes that will run the release `old`. They make so many snapshots that each version starts from those of the other.
+    """Create a three-node cluster that runs the release `old` once it is started.
 
-    They request no periodic digests, so that a test determines when the feature level rises.
+    The nodes take frequent snapshots, so that each version restarts from a snapshot of the other. They request no
+    periodic digests, so that a test determines when the feature level rises.
     """
     cluster = RealCluster(
         directory,
@@ -62,12 +63,12 @@ def released_cluster(directory: Path, old: Release, **settings: object) -> RealC
     return cluster
 
 
-class Travel:
-    """The clients of one version, in a process of their own."""
+class ClientsProcess:
+    """The clients of one version, in a child process."""
 
     def __init__(self, prefix: str, endpoints: list[str], variables: dict[str, str]) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, travellers.__file__, prefix, ",".join(endpoints)],
+            [sys.executable, upgrade_clients.__file__, prefix, ",".join(endpoints)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONSAFEPATH": "1", **variables},
@@ -81,21 +82,21 @@ class Travel:
         self._process.kill()
         self._process.communicate()
 
-    def end(self) -> dict[str, Any]:
-        """Stop the clients. Returns what they did. Raises BrokenPromise if something has failed."""
-        told, _ = self._process.communicate(timeout=LONG_S)
+    def stop(self) -> dict[str, Any]:
+        """Stop the clients, and return their results. Raises GuaranteeViolation if a client has failed."""
+        output, _ = self._process.communicate(timeout=WAIT_LIMIT_S)
         if self._process.returncode:
-            raise BrokenPromise(f"the clients exited with code {self._process.returncode}")
-        done: dict[str, Any] = json.loads(told)
-        if done["failures"]:
-            raise BrokenPromise("\n".join(done["failures"]))
-        return done
+            raise GuaranteeViolation(f"the clients exited with code {self._process.returncode}")
+        results: dict[str, Any] = json.loads(output)
+        if results["failures"]:
+            raise GuaranteeViolation("\n".join(results["failures"]))
+        return results
 
 
-class Done(NamedTuple):
-    """What the clients of both versions did."""
+class ClientResults(NamedTuple):
+    """The combined results of the clients of both versions."""
 
-    waits_ms: list[float]
+    latencies_ms: list[float]
     """How long each operation took."""
     writes: int
     ids: list[int]
@@ -112,51 +113,54 @@ def replace_node(node: ClusterNode, release: Release) -> None:
         assert store.status().get("version", "0.1.0") == release.version
 
 
-def replace_nodes(cluster: RealCluster, release: Release, old: Release, prefix: str) -> Done:
-    """Replace each node while clients work. Raises BrokenPromise."""
+def replace_nodes(cluster: RealCluster, release: Release, old: Release, prefix: str) -> ClientResults:
+    """Replace each node while clients work. Raises GuaranteeViolation."""
 
     def replace_each() -> None:
         for node in cluster.nodes:
             replace_node(node, release)
             check_digests(cluster)
 
-    return while_clients_work(cluster, old, prefix, replace_each)
+    return run_under_client_load(cluster, old, prefix, replace_each)
 
 
-def while_clients_work(
+def run_under_client_load(
     cluster: RealCluster,
     old: Release,
     prefix: str,
     change: Callable[[], None],
     **variables: str,
-) -> Done:
-    """Make a change while clients of this checkout and of the release `old` write below `prefix`. Raises BrokenPromise.
+) -> ClientResults:
+    """Call `change` while clients of this checkout and of the release `old` write below `prefix`.
 
-    `variables` are for the clients only.
+    `variables` are environment variables for the clients. Raises GuaranteeViolation if an operation fails or a write is
+    lost or duplicated.
     """
     with cluster.store() as store, ExitStack() as stack:
-        travels = [
-            stack.enter_context(Travel(f"{prefix}{name}/", cluster.endpoints, release.variables | variables))
+        processes = [
+            stack.enter_context(ClientsProcess(f"{prefix}{name}/", cluster.endpoints, release.variables | variables))
             for name, release in {"old": old, "new": TODAY}.items()
         ]
-        keys = travellers.KEYS * len(travels)
-        cluster.until(lambda: store.count(prefix) == keys, "all clients to write")
+        key_count = upgrade_clients.KEYS * len(processes)
+        cluster.until(lambda: store.count(prefix) == key_count, "all clients to write")
         change()
-        found = [travel.end() for travel in travels]
-    written = {key: number for each in found for key, number in each["written"].items()}
+        reports = [process.stop() for process in processes]
+    put_counts = {key: number for report in reports for key, number in report["put_counts"].items()}
     for endpoint in cluster.endpoints:
         with MetadataStore(endpoint, consistency="linearizable") as store:
-            stored = {record.key: record.value for record in store.get_prefix(prefix) if record.version == record.value}
-        if stored != written:
-            raise BrokenPromise(f"{endpoint} has {stored}, but the clients have written {written}")
-    waits_ms, ids = ([one for each in found for one in each[name]] for name in ("waits_ms", "ids"))
-    return Done(waits_ms, sum(written.values()), ids)
+            stored_counts = {
+                record.key: record.value for record in store.get_prefix(prefix) if record.version == record.value
+            }
+        if stored_counts != put_counts:
+            raise GuaranteeViolation(f"{endpoint} has {stored_counts}, but the clients have written {put_counts}")
+    latencies_ms, ids = ([value for report in reports for value in report[name]] for name in ("latencies_ms", "ids"))
+    return ClientResults(latencies_ms, sum(put_counts.values()), ids)
 
 
 def raise_level(cluster: RealCluster) -> None:
     """Delete the key that holds the feature level. Then the level rises, because all nodes run this checkout."""
     with cluster.store() as store:
-        store.delete(HOLD)
+        store.delete(HOLD_LEVEL_KEY)
     reach_level(cluster, FEATURE_LEVEL)
     check_digests(cluster)
 
@@ -165,7 +169,7 @@ def hold_level(cluster: RealCluster, old: Release) -> None:
     """Bring a new cluster to the feature level of the release `old`, and keep it there."""
     reach_level(cluster, old.feature_level)
     with cluster.store() as store:
-        store.put(HOLD, True)
+        store.put(HOLD_LEVEL_KEY, True)
 
 
 def reach_level(cluster: RealCluster, level: int) -> None:
@@ -176,10 +180,10 @@ def reach_level(cluster: RealCluster, level: int) -> None:
 
 def await_level(cluster: RealCluster, level: int) -> None:
     """Wait until all nodes report this feature level. A level never falls, so a higher level fails the test."""
-    cluster.until(lambda: levels(cluster) == {level}, f"feature level {level} on all nodes")
+    cluster.until(lambda: feature_levels(cluster) == {level}, f"feature level {level} on all nodes")
 
 
-def levels(cluster: RealCluster) -> set[int]:
+def feature_levels(cluster: RealCluster) -> set[int]:
     """The feature levels that the nodes report; 0: a node does not respond.
 
     Release 0.1.0 reports none, and has level 1.
@@ -187,60 +191,62 @@ def levels(cluster: RealCluster) -> set[int]:
     return {status.get("feature_level", 1) if status else 0 for status in map(cluster.status, cluster.nodes)}
 
 
-def check_refused(node: ClusterNode, old: Release) -> str:
-    """The release `old` does not start on the data of this node any more. Returns what it prints."""
+def check_downgrade_rejected(node: ClusterNode, old: Release) -> str:
+    """Check that the release `old` rejects the data of this node, and return its error message."""
     node.stop()
     node.release = old.variables
     code = node.spawn().wait(START_S)
-    told = node.log_path.read_text().splitlines()[-1]
-    assert code == NewerFormat.exit_code, f"{node.name} exited with code {code}: {told}"
-    return told
+    error_message = node.log_path.read_text().splitlines()[-1]
+    assert code == NewerFormat.exit_code, f"{node.name} exited with code {code}: {error_message}"
+    return error_message
 
 
 def check_digests(cluster: RealCluster) -> None:
-    """Raise BrokenPromise if a node has another state than the others.
+    """Raise GuaranteeViolation if a node has another state than the others.
 
     A node skips a digest while it computes an earlier one, so the reports are collected as `danube-raft digest` does.
     """
     with cluster.store() as store:
         members = {member["node_id"]: member for member in store.members()}
-        digests = collect_reports(store, members, time.monotonic() + LONG_S)
+        digests = collect_reports(store, members, time.monotonic() + WAIT_LIMIT_S)
     for index, reports in digests.items():
         if len({report.sha256 for report in reports.values()}) > 1:
-            raise BrokenPromise(f"the nodes have different states at index {index}: {reports}")
+            raise GuaranteeViolation(f"the nodes have different states at index {index}: {reports}")
     is_complete = len(cluster.nodes) in map(len, digests.values())
     assert is_complete, f"no digest has the reports of all nodes: {digests}\n{cluster.told()}"
 
 
 def check_ids(ids: list[int]) -> None:
-    """Raise BrokenPromise if one of all ids was given out twice, or never."""
+    """Raise GuaranteeViolation if an ID was allocated twice or skipped."""
     if sorted(ids) != list(range(1, len(ids) + 1)):
-        raise BrokenPromise(f"the {len(ids)} allocated IDs are not exactly 1 to {len(ids)}")
+        raise GuaranteeViolation(f"the {len(ids)} allocated IDs are not exactly 1 to {len(ids)}")
 
 
-def upgrade(directory: Path, scale: Scale, version: str = LATEST) -> Iterator[str]:
-    """three nodes are upgraded from a release (--release) to this checkout and back, ten times, while clients of both versions work"""
+def upgrade(directory: Path, scale: Scale, version: str = LATEST_RELEASE) -> Iterator[str]:
+    """upgrade three nodes from a release (--release) to this checkout and back, ten times, under client load"""
     try:
         old = take_out(version, directory / "release")
-    except NoRelease as why:
-        sys.exit(f"error: {why}")
-    rounds = scale.of(ROUNDS)
-    there, back = [], []
+    except NoRelease as error:
+        sys.exit(f"error: {error}")
+    rounds = scale.apply(ROUNDS)
+    upgrades, downgrades = [], []
     with released_cluster(directory, old) as cluster:
         hold_level(cluster, old)
         for number in range(rounds):
-            there.append(replace_nodes(cluster, TODAY, old, f"/there/{number}/"))
-            back.append(replace_nodes(cluster, old, old, f"/back/{number}/"))
-        last = replace_nodes(cluster, TODAY, old, "/last/")
-        rise = while_clients_work(cluster, old, "/rise/", lambda: raise_level(cluster))
-        told = check_refused(cluster.nodes[0], old)
-    check_ids([one for done in (*there, *back, last, rise) for one in done.ids])
+            upgrades.append(replace_nodes(cluster, TODAY, old, f"/there/{number}/"))
+            downgrades.append(replace_nodes(cluster, old, old, f"/back/{number}/"))
+        final_upgrade = replace_nodes(cluster, TODAY, old, "/last/")
+        level_raise = run_under_client_load(cluster, old, "/rise/", lambda: raise_level(cluster))
+        error_message = check_downgrade_rejected(cluster.nodes[0], old)
+    check_ids(
+        [allocated_id for result in (*upgrades, *downgrades, final_upgrade, level_raise) for allocated_id in result.ids]
+    )
     rows = [["", "nodes replaced", "operations", "of them writes", "p50 ms", "p99.9 ms", "max ms"]]
-    for way, all_done in {f"from {version} to this checkout": there, f"back to {version}": back}.items():
-        waits_ms = sorted(wait for done in all_done for wait in done.waits_ms)
-        counts = rounds * len(cluster.nodes), len(waits_ms), sum(done.writes for done in all_done)
-        shown = [f"{waits_ms[int(share * (len(waits_ms) - 1))]:.1f}" for share in (0.5, 0.999, 1)]
-        rows.append([way, *(f"{count:,}" for count in counts), *shown])
-    yield markdown(rows)
+    for direction, results in {f"from {version} to this checkout": upgrades, f"back to {version}": downgrades}.items():
+        latencies_ms = sorted(latency for result in results for latency in result.latencies_ms)
+        counts = rounds * len(cluster.nodes), len(latencies_ms), sum(result.writes for result in results)
+        quantiles = [f"{latencies_ms[int(quantile * (len(latencies_ms) - 1))]:.1f}" for quantile in (0.5, 0.999, 1)]
+        rows.append([direction, *(f"{count:,}" for count in counts), *quantiles])
+    yield markdown_table(rows)
     yield "No operation failed. No write was lost or applied twice, and all nodes had the same state after each step."
-    yield f"Then the feature level rose to {FEATURE_LEVEL}, while clients worked. Since then, {version} exits with: {told}"
+    yield f"Then the feature level rose to {FEATURE_LEVEL} under load, and {version} now exits with: {error_message}"

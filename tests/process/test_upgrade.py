@@ -39,14 +39,14 @@ from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.bench.upgrade import (
     await_level,
     check_digests,
+    check_downgrade_rejected,
     check_ids,
-    check_refused,
     hold_level,
     raise_level,
     reach_level,
     released_cluster,
     replace_node,
-    while_clients_work,
+    run_under_client_load,
 )
 from tests.process import permission_matrix
 from tests.test_readme import Shell, run_page
@@ -460,12 +460,12 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(load_release, tmp_
         check_digests(cluster)
 
         assert not list(first.data_dir.glob("snapshots/*.snap"))
-        assert check_refused(first, old_release).endswith(REMEDY)
+        assert check_downgrade_rejected(first, old_release).endswith(REMEDY)
         first.release = TODAY.variables
         first.start()
         check_digests(cluster)
         purge_log(first)
-        assert re.search(r"a newer version wrote \S+\.snap", check_refused(first, old_release))
+        assert re.search(r"a newer version wrote \S+\.snap", check_downgrade_rejected(first, old_release))
 
 
 def check_commands(old_release, directory, stage, number):
@@ -583,7 +583,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
             for name, endpoints in {"guest": cluster.endpoints, "greedy": cluster.endpoints[::-1]}.items()
         ]
         broker = str(tmp_path / "broker.key")
-        result = while_clients_work(cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker)
+        result = run_under_client_load(cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker)
         check_ids(result.ids)
         stop_event.set()
         assert min(intruder.result(START_S) for intruder in intruders) > 1
@@ -597,5 +597,5 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
                 with pytest.raises(InvalidArgument):
                     store.put(f"/danube-raft/users/{name}", ADMIN_RECORD)
             assert not store.whoami()["admin"]
-        assert check_refused(first, old_release).endswith(REMEDY)
+        assert check_downgrade_rejected(first, old_release).endswith(REMEDY)
         check_new_node(cluster, late_node, old_release, threads)

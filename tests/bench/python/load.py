@@ -27,38 +27,38 @@ async def measure(store, load):
     keys = [f"/bench/{number}" for number in range(load["keys"])]
     if load["store"] == "etcd":
         keys = [key.encode() for key in keys]
-    value, reads = b"v" * load["value_bytes"], load["mode"] == "get"
-    await asyncio.gather(*(store.put(key, value) for key in (keys if reads else keys[:1])))
+    value, is_read = b"v" * load["value_bytes"], load["mode"] == "get"
+    await asyncio.gather(*(store.put(key, value) for key in (keys if is_read else keys[:1])))
     begin = time.monotonic() + load["warm_up_s"]
     end = begin + load["seconds"]
     latencies, requests = [], 0.0
 
-    async def client(number):
+    async def run_client(number):
         nonlocal requests
-        sent = time.monotonic()
-        while sent < end:
+        sent_at = time.monotonic()
+        while sent_at < end:
             key = keys[number % len(keys)]
-            if not reads:
+            if not is_read:
                 await store.put(key, value)
             elif await store.get(key) is None:
                 raise KeyError(key)
             now = time.monotonic()
-            requests += max(0, min(now, end) - max(sent, begin)) / (now - sent)
+            requests += max(0, min(now, end) - max(sent_at, begin)) / (now - sent_at)
             if begin <= now < end:
-                latencies.append(now - sent)
-            number, sent = number + load["clients"], now
+                latencies.append(now - sent_at)
+            number, sent_at = number + load["clients"], now
 
     def finish():
         print("end", flush=True)
-        ended.set()
+        finished.set()
 
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop, finished = asyncio.get_running_loop(), asyncio.Event()
     loop.call_at(begin, lambda: print("begin", flush=True))
     loop.call_at(end, finish)
     async with asyncio.TaskGroup() as tasks:
         for number in range(load["clients"]):
-            tasks.create_task(client(number))
-    await ended.wait()
+            tasks.create_task(run_client(number))
+    await finished.wait()
     return sorted(latencies), requests
 
 

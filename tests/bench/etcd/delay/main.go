@@ -25,8 +25,8 @@ const (
 )
 
 type chunk struct {
-	data []byte
-	due  time.Time
+	data      []byte
+	deliverAt time.Time
 }
 
 func must[T any](value T, err error) T {
@@ -51,7 +51,7 @@ func forward(from, to net.Conn, delay time.Duration) {
 		}
 	}()
 	for next := range queue {
-		time.Sleep(time.Until(next.due))
+		time.Sleep(time.Until(next.deliverAt))
 		if _, err := to.Write(next.data); err != nil {
 			from.Close() // stops the reader, which closes the queue
 		}
@@ -71,14 +71,14 @@ func serve(handle func(net.Conn)) string {
 }
 
 func proxy(target string, roundTrip time.Duration) string {
-	return serve(func(near net.Conn) {
-		far, err := net.Dial("tcp", target)
+	return serve(func(client net.Conn) {
+		server, err := net.Dial("tcp", target)
 		if err != nil {
-			near.Close()
+			client.Close()
 			return
 		}
-		go forward(near, far, roundTrip/2)
-		forward(far, near, roundTrip/2)
+		go forward(client, server, roundTrip/2)
+		forward(server, client, roundTrip/2)
 	})
 }
 
@@ -87,15 +87,15 @@ func measure(roundTrip time.Duration) time.Duration {
 	echo := serve(func(peer net.Conn) { io.Copy(peer, peer) })
 	connection := must(net.Dial("tcp", proxy(echo, roundTrip)))
 	defer connection.Close()
-	took, ping := make([]time.Duration, pings), []byte{0}
-	for number := range took {
-		sent := time.Now()
+	samples, ping := make([]time.Duration, pings), []byte{0}
+	for number := range samples {
+		sentAt := time.Now()
 		must(connection.Write(ping))
 		must(connection.Read(ping))
-		took[number] = time.Since(sent)
+		samples[number] = time.Since(sentAt)
 	}
-	slices.Sort(took)
-	return took[pings/2]
+	slices.Sort(samples)
+	return samples[pings/2]
 }
 
 func main() {

@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	prefix       = "/bench/"
-	fillers      = 1000 // goroutines that write all keys before a run of gets
-	watchSilence = 10 * time.Second
-	probeEvery   = 20 * time.Millisecond
+	prefix        = "/bench/"
+	fillers       = 1000 // goroutines that write all keys before a run of gets
+	watchTimeout  = 10 * time.Second
+	probeInterval = 20 * time.Millisecond
 )
 
 var load struct {
@@ -69,15 +69,15 @@ func get(client, number int) {
 }
 
 func fill() {
-	var running sync.WaitGroup
+	var workers sync.WaitGroup
 	for filler := range fillers {
-		running.Go(func() {
+		workers.Go(func() {
 			for number := filler; number < load.Keys; number += fillers {
 				put(filler, number)
 			}
 		})
 	}
-	running.Wait()
+	workers.Wait()
 }
 
 // run lets every client send one request at a time. Responses and events count between "begin" and "end".
@@ -86,28 +86,28 @@ func run(request func(client, number int)) figures {
 	end := begin.Add(time.Duration(load.Seconds * float64(time.Second)))
 	latencies := make([][]time.Duration, load.Clients)
 	requests := make([]float64, load.Clients)
-	var running sync.WaitGroup
+	var workers sync.WaitGroup
 	for client := range load.Clients {
-		running.Go(func() {
-			for number, sent := client, time.Now(); sent.Before(end); number += load.Clients {
+		workers.Go(func() {
+			for number, sentAt := client, time.Now(); sentAt.Before(end); number += load.Clients {
 				request(client, number)
 				now := time.Now()
-				inside := min(now.Sub(begin), end.Sub(begin)) - max(sent.Sub(begin), 0)
-				requests[client] += max(inside, 0).Seconds() / now.Sub(sent).Seconds()
+				overlap := min(now.Sub(begin), end.Sub(begin)) - max(sentAt.Sub(begin), 0)
+				requests[client] += max(overlap, 0).Seconds() / now.Sub(sentAt).Seconds()
 				if now.After(begin) && now.Before(end) {
-					latencies[client] = append(latencies[client], now.Sub(sent))
+					latencies[client] = append(latencies[client], now.Sub(sentAt))
 				}
-				sent = now
+				sentAt = now
 			}
 		})
 	}
 	time.Sleep(time.Until(begin))
 	fmt.Println("begin")
-	before := events.Load()
+	eventsBefore := events.Load()
 	time.Sleep(time.Until(end))
-	received := events.Load() - before
+	received := events.Load() - eventsBefore
 	fmt.Println("end")
-	running.Wait()
+	workers.Wait()
 
 	all := slices.Concat(latencies...)
 	if len(all) == 0 {
@@ -127,10 +127,11 @@ func run(request func(client, number int)) figures {
 
 // watch runs puts beside watchers, and fails unless the watchers receive one event each for every put.
 func watch() figures {
-	now, err := instance(0).Get(ctx, key(0))
+	current, err := instance(0).Get(ctx, key(0))
 	check(err)
 	for number := range load.Watchers {
-		responses := instance(number).Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(now.Header.Revision+1))
+		responses := instance(number).Watch(ctx, prefix,
+			clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(current.Header.Revision+1))
 		<-responses
 		go func() {
 			for response := range responses {
@@ -141,15 +142,15 @@ func watch() figures {
 	}
 	puts.Store(0)
 	result := run(put)
-	wanted := puts.Load() * int64(load.Watchers)
-	for seen, at := int64(0), time.Now(); seen < wanted && time.Since(at) < watchSilence; {
+	expected := puts.Load() * int64(load.Watchers)
+	for received, receivedAt := int64(0), time.Now(); received < expected && time.Since(receivedAt) < watchTimeout; {
 		time.Sleep(10 * time.Millisecond)
-		if now := events.Load(); now > seen {
-			seen, at = now, time.Now()
+		if count := events.Load(); count > received {
+			received, receivedAt = count, time.Now()
 		}
 	}
-	if events.Load() != wanted {
-		log.Fatalf("%d events arrived, expected %d", events.Load(), wanted)
+	if events.Load() != expected {
+		log.Fatalf("%d events arrived, expected %d", events.Load(), expected)
 	}
 	return result
 }
@@ -161,17 +162,17 @@ func nextWrite() figures {
 	fmt.Println("idle")
 	_, err := bufio.NewReader(os.Stdin).ReadString('\n')
 	check(err)
-	killed, written := time.Now(), make(chan time.Time)
+	killedAt, successes := time.Now(), make(chan time.Time)
 	for {
 		go func() {
 			if _, err := instance(0).Put(ctx, key(0), value); err == nil {
-				written <- time.Now()
+				successes <- time.Now()
 			}
 		}()
 		select {
-		case at := <-written:
-			return figures{"next_write_s": at.Sub(killed).Seconds()}
-		case <-time.After(probeEvery):
+		case writtenAt := <-successes:
+			return figures{"next_write_s": writtenAt.Sub(killedAt).Seconds()}
+		case <-time.After(probeInterval):
 		}
 	}
 }

@@ -8,11 +8,11 @@ import psutil
 from real_cluster import RealCluster
 from real_node import until
 
-from tests.bench.programs import python_of
+from tests.bench.build import python_for_checkout
 from tests.bench.systems import DANUBE, System
 
 
-class Danube(System):
+class DanubeCluster(System):
     """Nodes with the default settings, except that the etcd port is enabled and only warnings are logged."""
 
     name = DANUBE
@@ -21,10 +21,10 @@ class Danube(System):
     def _start(self) -> None:
         self.cluster = cluster = RealCluster(self.directory, etcd=True, log_level="warning")
         self._stack.callback(cluster.close)
-        advertised = self._advertised([node.raft_endpoint for node in cluster.nodes])
-        for node, address in zip(cluster.nodes, advertised, strict=True):
+        addresses = self._advertised_addresses([node.raft_endpoint for node in cluster.nodes])
+        for node, address in zip(cluster.nodes, addresses, strict=True):
             node.advertised = address
-            node.python = python_of(self.tree)
+            node.python = python_for_checkout(self.tree)
             # Otherwise Python imports the product from the working directory, which may be another checkout.
             node.environment["PYTHONSAFEPATH"] = "1"
         cluster.seed()
@@ -37,7 +37,7 @@ class Danube(System):
     def _processes(self) -> list[psutil.Process]:
         return [process for node in self.cluster.nodes for process in node.family()]
 
-    def leader(self) -> int:
+    def await_leader(self) -> int:
         """See System."""
         return self.cluster.await_leader().number
 

@@ -16,37 +16,37 @@ import subprocess
 import sys
 from pathlib import Path
 
-HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
+BENCH_DIR = Path(__file__).parent
+ROOT = BENCH_DIR.parents[1]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft"
 
 
-class CannotBuild(Exception):
-    """A program cannot be built or installed; the message says what to do."""
+class BuildError(Exception):
+    """A program cannot be built or installed; the message gives the remedy."""
 
 
-def _run(*command: str | Path, cwd: Path = HERE) -> None:
+def _run(*command: str | Path, cwd: Path = BENCH_DIR) -> None:
     if shutil.which(command[0]) is None:
-        raise CannotBuild(f"{command[0]} is missing: install it, or select other clients with --clients")
+        raise BuildError(f"{command[0]} is missing: install it, or select other clients with --clients")
     if subprocess.run(command, cwd=cwd, stdout=sys.stderr, check=False).returncode:
-        raise CannotBuild(f"{' '.join(map(str, command))} failed, for the reason above")
+        raise BuildError(f"{' '.join(map(str, command))} failed, for the reason above")
 
 
 @functools.cache
-def go_program(name: str) -> Path:
-    """The program `server` (etcd), `load` or `delay`. Raises CannotBuild."""
+def build_go_program(name: str) -> Path:
+    """The program `server` (etcd), `load` or `delay`. Raises BuildError."""
     program = CACHE / "go-bench" / name
-    _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=HERE / "etcd")
+    _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=BENCH_DIR / "etcd")
     return program
 
 
 @functools.cache
-def rust_program(tree: Path) -> Path:
-    """The Rust load program, with the client of the checkout `tree`. Raises CannotBuild."""
+def build_rust_program(tree: Path) -> Path:
+    """The Rust load program, with the client of the checkout `tree`. Raises BuildError."""
     # A manifest cannot take the path of a dependency as an argument, so each checkout gets a copy of the crate.
     target = CACHE / "rust-bench"
     crate = target / "crates" / hashlib.sha256(bytes(tree)).hexdigest()[:12]
-    shutil.copytree(HERE / "rust", crate, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
+    shutil.copytree(BENCH_DIR / "rust", crate, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
     manifest = crate / "Cargo.toml"
     manifest.write_text(manifest.read_text().replace("../../..", str(tree)))
     _run("cargo", "build", "--release", "--quiet", "--target-dir", target, cwd=crate)
@@ -55,10 +55,10 @@ def rust_program(tree: Path) -> Path:
 
 @functools.cache
 def python_with_etcd_client() -> Path:
-    """This interpreter, in an environment with the Python client of etcd. Raises CannotBuild."""
-    environment, requirements = CACHE / "python-bench", HERE / "python" / "requirements.txt"
-    stamp, wanted = environment / ".installed", f"{sys.version}\n{requirements.read_text()}"
-    if not stamp.exists() or stamp.read_text() != wanted:
+    """This interpreter, in an environment with the Python client of etcd. Raises BuildError."""
+    environment, requirements = CACHE / "python-bench", BENCH_DIR / "python" / "requirements.txt"
+    stamp, expected_stamp = environment / ".installed", f"{sys.version}\n{requirements.read_text()}"
+    if not stamp.exists() or stamp.read_text() != expected_stamp:
         _run(sys.executable, "-m", "venv", "--clear", environment)
         _run(
             environment / "bin" / "pip",
@@ -68,20 +68,20 @@ def python_with_etcd_client() -> Path:
             "-r",
             requirements,
         )
-        stamp.write_text(wanted)
+        stamp.write_text(expected_stamp)
     return environment / "bin" / "python"
 
 
-def python_of(tree: Path) -> Path:
+def python_for_checkout(tree: Path) -> Path:
     """The interpreter that has the product of the checkout `tree` installed."""
     return Path(sys.executable) if tree == ROOT else tree / ".venv" / "bin" / "python"
 
 
-def versions() -> dict[str, str]:
+def pinned_versions() -> dict[str, str]:
     """The pinned versions of etcd and its clients."""
     pins = {
         "etcd": ("etcd/go.mod", r"etcd/server/v3 v(\S+)"),
         "aetcd": ("python/requirements.txt", r"aetcd==(\S+)"),
         "etcd-client": ("rust/Cargo.lock", r'name = "etcd-client"\nversion = "(\S+)"'),
     }
-    return {name: re.findall(pin, (HERE / file).read_text())[0] for name, (file, pin) in pins.items()}
+    return {name: re.findall(pin, (BENCH_DIR / file).read_text())[0] for name, (file, pin) in pins.items()}

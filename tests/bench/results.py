@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from tests.bench.clients import SECONDS
-from tests.bench.programs import ROOT, versions
+from tests.bench.build import ROOT, pinned_versions
+from tests.bench.clients import DEFAULT_DURATION_S
 from tests.bench.systems import Figures
 
 
 class Run(NamedTuple):
     """One run of a case on one system. A failed run has no figures.
 
-    `x` is the place on a curve, such as the number of clients. In a comparison it is the delay between the nodes, in
-    ms.
+    `x` is the x-coordinate on a curve, such as the number of clients. In a comparison it is the delay between the
+    nodes, in ms.
     """
 
     case: str
@@ -33,8 +33,8 @@ class Run(NamedTuple):
     round: int = 0
 
 
-def conditions(share: float, seconds: float, tree: Path) -> dict[str, Any]:
-    """What the figures depend on. `share` scales the work, and `seconds` is the length of each measurement."""
+def describe_conditions(share: float, seconds: float, tree: Path) -> dict[str, Any]:
+    """Describe the machine and versions. `share` scales the work, and `seconds` is the length of a measurement."""
     describe = ["git", "-C", tree, "describe", "--always", "--dirty", "--exclude=*"]
     commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
     cpus = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
@@ -50,48 +50,48 @@ def conditions(share: float, seconds: float, tree: Path) -> dict[str, Any]:
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
         "architecture": platform.machine(),
         "python": platform.python_version(),
-        **versions(),
+        **pinned_versions(),
     }
 
 
-class Record:
-    """Runs in the order in which they ended.
+class Results:
+    """The runs of a benchmark in order of completion, and their conditions.
 
-    With a path, the file is written after each, so a run that breaks off keeps them.
+    With a path, the file is rewritten after each run, so an interrupted benchmark keeps its results.
     """
 
     def __init__(
-        self, path: Path | None = None, share: float = 1.0, seconds: float = SECONDS, tree: Path = ROOT
+        self, path: Path | None = None, share: float = 1.0, seconds: float = DEFAULT_DURATION_S, tree: Path = ROOT
     ) -> None:
         self.runs: list[Run] = []
-        self.conditions = conditions(share, seconds, tree)
+        self.conditions = describe_conditions(share, seconds, tree)
         self._path = path
 
     @classmethod
-    def read(cls, path: Path) -> Record:
-        """A record that was written before."""
-        found, record = json.loads(path.read_text()), cls()
-        record.conditions = found["conditions"]
-        record.runs = [Run(**run) for run in found["runs"]]
-        return record
+    def read(cls, path: Path) -> Results:
+        """Load results from a file."""
+        data, results = json.loads(path.read_text()), cls()
+        results.conditions = data["conditions"]
+        results.runs = [Run(**run) for run in data["runs"]]
+        return results
 
-    def add(self, run: Run, place: str) -> None:
-        """Keep a run, and show it on standard error."""
+    def add(self, run: Run, label: str) -> None:
+        """Add a run, and print it on standard error after `label`."""
         run = run._replace(figures={name: round(value, 3) for name, value in run.figures.items()})
         self.runs.append(run)
-        shown = ", ".join(f"{name} {value:,.5g}" for name, value in run.figures.items())
-        print(f"{place}, {run.case}, {run.system}: {shown or 'failed'}", file=sys.stderr, flush=True)
+        summary = ", ".join(f"{name} {value:,.5g}" for name, value in run.figures.items())
+        print(f"{label}, {run.case}, {run.system}: {summary or 'failed'}", file=sys.stderr, flush=True)
         if self._path is not None:
             runs = ",\n".join(json.dumps(each._asdict()) for each in self.runs)
-            fresh = self._path.with_suffix(".tmp")
-            fresh.write_text(f'{{"conditions": {json.dumps(self.conditions)},\n"runs": [\n{runs}\n]}}\n')
-            fresh.replace(self._path)
+            temporary = self._path.with_suffix(".tmp")
+            temporary.write_text(f'{{"conditions": {json.dumps(self.conditions)},\n"runs": [\n{runs}\n]}}\n')
+            temporary.replace(self._path)
 
     def values(self, case: str, system: str, figure: str, x: int = 0) -> list[float]:
-        """That figure of every such run, in ascending order."""
-        wanted = (case, system, x)
+        """Return one figure of all runs with this case, system and `x`, in ascending order."""
+        run_key = (case, system, x)
         return sorted(
             run.figures[figure]
             for run in self.runs
-            if (run.case, run.system, run.x) == wanted and figure in run.figures
+            if (run.case, run.system, run.x) == run_key and figure in run.figures
         )
