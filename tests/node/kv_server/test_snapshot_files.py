@@ -25,13 +25,13 @@ def test_a_load_says_how_far_it_is(tmp_path):
 
 
 def test_the_garbage_collector_never_looks_at_a_state_that_is_being_loaded(tmp_path, monkeypatch):
-    """`settled` excludes the state from garbage collection. An earlier collection would take seconds with millions of
+    """`on_state_loaded` excludes the state from garbage collection. An earlier collection would take seconds with millions of
     keys.
     """
     grown(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
     collects = []
-    monkeypatch.setattr(node.kv.snapshots.files, "settle", lambda: collects.append(gc.isenabled()))
+    monkeypatch.setattr(node.kv.snapshots.files, "on_state_loaded", lambda: collects.append(gc.isenabled()))
     node.hear(local.LoadSnapshot(10, 1))
     assert collects == [False]
     assert gc.isenabled()
