@@ -56,7 +56,7 @@ class GrpcTransport:
                 connection.socket.settimeout(None)
                 on_connect(connection.socket)
             for response in connection.call(method.grpc, data, token, is_stream=on_connect is not None):
-                yield _message_to_dict(types.answer.FromString(response))
+                yield _message_to_dict(types.response.FromString(response))
             is_reusable = on_connect is None
         except (OSError, H2Error, DecodeError) as error:
             self.close()

@@ -11,17 +11,17 @@ from urllib.parse import quote
 
 from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.grpc.limits import MESSAGE_BYTES
-from danube_raft.grpc.streams import Stream, block_of
+from danube_raft.grpc.streams import Stream, encode_header_block
 
-_HEAD: Final = struct.Struct(">BI")
+_MESSAGE_PREFIX: Final = struct.Struct(">BI")
 """Whether the message is compressed, and its size."""
-_HEAD_BYTES: Final = _HEAD.size
-_FIELDS: Final = {"content-type": "application/grpc"}
-_OPENING: Final = block_of({":status": "200", **_FIELDS})
-_CLOSING: Final = block_of({"grpc-status": "0"})
-_GZIP: Final = 16 + zlib.MAX_WBITS
+_PREFIX_BYTES: Final = _MESSAGE_PREFIX.size
+_RESPONSE_HEADERS: Final = {"content-type": "application/grpc"}
+_HEADERS_BLOCK: Final = encode_header_block({":status": "200", **_RESPONSE_HEADERS})
+_OK_TRAILERS_BLOCK: Final = encode_header_block({"grpc-status": "0"})
+_GZIP_WBITS: Final = 16 + zlib.MAX_WBITS
 """Selects the gzip format in zlib."""
-_READABLE: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
+_UNESCAPED_CHARACTERS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 """The characters that are not percent-encoded in a status message."""
 
 
@@ -45,7 +45,7 @@ class Status(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class _Undecodable(Exception):
+class _DecompressionError(Exception):
     """A compressed message cannot be decompressed. The call fails with this status."""
 
     def __init__(self, status: Status, text: str) -> None:
@@ -53,23 +53,23 @@ class _Undecodable(Exception):
         self.status = status
 
 
-def _decompressed(data: bytes, encoding: str) -> bytes:
-    """Decompress a message, but never to more than `MESSAGE_BYTES`. Raises _Undecodable."""
+def _decompress(data: bytes, encoding: str) -> bytes:
+    """Decompress a message, but never to more than `MESSAGE_BYTES`. Raises _DecompressionError."""
     if encoding == "identity":
-        raise _Undecodable(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+        raise _DecompressionError(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
     if encoding != "gzip":
         text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:64]}"; use gzip'
-        raise _Undecodable(Status.UNIMPLEMENTED, text)
-    decompressor = zlib.decompressobj(_GZIP)
+        raise _DecompressionError(Status.UNIMPLEMENTED, text)
+    decompressor = zlib.decompressobj(_GZIP_WBITS)
     try:
         message = decompressor.decompress(data, MESSAGE_BYTES + 1)
     except zlib.error as error:
-        raise _Undecodable(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+        raise _DecompressionError(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
     if len(message) > MESSAGE_BYTES:
         text = f"grpc: received message after decompression larger than max {MESSAGE_BYTES}"
-        raise _Undecodable(Status.RESOURCE_EXHAUSTED, text)
+        raise _DecompressionError(Status.RESOURCE_EXHAUSTED, text)
     if not decompressor.eof or decompressor.unused_data:
-        raise _Undecodable(Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member")
+        raise _DecompressionError(Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member")
     return message
 
 
@@ -93,73 +93,73 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call that uses gRPC's message framing."""
 
-    __slots__ = ("_data", "_decode", "_is_open", "exchange", "on_end", "on_message")
+    __slots__ = ("_buffer", "_decode", "_is_open", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` parses the bytes of a message for `on_message`, and raises ValueError if they are malformed."""
         self.exchange = exchange
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
-        self._data = b""
+        self._buffer = b""
         self._decode = decode
         self._is_open = False
         exchange.on_data = self._receive
-        exchange.on_end = self._end
+        exchange.on_end = self._on_request_end
 
     def _receive(self, data: bytes) -> None:
         exchange = self.exchange
-        data = self._data + data if self._data else data
-        place, total = 0, len(data)
-        while (start := place + _HEAD_BYTES) <= total and not (exchange.is_over or exchange.is_working):
-            is_compressed, size = _HEAD.unpack_from(data, place)
+        data = self._buffer + data if self._buffer else data
+        offset, total = 0, len(data)
+        while (start := offset + _PREFIX_BYTES) <= total and not (exchange.is_finished or exchange.is_working):
+            is_compressed, size = _MESSAGE_PREFIX.unpack_from(data, offset)
             if size > MESSAGE_BYTES:
                 text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES})"
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=text)
                 return
             if start + size > total:
                 break
-            place = start + size
+            offset = start + size
             try:
-                packed = data[start:place]
+                payload = data[start:offset]
                 if is_compressed:
-                    packed = _decompressed(packed, exchange.headers.fields.get("grpc-encoding") or "identity")
-                message = self._decode(packed)
-            except _Undecodable as error:
+                    payload = _decompress(payload, exchange.headers.fields.get("grpc-encoding") or "identity")
+                message = self._decode(payload)
+            except _DecompressionError as error:
                 self.finish(status=error.status, text=str(error))
                 return
             except ValueError:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
-        if place == total and not self._data:
+        if offset == total and not self._buffer:
             return
-        self._data = b"" if exchange.is_over or exchange.is_working else data[place:]
-        if not exchange.hold(len(self._data)) and self._data:
+        self._buffer = b"" if exchange.is_finished or exchange.is_working else data[offset:]
+        if not exchange.set_partial_bytes(len(self._buffer)) and self._buffer:
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection")
 
-    def _end(self) -> None:
-        if self._data and not self.exchange.is_over:
+    def _on_request_end(self) -> None:
+        if self._buffer and not self.exchange.is_finished:
             self.finish(status=Status.INTERNAL, text="grpc: the last request message is truncated")
         self.on_end()
 
     def open(self) -> None:
         self._is_open = True
-        self.exchange.begin(200, _FIELDS)
+        self.exchange.send_headers(200, _RESPONSE_HEADERS)
 
     def send(self, message: bytes) -> None:
         if not self._is_open:
             self.open()
-        self.exchange.write(_HEAD.pack(0, len(message)) + message)
+        self.exchange.write(_MESSAGE_PREFIX.pack(0, len(message)) + message)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange
-        self._data = b""
+        self._buffer = b""
         self.on_message = self.on_end = ignore
         if message is not None and isinstance(exchange, Stream):
-            exchange.answer(_OPENING, _HEAD.pack(0, len(message)) + message, _CLOSING)
+            exchange.send_response(_HEADERS_BLOCK, _MESSAGE_PREFIX.pack(0, len(message)) + message, _OK_TRAILERS_BLOCK)
             return
         if message is not None:
             self.send(message)
-        told = {"grpc-message": quote(text, safe=_READABLE)} if text else {}
+        message_trailer = {"grpc-message": quote(text, safe=_UNESCAPED_CHARACTERS)} if text else {}
         # A gRPC client retries a failed call only if no headers came before the status.
-        exchange.finish_empty(_FIELDS, {"grpc-status": str(int(status)), **told})
+        exchange.finish_trailers_only(_RESPONSE_HEADERS, {"grpc-status": str(int(status)), **message_trailer})

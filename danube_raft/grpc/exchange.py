@@ -1,6 +1,7 @@
 """A request and its response, independent of the HTTP version.
 
-A handler sets the callbacks that it needs, then responds with `begin`, any number of `write` calls, and `finish`.
+A handler sets the callbacks that it needs, then responds with `send_headers`, any number of `write` calls, and
+`finish`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Caller(NamedTuple):
     host: str = ""
 
 
-UNKNOWN = Caller()
+UNKNOWN_CALLER = Caller()
 
 
 class Exchange(ABC):
@@ -36,7 +37,7 @@ class Exchange(ABC):
     __slots__ = (
         "caller",
         "headers",
-        "is_over",
+        "is_finished",
         "is_working",
         "on_close",
         "on_data",
@@ -48,7 +49,7 @@ class Exchange(ABC):
     def __init__(self, headers: Headers, caller: Caller) -> None:
         self.headers = headers
         self.caller = caller
-        self.is_over = False
+        self.is_finished = False
         """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
@@ -63,7 +64,7 @@ class Exchange(ABC):
         self.timer: TimerHandle | None = None
         """Enforces the deadline of the request. It is cancelled when the exchange closes."""
 
-    def closed(self) -> None:
+    def notify_closed(self) -> None:
         """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC run."""
         on_close = self.on_close
         self.on_data = self.on_end = self.on_close = self.on_sent = ignore
@@ -71,12 +72,12 @@ class Exchange(ABC):
             self.timer.cancel()
         on_close()
 
-    def hold(self, size: int) -> bool:  # noqa: ARG002
+    def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
         """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""
         return True
 
     @abstractmethod
-    def begin(self, status: int, fields: Fields) -> None:
+    def send_headers(self, status: int, fields: Fields) -> None:
         """Send the response status and headers."""
 
     @abstractmethod
@@ -87,13 +88,13 @@ class Exchange(ABC):
     def finish(self, trailers: Fields | None = None) -> None:
         """Complete the response."""
 
-    def finish_empty(self, head: Fields, trailers: Fields) -> None:
-        """End a response with status 200. If it has not started, headers and trailers are sent as one block (gRPC's Trailers-Only)."""
-        self.begin(200, {**head, **trailers})
+    def finish_trailers_only(self, headers: Fields, trailers: Fields) -> None:
+        """End a response with status 200. If no headers were sent yet, they share one block with the trailers."""
+        self.send_headers(200, {**headers, **trailers})
         self.finish(trailers)
 
 
-class Serve(Protocol):
+class RequestHandler(Protocol):
     """A request handler. It sets the callbacks of the exchange, and responds immediately or later."""
 
     def __call__(self, exchange: Exchange) -> None: ...

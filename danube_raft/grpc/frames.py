@@ -7,16 +7,16 @@ from enum import IntEnum
 from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-HEAD: Final = struct.Struct(">IBI")
+FRAME_HEADER: Final = struct.Struct(">IBI")
 """Length << 8 | kind, flags, stream."""
-HEAD_BYTES: Final = HEAD.size
-NUMBER: Final = struct.Struct(">I")
+FRAME_HEADER_BYTES: Final = FRAME_HEADER.size
+UINT32: Final = struct.Struct(">I")
 SETTING: Final = struct.Struct(">HI")
 WINDOW_MAX: Final = (1 << 31) - 1
 STREAM_MASK: Final = 0x7FFFFFFF
 
 
-class Kind(IntEnum):
+class FrameType(IntEnum):
     """Frame types."""
 
     DATA = 0
@@ -49,7 +49,7 @@ class Setting(IntEnum):
     MAX_HEADER_LIST_SIZE = 6
 
 
-class Code(IntEnum):
+class ErrorCode(IntEnum):
     """Error codes."""
 
     NO_ERROR = 0
@@ -67,7 +67,7 @@ class Code(IntEnum):
 class ConnectionFault(Exception):
     """A connection error: the connection must be closed."""
 
-    def __init__(self, code: Code, text: str) -> None:
+    def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)
         self.code = code
         self.text = text
@@ -76,19 +76,19 @@ class ConnectionFault(Exception):
 class StreamFault(Exception):
     """A stream error: the stream is reset with this code."""
 
-    def __init__(self, number: int, code: Code) -> None:
-        super().__init__(number, code)
-        self.number = number
+    def __init__(self, stream_id: int, code: ErrorCode) -> None:
+        super().__init__(stream_id, code)
+        self.stream_id = stream_id
         self.code = code
 
 
-def frame(kind: int, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
+def pack_frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
     """Pack a frame."""
-    return HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload
+    return FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream_id) + payload
 
 
-def unpadded(payload: bytes) -> bytes:
+def strip_padding(payload: bytes) -> bytes:
     """The payload of a padded frame without its padding. Raises ConnectionFault."""
     if not payload or payload[0] >= len(payload):
-        raise ConnectionFault(Code.PROTOCOL_ERROR, "the padding is longer than the frame")
+        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

@@ -14,24 +14,24 @@ from typing import ClassVar, Final, NamedTuple
 import hpack
 from hpack.huffman_table import decode_huffman
 
-from danube_raft.grpc.frames import Code, ConnectionFault
+from danube_raft.grpc.frames import ConnectionFault, ErrorCode
 from danube_raft.grpc.limits import HEADER_BYTES
 
-KNOWN_MAX = 4_096
-KNOWN_BYTES = 1_024
+CACHE_MAX_BLOCKS = 4_096
+CACHED_BLOCK_MAX_BYTES = 1_024
 """Longer blocks are not cached."""
 TABLE_UPDATE = 0x20
 """The high bits of the first byte of a dynamic table size update."""
-NO_TABLE: Final = bytes((TABLE_UPDATE,))
+ZERO_TABLE_SIZE: Final = bytes((TABLE_UPDATE,))
 """Starts each response block. A client that has lowered its table size rejects blocks until the server confirms the
 change (RFC 7541, 4.2)."""
-TIMEOUT = "grpc-timeout"
+TIMEOUT_HEADER = "grpc-timeout"
 _UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
-_STATIC: Final = {(":status", "200"): b"\x88"}
+_STATIC_FIELDS: Final = {(":status", "200"): b"\x88"}
 _STATIC_NAMES: Final = {"content-type": b"\x0f\x10"}
 """Static table encodings of the headers that every response has (RFC 7541, appendix A)."""
-_PSEUDO = (":method", ":path", ":scheme", ":authority")
-_OF_HTTP_1 = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
+_PSEUDO_HEADERS = (":method", ":path", ":scheme", ":authority")
+_HTTP1_ONLY_HEADERS = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
 
 
 class Headers(NamedTuple):
@@ -44,20 +44,20 @@ class Headers(NamedTuple):
     """The client's timeout, or None if it sent none."""
 
 
-def _coded(text: str) -> bytes:
+def _huffman_encode_name(text: str) -> bytes:
     """A header name in the Huffman encoding that clients use."""
     block = hpack.Encoder().encode([(text, "")], huffman=True)
     # The first byte is the representation type, and the last byte is the empty value.
     return bytes(block[1:-1])
 
 
-_TIMEOUT_NAME: Final = _coded(TIMEOUT)
+_TIMEOUT_NAME: Final = _huffman_encode_name(TIMEOUT_HEADER)
 
 
 class HeaderDecoder:
     """Decodes the header blocks of one connection, which must be passed in order."""
 
-    _known: ClassVar[dict[bytes, Headers]] = {}
+    _cache: ClassVar[dict[bytes, Headers]] = {}
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder(HEADER_BYTES)
@@ -66,39 +66,44 @@ class HeaderDecoder:
     def decode(self, block: bytes) -> Headers:
         """The headers of a block. Raises ConnectionFault."""
         if self._has_table or not block or block[0] & 0xE0 == TABLE_UPDATE:
-            return self._decoded(block)
-        found = self._known.get(block)
-        if found is not None:
-            return found
-        rest, timeout_ms = _without_timeout(block)
-        found = self._known.get(rest)
-        if found is None:
-            found = self._decoded(rest)
-            if len(rest) <= KNOWN_BYTES:
-                if len(self._known) >= KNOWN_MAX:
-                    self._known.clear()
-                self._known[rest] = found
-        return found if timeout_ms is None else Headers(found.fields, found.is_valid, timeout_ms)
+            return self._decode_uncached(block)
+        headers = self._cache.get(block)
+        if headers is not None:
+            return headers
+        stripped_block, timeout_ms = _split_timeout(block)
+        headers = self._cache.get(stripped_block)
+        if headers is None:
+            headers = self._decode_uncached(stripped_block)
+            if len(stripped_block) <= CACHED_BLOCK_MAX_BYTES:
+                if len(self._cache) >= CACHE_MAX_BLOCKS:
+                    self._cache.clear()
+                self._cache[stripped_block] = headers
+        return headers if timeout_ms is None else Headers(headers.fields, headers.is_valid, timeout_ms)
 
-    def _decoded(self, block: bytes) -> Headers:
+    def _decode_uncached(self, block: bytes) -> Headers:
         try:
             fields = [(str(name), str(value)) for name, value in self._decoder.decode(block)]
         except hpack.OversizedHeaderListError:
-            raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "the headers are too large") from None
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large") from None
         except (hpack.HPACKError, UnicodeDecodeError):
-            raise ConnectionFault(Code.COMPRESSION_ERROR, "the headers cannot be decoded") from None
+            raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded") from None
         self._has_table = self._decoder.header_table_size > 0
-        found = dict(fields)
-        return Headers(found, _are_valid(fields), timeout_of(found.get(TIMEOUT, "")))
+        by_name = dict(fields)
+        return Headers(by_name, _is_valid_request(fields), parse_timeout(by_name.get(TIMEOUT_HEADER, "")))
 
 
-def _without_timeout(block: bytes) -> tuple[bytes, int | None]:
+def _split_timeout(block: bytes) -> tuple[bytes, int | None]:
     """Split a block into its other headers and its timeout in milliseconds."""
-    place = block.find(_TIMEOUT_NAME)
-    start = place + len(_TIMEOUT_NAME)
+    name_offset = block.find(_TIMEOUT_NAME)
+    start = name_offset + len(_TIMEOUT_NAME)
     # The name must follow a "literal with a new name" byte, and precede the length of a short value, which may be
     # Huffman-coded.
-    if place < 1 or block[place - 1] not in (0x00, 0x10, 0x40) or start >= len(block) or block[start] & 0x7F == 0x7F:
+    if (
+        name_offset < 1
+        or block[name_offset - 1] not in (0x00, 0x10, 0x40)
+        or start >= len(block)
+        or block[start] & 0x7F == 0x7F
+    ):
         return block, None
     end = start + 1 + (block[start] & 0x7F)
     value = block[start + 1 : end]
@@ -106,46 +111,48 @@ def _without_timeout(block: bytes) -> tuple[bytes, int | None]:
         text = (decode_huffman(value) if block[start] & 0x80 else value).decode()
     except (hpack.HPACKError, UnicodeDecodeError):
         return block, None
-    timeout_ms = timeout_of(text)
-    return (block, None) if timeout_ms is None else (block[: place - 1] + block[end:], timeout_ms)
+    timeout_ms = parse_timeout(text)
+    return (block, None) if timeout_ms is None else (block[: name_offset - 1] + block[end:], timeout_ms)
 
 
-def timeout_of(text: str) -> int | None:
+def parse_timeout(text: str) -> int | None:
     """Convert a `grpc-timeout` value such as `5S` to milliseconds. Returns None if it is invalid."""
-    number, unit = text[:-1], text[-1:]
-    if unit not in _UNITS_MS or not number.isascii() or not number.isdigit() or len(number) > 8:
+    digits, unit = text[:-1], text[-1:]
+    if unit not in _UNITS_MS or not digits.isascii() or not digits.isdigit() or len(digits) > 8:
         return None
-    return max(1, int(int(number) * _UNITS_MS[unit]))
+    return max(1, int(int(digits) * _UNITS_MS[unit]))
 
 
-def _are_valid(fields: Iterable[tuple[str, str]]) -> bool:
+def _is_valid_request(fields: Iterable[tuple[str, str]]) -> bool:
     """Whether these headers are valid for a request (RFC 9113, 8.2 and 8.3)."""
-    seen: set[str] = set()
-    is_regular = False
+    seen_pseudo: set[str] = set()
+    has_regular_header = False
     for name, value in fields:
         if name[:1] == ":":
-            if is_regular or name in seen or name not in _PSEUDO:
+            if has_regular_header or name in seen_pseudo or name not in _PSEUDO_HEADERS:
                 return False
-            seen.add(name)
+            seen_pseudo.add(name)
         else:
-            is_regular = True
-            if name != name.lower() or name in _OF_HTTP_1 or (name == "te" and value != "trailers"):
+            has_regular_header = True
+            if name != name.lower() or name in _HTTP1_ONLY_HEADERS or (name == "te" and value != "trailers"):
                 return False
-    return {":method", ":scheme", ":path"} <= seen and bool(dict(fields)[":path"])
+    return {":method", ":scheme", ":path"} <= seen_pseudo and bool(dict(fields)[":path"])
 
 
-def literal(name: str, value: str) -> bytes:
+def encode_header(name: str, value: str) -> bytes:
     """Encode a response header without using the dynamic table. The value must be Latin-1."""
-    return _STATIC.get((name, value)) or _STATIC_NAMES.get(name, b"\x00" + _text(name)) + _text(value)
+    return _STATIC_FIELDS.get((name, value)) or _STATIC_NAMES.get(
+        name, b"\x00" + _encode_string(name)
+    ) + _encode_string(value)
 
 
-def _text(text: str) -> bytes:
+def _encode_string(text: str) -> bytes:
     data = text.encode("latin-1")
     if len(data) < 0x7F:
         return bytes((len(data),)) + data
-    size, left = bytearray((0x7F,)), len(data) - 0x7F
-    while left >= 0x80:
-        size.append(left & 0x7F | 0x80)
-        left >>= 7
-    size.append(left)
-    return bytes(size) + data
+    length_prefix, remainder = bytearray((0x7F,)), len(data) - 0x7F
+    while remainder >= 0x80:
+        length_prefix.append(remainder & 0x7F | 0x80)
+        remainder >>= 7
+    length_prefix.append(remainder)
+    return bytes(length_prefix) + data

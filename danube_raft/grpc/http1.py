@@ -9,74 +9,76 @@ from typing import Final
 import h11
 
 from danube_raft.grpc import limits
-from danube_raft.grpc.exchange import Caller, Exchange, Fields, Serve
-from danube_raft.grpc.headers import TIMEOUT, Headers, timeout_of
+from danube_raft.grpc.exchange import Caller, Exchange, Fields, RequestHandler
+from danube_raft.grpc.headers import TIMEOUT_HEADER, Headers, parse_timeout
 
 REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
-class Exchange1(Exchange):
+class Http1Exchange(Exchange):
     """An HTTP/1.1 request. The response uses chunked encoding unless it has a Content-Length header."""
 
-    __slots__ = ("_connection", "_has_begun")
+    __slots__ = ("_connection", "_has_sent_headers")
 
     def __init__(self, connection: Http1, headers: Headers, caller: Caller) -> None:
         super().__init__(headers, caller)
         self._connection = connection
-        self._has_begun = False
+        self._has_sent_headers = False
 
-    def begin(self, status: int, fields: Fields) -> None:
-        if not self._has_begun and not self.is_over:
-            self._has_begun = True
+    def send_headers(self, status: int, fields: Fields) -> None:
+        if not self._has_sent_headers and not self.is_finished:
+            self._has_sent_headers = True
             self._connection.send(
                 h11.Response(status_code=status, headers=list(fields.items()), reason=REASONS.get(status, ""))
             )
 
     def write(self, data: bytes) -> None:
         connection = self._connection
-        if self.is_over:
+        if self.is_finished:
             return
-        if connection.unsent > limits.UNSENT_BYTES:
-            self.lose()
+        if connection.unsent_bytes > limits.UNSENT_BYTES:
+            self.abort()
             connection.close()
             return
         connection.send(h11.Data(data=data))
         if connection.is_paused:
-            connection.unsent += len(data)
+            connection.unsent_bytes += len(data)
         else:
             self.on_sent()
 
     def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- HTTP/1.1 clients ignore trailers
-        if not self.is_over:
-            self.is_over = True
+        if not self.is_finished:
+            self.is_finished = True
             self._connection.send(h11.EndOfMessage())
-            self.closed()
+            self.notify_closed()
             self._connection.next_request()
 
-    def lose(self) -> None:
+    def abort(self) -> None:
         """Abort the exchange because the connection is closed."""
-        if not self.is_over:
-            self.is_over = True
-            self.closed()
+        if not self.is_finished:
+            self.is_finished = True
+            self.notify_closed()
 
 
 class Http1:
     """The server side of an HTTP/1.1 connection."""
 
-    def __init__(self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]) -> None:
+    def __init__(
+        self, write: Callable[[bytes], None], serve: RequestHandler, caller: Caller, close: Callable[[], None]
+    ) -> None:
         self.is_paused = False
-        self.unsent = 0
+        self.unsent_bytes = 0
         """Bytes written since the transport paused."""
-        self.has_spoken = False
+        self.has_opened = False
         """Whether the head of a request has arrived."""
         self._write = write
         self._serve = serve
         self._caller = caller
         self.close = close
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.HEADER_BYTES)
-        self._exchange: Exchange1 | None = None
-        self._received = 0
-        self._unread = 0
+        self._exchange: Http1Exchange | None = None
+        self._body_bytes = 0
+        self._unparsed_bytes = 0
         """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
         self._is_reading = False
 
@@ -87,15 +89,15 @@ class Http1:
 
     def receive(self, data: bytes) -> None:
         """Process bytes received from the client."""
-        self._unread += len(data)
-        if self._unread > limits.HEADER_BYTES + limits.MESSAGE_BYTES:
+        self._unparsed_bytes += len(data)
+        if self._unparsed_bytes > limits.HEADER_BYTES + limits.MESSAGE_BYTES:
             self.close()
             return
         self._parser.receive_data(data)
         self._read()
 
-    def _refuse(self, status: int, why: str) -> None:
-        body = why.encode() + b"\n"
+    def _reject(self, status: int, reason: str) -> None:
+        body = reason.encode() + b"\n"
         fields = [("content-type", "text/plain"), ("content-length", str(len(body))), ("connection", "close")]
         self.send(h11.Response(status_code=status, headers=fields, reason=REASONS.get(status, "")))
         self.send(h11.Data(data=body))
@@ -106,23 +108,23 @@ class Http1:
             return  # Re-entered by a synchronous response. The outer call continues with the next request.
         self._is_reading = True
         try:
-            self._take_events()
+            self._process_events()
         except h11.RemoteProtocolError as error:
             if self._parser.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-                self._refuse(error.error_status_hint, str(error))
+                self._reject(error.error_status_hint, str(error))
             self.close()
         finally:
             self._is_reading = False
 
-    def _take_events(self) -> None:
+    def _process_events(self) -> None:
         # Start no new request while the client is not reading responses.
         while self._exchange is not None or not self.is_paused:
             event = self._parser.next_event()
             if isinstance(event, h11.Request):
-                self._begin(event)
+                self._start_exchange(event)
             elif isinstance(event, h11.Data):
-                self._received += len(event.data)
-                if self._received > limits.MESSAGE_BYTES:
+                self._body_bytes += len(event.data)
+                if self._body_bytes > limits.MESSAGE_BYTES:
                     raise h11.RemoteProtocolError("the request body is too large", error_status_hint=413)
                 if self._exchange is not None:
                     self._exchange.on_data(bytes(event.data))
@@ -137,19 +139,19 @@ class Http1:
             else:
                 # The parser needs more data, or is paused until the current response is complete.
                 if event is h11.NEED_DATA:
-                    self._unread = 0
+                    self._unparsed_bytes = 0
                 if self._parser.they_are_waiting_for_100_continue:
                     self.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
                 return
 
-    def _begin(self, request: h11.Request) -> None:
-        self._received, self.has_spoken = 0, True
+    def _start_exchange(self, request: h11.Request) -> None:
+        self._body_bytes, self.has_opened = 0, True
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         headers = Headers(
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")},
-            timeout_ms=timeout_of(fields.get(TIMEOUT, "")),
+            timeout_ms=parse_timeout(fields.get(TIMEOUT_HEADER, "")),
         )
-        self._exchange = Exchange1(self, headers, self._caller)
+        self._exchange = Http1Exchange(self, headers, self._caller)
         self._serve(self._exchange)
 
     def next_request(self) -> None:
@@ -167,13 +169,13 @@ class Http1:
 
     def resume(self) -> None:
         """Resume after the transport's write buffer has drained."""
-        self.unsent = 0
+        self.unsent_bytes = 0
         if self._exchange is not None:
             self._exchange.on_sent()
         else:
             self._read()
 
-    def lost(self) -> None:
+    def connection_lost(self) -> None:
         """Abort the current request because the connection is closed."""
         if self._exchange is not None:
-            self._exchange.lose()
+            self._exchange.abort()

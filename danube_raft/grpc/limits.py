@@ -8,12 +8,12 @@ HEADER_BYTES = 32 << 10
 """Maximum total size of a request's headers, both before and after decompression."""
 HEADER_FRAMES = 16
 """Maximum number of frames in a request's header block."""
-CALLS = 10_000
+MAX_CONCURRENT_CALLS = 10_000
 """Maximum requests in flight per connection. A cancelled request counts until its work is done, because a client could
 otherwise cause unbounded work by opening and resetting streams."""
 MESSAGE_BYTES = 2 << 20
 """Maximum size of a gRPC message, also after decompression, and of a plain HTTP request body."""
-UNFINISHED_BYTES = 64 << 20
+PARTIAL_MESSAGE_BYTES = 64 << 20
 """Maximum bytes buffered for incomplete messages per connection."""
 WINDOW_BYTES = 16 << 20
 """The receive window of the connection and of each stream."""
@@ -23,26 +23,26 @@ would leave more than one frame queued. A single response may exceed the limit."
 STALLED_BYTES = 32 << 20
 """The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
 more data while its response is blocked."""
-PORT_BYTES = 288 << 20
+PORT_BUFFER_BYTES = 288 << 20
 """Limit on responses and partial messages across all connections.
 
 Once a second, the port closes connections until the total fits.
 """
-CONTROL_FRAMES = 2_000
+CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 
 The first ping after a response is exempt.
 """
-RESET_BURST = 2 * CALLS
+RESET_BURST = 2 * MAX_CONCURRENT_CALLS
 """Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
-RESETS = 5_000
+RESETS_PER_S = 5_000
 """Resets per second by which that allowance recovers.
 
 A client that exhausts it loses the connection (rapid reset, CVE-2023-44487).
 """
-PREFACE_S = 10.0
+PREFACE_TIMEOUT_S = 10.0
 """Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request."""
-SILENT_S = 60.0
+UNREACHABLE_TIMEOUT_S = 60.0
 """A connection is closed if the client's host is unreachable for this long."""
-SLOW_S = 60.0
+SLOW_READER_TIMEOUT_S = 60.0
 """A connection is closed if its client reads none of a pending response for this long."""

@@ -29,51 +29,51 @@ log = logging.getLogger("danube_raft.etcd")
 class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
-    `tls` returns the context for a new connection, or None for no TLS. `has_room` gets the number of accepted
+    `tls` returns the context for a new connection, or None for no TLS. `has_capacity` gets the number of accepted
     connections that have no protocol yet, and returns whether one more may be opened.
     """
 
     def __init__(
         self,
-        bound: socket.socket,
+        bound_socket: socket.socket,
         protocol: Callable[[], asyncio.Protocol],
         tls: Callable[[], ssl.SSLContext | None],
-        has_room: Callable[[int], bool],
+        has_capacity: Callable[[int], bool],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._bound, self._protocol, self._tls, self._has_room = bound, protocol, tls, has_room
-        self._opening: set[asyncio.Task[None]] = set()
+        self._socket, self._protocol, self._tls, self._has_capacity = bound_socket, protocol, tls, has_capacity
+        self._handshakes: set[asyncio.Task[None]] = set()
         self._failures = 0
         """Failed handshakes in the current window."""
-        bound.setblocking(False)
-        bound.listen(BACKLOG)
+        bound_socket.setblocking(False)
+        bound_socket.listen(BACKLOG)
         self._resume()
 
     def close(self) -> None:
         """Stop listening and abort the handshakes in flight."""
-        if self._bound.fileno() >= 0:
-            self._loop.remove_reader(self._bound)
-            self._bound.close()
-        for task in self._opening:
+        if self._socket.fileno() >= 0:
+            self._loop.remove_reader(self._socket)
+            self._socket.close()
+        for task in self._handshakes:
             task.cancel()
 
     def _resume(self) -> None:
-        if self._bound.fileno() >= 0:
-            self._loop.add_reader(self._bound, self._accept)
+        if self._socket.fileno() >= 0:
+            self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
         for _ in range(BACKLOG):
             try:
-                connection, peer = self._bound.accept()
+                connection, peer = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
                 log.warning("cannot accept connections on the etcd port: %s", error.strerror)
-                self._loop.remove_reader(self._bound)
+                self._loop.remove_reader(self._socket)
                 self._loop.call_later(ACCEPT_PAUSE_S, self._resume)
                 return
-            if self._has_room(len(self._opening)):
-                self._opening.add(self._loop.create_task(self._open(connection, peer)))
+            if self._has_capacity(len(self._handshakes)):
+                self._handshakes.add(self._loop.create_task(self._open(connection, peer)))
             else:
                 connection.close()
 
@@ -84,33 +84,33 @@ class Listener:
                 self._protocol,
                 connection,
                 ssl=context,
-                ssl_handshake_timeout=limits.PREFACE_S if context else None,
+                ssl_handshake_timeout=limits.PREFACE_TIMEOUT_S if context else None,
             )
         except ssl.SSLError as error:
-            self._failed(peer, _cause(error))
+            self._log_failed_handshake(peer, _describe_tls_error(error))
         except ConnectionAbortedError:
-            self._failed(peer, f"timed out after {limits.PREFACE_S:g} s")
+            self._log_failed_handshake(peer, f"timed out after {limits.PREFACE_TIMEOUT_S:g} s")
         except OSError as error:
             # This is normal for the TCP health checks of load balancers.
             log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
         finally:
-            self._opening.discard(asyncio.current_task())
+            self._handshakes.discard(asyncio.current_task())
 
-    def _failed(self, peer: tuple[str, int], cause: str) -> None:
+    def _log_failed_handshake(self, peer: tuple[str, int], cause: str) -> None:
         if not self._failures:
-            self._loop.call_later(FAILURE_WINDOW_S, self._end_window)
+            self._loop.call_later(FAILURE_WINDOW_S, self._close_failure_window)
         self._failures += 1
         if self._failures <= FAILURE_LINES:
             host = f"[{peer[0]}]" if ":" in peer[0] else peer[0]
             log.warning("TLS handshake with %s:%d failed: %s", host, peer[1], cause)
 
-    def _end_window(self) -> None:
+    def _close_failure_window(self) -> None:
         unlogged, self._failures = self._failures - FAILURE_LINES, 0
         if unlogged > 0:
             log.warning("%d more TLS handshakes failed in the last %g s", unlogged, FAILURE_WINDOW_S)
 
 
-def _cause(error: ssl.SSLError) -> str:
+def _describe_tls_error(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the client certificate was rejected: {error.verify_message}"
     if error.reason in ("HTTP_REQUEST", "WRONG_VERSION_NUMBER"):

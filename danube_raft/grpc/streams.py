@@ -1,9 +1,10 @@
 """The streams of an HTTP/2 connection, and flow control for their responses (RFC 9113, 5.2).
 
 Invariants:
-- `unsent` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
+- `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
 - A stream is in `_blocked` while it has queued data that cannot be sent.
-- `_abandoned` counts cancelled requests whose work is still in progress: `len(streams) + _abandoned ≤ CALLS`.
+- `_abandoned_count` counts cancelled requests whose work is still in progress:
+  `len(streams) + _abandoned_count ≤ CALLS`.
 """
 
 from __future__ import annotations
@@ -14,23 +15,23 @@ from functools import lru_cache
 
 from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, Exchange, Fields
-from danube_raft.grpc.frames import END_HEADERS, END_STREAM, HEAD, NUMBER, Code, Kind, frame
-from danube_raft.grpc.headers import NO_TABLE, Headers, literal
+from danube_raft.grpc.frames import END_HEADERS, END_STREAM, FRAME_HEADER, UINT32, ErrorCode, FrameType, pack_frame
+from danube_raft.grpc.headers import ZERO_TABLE_SIZE, Headers, encode_header
 
-FIRST_WINDOW = 65_535
+INITIAL_WINDOW = 65_535
 """The initial flow-control window of both sides."""
-_HEADERS, _DATA = int(Kind.HEADERS), int(Kind.DATA)
+_HEADERS, _DATA = int(FrameType.HEADERS), int(FrameType.DATA)
 """Plain integers for the hot path, because enum member lookup is slow."""
 
 
 @lru_cache(512)
-def _block(fields: tuple[tuple[str, str], ...]) -> bytes:
-    return NO_TABLE + b"".join([literal(name, value) for name, value in fields])
+def _encode_cached(fields: tuple[tuple[str, str], ...]) -> bytes:
+    return ZERO_TABLE_SIZE + b"".join([encode_header(name, value) for name, value in fields])
 
 
-def block_of(fields: Fields) -> bytes:
+def encode_header_block(fields: Fields) -> bytes:
     """The header block of a response. Blocks are cached, because most responses share a few of them."""
-    return _block(tuple(fields.items()))
+    return _encode_cached(tuple(fields.items()))
 
 
 class Stream(Exchange):
@@ -38,108 +39,110 @@ class Stream(Exchange):
 
     __slots__ = (
         "_connection",
-        "_ending",
-        "_has_begun",
-        "_held",
+        "_final_frame",
+        "_has_sent_headers",
+        "_partial_bytes",
         "_queue",
-        "_waiting",
-        "has_ended",
+        "_queued_bytes",
         "is_closed",
-        "number",
-        "received",
+        "is_request_complete",
+        "received_bytes",
+        "stream_id",
         "window",
     )
 
-    def __init__(self, connection: Streams, number: int, headers: Headers) -> None:
+    def __init__(self, connection: Streams, stream_id: int, headers: Headers) -> None:
         Exchange.__init__(self, headers, connection.caller)
-        self.number = number
-        self.window = connection.first_window
+        self.stream_id = stream_id
+        self.window = connection.initial_window
         """The remaining send window of this stream."""
-        self.received = 0
-        self.has_ended = False
+        self.received_bytes = 0
+        self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
         self.is_closed = False
         self._connection = connection
         self._queue: deque[bytes | memoryview] | None = None
         """Allocated on demand, because most responses are sent immediately."""
-        self._waiting = 0
-        self._ending: bytes | None = None
+        self._queued_bytes = 0
+        self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
-        self._has_begun = False
-        self._held = 0
+        self._has_sent_headers = False
+        self._partial_bytes = 0
 
-    def is_long(self) -> bool:
+    def has_large_backlog(self) -> bool:
         """Whether more than one frame of data is queued."""
-        return self._waiting > limits.FRAME_BYTES
+        return self._queued_bytes > limits.FRAME_BYTES
 
-    def hold(self, size: int) -> bool:
+    def set_partial_bytes(self, size: int) -> bool:
         connection = self._connection
-        connection.held += size - self._held
-        self._held = size
-        return connection.held <= limits.UNFINISHED_BYTES
+        connection.partial_bytes += size - self._partial_bytes
+        self._partial_bytes = size
+        return connection.partial_bytes <= limits.PARTIAL_MESSAGE_BYTES
 
-    def begin(self, status: int, fields: Fields) -> None:
-        if not self.is_over and not self._has_begun:
-            self._has_begun = True
-            block = block_of({":status": str(status), **fields})
-            self._connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, block))
+    def send_headers(self, status: int, fields: Fields) -> None:
+        if not self.is_finished and not self._has_sent_headers:
+            self._has_sent_headers = True
+            block = encode_header_block({":status": str(status), **fields})
+            self._connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
 
     def write(self, data: bytes) -> None:
         connection, size = self._connection, len(data)
-        if not size or self.is_over:
+        if not size or self.is_finished:
             return
-        if connection.unsent > limits.UNSENT_BYTES and self._waiting + size > limits.FRAME_BYTES:
+        if connection.unsent_bytes > limits.UNSENT_BYTES and self._queued_bytes + size > limits.FRAME_BYTES:
             connection.shed(self)
             return
         if self._queue is None:
             self._queue = deque()
         self._queue.append(data)
-        self._waiting += size
-        connection.unsent += size
+        self._queued_bytes += size
+        connection.unsent_bytes += size
         self.send()
 
     def finish(self, trailers: Fields | None = None) -> None:
         if trailers is None:
-            self._end(frame(Kind.DATA, END_STREAM, self.number))
+            self._finish_with(pack_frame(FrameType.DATA, END_STREAM, self.stream_id))
         else:
-            self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers)))
+            self._finish_with(
+                pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, encode_header_block(trailers))
+            )
 
-    def finish_empty(self, head: Fields, trailers: Fields) -> None:
-        self.finish(trailers if self._has_begun else {":status": "200", **head, **trailers})
+    def finish_trailers_only(self, headers: Fields, trailers: Fields) -> None:
+        self.finish(trailers if self._has_sent_headers else {":status": "200", **headers, **trailers})
 
-    def _end(self, last: bytes) -> None:
+    def _finish_with(self, final_frame: bytes) -> None:
         if self.is_working:
             self.is_working = False
             self._connection.work_done(self)
-        if not self.is_over:
-            self.is_over, self._ending = True, last
+        if not self.is_finished:
+            self.is_finished, self._final_frame = True, final_frame
             self.send()
 
-    def answer(self, head: bytes, body: bytes, trailers: bytes) -> None:
+    def send_response(self, headers: bytes, body: bytes, trailers: bytes) -> None:
         """Send a complete response with pre-encoded headers. This is the fast path for the common case."""
         connection, size = self._connection, len(body)
         if (
-            self._has_begun
-            or self.is_over
+            self._has_sent_headers
+            or self.is_finished
             or connection.is_paused
             or size > connection.window
             or size > self.window
             or size > connection.frame_bytes
         ):
-            if not self.is_over and not self._has_begun:
-                self._has_begun = True
-                connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, head))
+            if not self.is_finished and not self._has_sent_headers:
+                self._has_sent_headers = True
+                connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, headers))
             self.write(body)
-            self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, trailers))
+            self._finish_with(pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, trailers))
             return
         connection.window -= size
         connection.has_sent = True
-        number = self.number
+        stream_id = self.stream_id
         connection.write(
             b"".join((
-                HEAD.pack(len(head) << 8 | _HEADERS, END_HEADERS, number), head,
-                HEAD.pack(size << 8 | _DATA, 0, number), body,
-                HEAD.pack(len(trailers) << 8 | _HEADERS, END_HEADERS | END_STREAM, number), trailers,
+                FRAME_HEADER.pack(len(headers) << 8 | _HEADERS, END_HEADERS, stream_id), headers,
+                FRAME_HEADER.pack(size << 8 | _DATA, 0, stream_id), body,
+                FRAME_HEADER.pack(len(trailers) << 8 | _HEADERS, END_HEADERS | END_STREAM, stream_id), trailers,
             ))
         )  # fmt: skip
         self.is_working = False
@@ -162,23 +165,23 @@ class Stream(Exchange):
                 data = data[:size]
             connection.window -= size
             self.window -= size
-            self._waiting -= size
-            connection.unsent -= size
-            connection.has_sent = connection.has_moved = True
-            connection.write(HEAD.pack(size << 8 | _DATA, 0, self.number) + data)
-        if self._ending is not None:
-            connection.write(self._ending)
+            self._queued_bytes -= size
+            connection.unsent_bytes -= size
+            connection.has_sent = connection.has_progressed = True
+            connection.write(FRAME_HEADER.pack(size << 8 | _DATA, 0, self.stream_id) + data)
+        if self._final_frame is not None:
+            connection.write(self._final_frame)
             connection.remove(self)
-        elif self._has_begun:
+        elif self._has_sent_headers:
             self.on_sent()
 
     def drop(self) -> None:
         """Mark the stream as closed and discard its unsent data."""
-        self.is_over = self.is_closed = True
-        self.hold(0)
-        self._connection.unsent -= self._waiting
+        self.is_finished = self.is_closed = True
+        self.set_partial_bytes(0)
+        self._connection.unsent_bytes -= self._queued_bytes
         self._queue = None
-        self._waiting = 0
+        self._queued_bytes = 0
 
 
 class Streams:
@@ -188,43 +191,43 @@ class Streams:
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.caller = caller
-        self.window = self.first_window = FIRST_WINDOW
+        self.window = self.initial_window = INITIAL_WINDOW
         """The remaining send window of the connection, and the initial send window of a new stream."""
         self.frame_bytes = limits.FRAME_BYTES
         """The largest frame that the client accepts."""
-        self.unsent = 0
-        self.held = 0
+        self.unsent_bytes = 0
+        self.partial_bytes = 0
         """Bytes buffered for incomplete messages."""
         self.is_paused = False
         """Whether the transport's write buffer is full."""
         self.has_sent = False
         """Whether response data has been sent since the last ping."""
-        self.has_moved = False
+        self.has_progressed = False
         """Whether queued data has been sent since the last check."""
         self.streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
-        self._abandoned = 0
+        self._abandoned_count = 0
 
     def block(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""
-        self._blocked[stream.number] = stream
+        self._blocked[stream.stream_id] = stream
 
     def remove(self, stream: Stream) -> None:
         """Close a stream whose response has been sent."""
-        stream.is_over = stream.is_closed = True
-        if self.held:
-            stream.hold(0)
-        self.streams.pop(stream.number, None)
+        stream.is_finished = stream.is_closed = True
+        if self.partial_bytes:
+            stream.set_partial_bytes(0)
+        self.streams.pop(stream.stream_id, None)
         if self._blocked:
-            self._blocked.pop(stream.number, None)
-        if not stream.has_ended:
+            self._blocked.pop(stream.stream_id, None)
+        if not stream.is_request_complete:
             # The client can stop sending the rest of its request.
-            self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.NO_ERROR)))
-        stream.closed()
+            self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.NO_ERROR)))
+        stream.notify_closed()
 
     def work_done(self, stream: Stream) -> None:
         """Record that the work for a request is done. For a cancelled request, this frees its slot in `CALLS`."""
-        self._abandoned -= stream.is_closed
+        self._abandoned_count -= stream.is_closed
 
     def resume(self) -> None:
         """Retry the blocked streams after the transport has drained or a window has grown."""
@@ -232,23 +235,23 @@ class Streams:
             return
         blocked, self._blocked = self._blocked, {}
         # Short messages, such as watch events and lease renewals, go ahead of long responses.
-        for stream in sorted(blocked.values(), key=Stream.is_long):
+        for stream in sorted(blocked.values(), key=Stream.has_large_backlog):
             stream.send()
 
     def shed(self, stream: Stream) -> None:
         """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
         resume its watches."""
-        self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.INTERNAL_ERROR)))
-        self._give_up(stream)
+        self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.INTERNAL_ERROR)))
+        self._abort_stream(stream)
 
-    def lost(self) -> None:
+    def connection_lost(self) -> None:
         """Abort all streams because the connection is closed."""
         for stream in list(self.streams.values()):
-            self._give_up(stream)
+            self._abort_stream(stream)
 
-    def _give_up(self, stream: Stream) -> None:
-        del self.streams[stream.number]
-        self._blocked.pop(stream.number, None)
+    def _abort_stream(self, stream: Stream) -> None:
+        del self.streams[stream.stream_id]
+        self._blocked.pop(stream.stream_id, None)
         stream.drop()
-        self._abandoned += stream.is_working
-        stream.closed()
+        self._abandoned_count += stream.is_working
+        stream.notify_closed()

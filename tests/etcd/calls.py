@@ -66,7 +66,7 @@ class GrpcCall:
         data = bytes([self._compresses]) + len(data).to_bytes(4) + data
         while data and b"grpc-status" not in self._headers:
             if size := min(self._h2.local_flow_control_window(1), self._h2.max_outbound_frame_size):
-                self._h2.send_data(1, data[:size], len(data) <= size and not self._types.has_many_requests)
+                self._h2.send_data(1, data[:size], len(data) <= size and not self._types.is_client_streaming)
                 data = data[size:]
             else:
                 self._read()
@@ -99,7 +99,7 @@ class GrpcCall:
             self._read()
         data = gzip.decompress(self._data[5:end]) if self._data[0] else bytes(self._data[5:end])
         del self._data[:end]
-        response = self._types.answer.FromString(data)
+        response = self._types.response.FromString(data)
         return _comparable(MessageToDict(response, preserving_proto_field_name=True))
 
 

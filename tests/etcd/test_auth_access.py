@@ -14,7 +14,7 @@ from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Timeout, Unauthenticated, Uncertain
 from danube_raft.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
-from danube_raft.node.etcd.records import refusal_of
+from danube_raft.node.etcd.records import translate_error
 from danube_raft.wire.client import UNCONFIRMED_LEVEL
 from tests.etcd.test_auth import FAILED, NO_USER
 from tests.etcd.test_guards import failure, play
@@ -57,7 +57,7 @@ def with_cluster_key(directory, **more):
 
 
 def test_auth_enable_error_names_the_unconfirmed_member():
-    refusal = refusal_of((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
+    refusal = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
     assert (refusal.status, refusal.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
 
 

@@ -90,7 +90,7 @@ def test_a_node_without_a_quorum_is_alive_but_not_ready(cluster):
 )
 async def test_a_node_that_rejects_a_read_is_alive_and_a_silent_node_is_not(path, error, status):
     link = FakeLink()
-    client = Client(front.Front(link, has_keys=False).serve)
+    client = Client(front.EtcdRouter(link, has_keys=False).serve)
     number = request(client, path, **{":method": "GET"})
     play(SimpleNamespace(link=link), failure(error))
     client.step()
@@ -98,10 +98,10 @@ async def test_a_node_that_rejects_a_read_is_alive_and_a_silent_node_is_not(path
 
 
 async def test_a_json_stream_that_needs_a_leader_ends_without_one():
-    served = front.Front(FakeLink(), has_keys=False)
+    served = front.EtcdRouter(FakeLink(), has_keys=False)
     client = Client(served.serve)
     number = request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
-    served._end_needing()
+    served._fail_leader_calls()
     client.step()
     assert b"etcdserver: no leader" in client.answer(number)[1]
 
@@ -115,10 +115,10 @@ def test_a_json_call_ends_at_its_deadline(address):
 
 
 async def test_the_timer_of_a_deadline_ends_with_its_call():
-    client = Client(front.Front(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
     number = request(client, "/v3/kv/range", end=False, **{"grpc-timeout": "1H"})
     timer = client.server.streams[number].timer
-    client.server.lost()
+    client.server.connection_lost()
     assert timer.cancelled()
 
 
@@ -166,7 +166,7 @@ async def test_a_health_watch_follows_the_leader():
     for has_leader in (True, False, False, True):
         call.front.leader_changed(has_leader)
     assert [each.status for each in call.answers()] == [health.SERVING, health.NOT_SERVING, health.SERVING]
-    call.client.server.lost()
+    call.client.server.connection_lost()
     assert not call.front._health._watchers
 
 
@@ -189,7 +189,7 @@ def port_for(user, is_admin=False, text=b"up 1\n"):
     """A client with this name in its certificate, at a port with authentication enabled."""
     link = FakeLink()
     link.config = replace(link.config, etcd_client_ca_file="ca.pem", etcd_certificates_admin=is_admin)
-    served = front.Front(link, has_keys=True, metrics=lambda done: done(text))
+    served = front.EtcdRouter(link, has_keys=True, metrics=lambda done: done(text))
     client = Client(served.serve)
     client.server.caller = Caller(user, "host")
     return link, served, client
@@ -243,7 +243,7 @@ def test_metrics_may_be_unavailable():
     ids=lambda value: value[:30],
 )
 def test_an_unsupported_method_says_why_before_the_request_ends(path, text):
-    client = Client(front.Front(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
     _, _, trailers, ended = client.answer(request(client, path, end=False, **{"content-type": "application/grpc"}))
     assert (trailers["grpc-status"], ended) == ("12", True)
     assert text in unquote(trailers["grpc-message"])
@@ -330,7 +330,7 @@ async def test_a_range_stream_reads_no_page_until_the_client_has_taken_the_last(
         call.client.h2.reset_stream(call.number)
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_000})
     call.client.step()
-    assert (len(call.link.asked), call.client.server._abandoned) == (2 if cancels else 3, 0)
+    assert (len(call.link.asked), call.client.server._abandoned_count) == (2 if cancels else 3, 0)
 
 
 @pytest.mark.process

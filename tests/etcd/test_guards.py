@@ -112,11 +112,11 @@ async def test_whole_revisions_do_not_wait_for_the_rest_of_a_later_one():
 
 
 def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
-    monkeypatch.setattr(pages, "ANSWER_BYTES", 3_000)
+    monkeypatch.setattr(pages, "MAX_HELD_BYTES", 3_000)
     page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
 
     def begun():
-        plan = kv.find(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
+        plan = kv.read_range(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
         next(plan)
         return plan
 
@@ -138,9 +138,9 @@ async def test_the_queue_of_an_election_counts_in_that_budget(path):
     call = Call(path)
     call.send(name=b"e")
     play(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
-    assert pages.Pages._all > 2_000
+    assert pages.PageBudget._total_bytes > 2_000
     play(call, failure(NoLeader))
-    assert pages.Pages._all == 0
+    assert pages.PageBudget._total_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ async def test_a_lock_is_freed_whose_client_leaves_during_the_last_read():
     call = Call("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
     play(call, reply(True, ((9, 1, None),)))
-    call.client.server.lost()
+    call.client.server.connection_lost()
     play(call, reply((record("l/1", 9),), None, 9, 1))
     assert call.link.asked[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),)))
 
@@ -231,7 +231,7 @@ async def test_requests_for_watches_are_answered_in_their_order(first):
 
 
 def test_leader_reads_only_below_the_name():
-    plan = election.leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
+    plan = election.get_leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
     next(plan)
     with pytest.raises(StopIteration):
         plan.send(reply((record("e/1", 9),), None, 9, 1))

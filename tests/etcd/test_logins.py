@@ -70,7 +70,7 @@ def hashed(monkeypatch):
 
     monkeypatch.setattr(logins, "verify_password", verify)
     monkeypatch.setattr(logins, "ThreadPoolExecutor", SlowerThanTheLoop)
-    for name, value in (("THREADS", 1), ("FAILURE_S", 1_000), ("FORGET_S", 1_000)):
+    for name, value in (("THREADS", 1), ("GUESS_INTERVAL_S", 1_000), ("FAILURE_EXPIRY_S", 1_000)):
         monkeypatch.setattr(logins, name, value)
     return order
 
@@ -119,7 +119,7 @@ async def test_a_full_queue_rejects_only_its_own_host(hashed, monkeypatch, limit
 
 
 async def test_failures_are_forgotten(hashed, monkeypatch):
-    monkeypatch.setattr(logins, "FORGET_S", 0)
+    monkeypatch.setattr(logins, "FAILURE_EXPIRY_S", 0)
     port = logins.Logins()
     await port.verify("host", "app", b"guess", None)
     await eventually(lambda: not port._failures)

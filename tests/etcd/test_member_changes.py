@@ -9,16 +9,16 @@ from real_node import START_S, RealNode, until
 from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import cluster, messages
-from danube_raft.node.etcd.records import EtcdError, refusal_of
+from danube_raft.node.etcd.records import EtcdError, translate_error
 from tests.etcd.calls import call
 from tests.etcd.gateway import leader_of
 from tests.etcd.test_guards import failure
 from tests.etcd.test_port import reply
 
 CALLS = {
-    "add": (cluster.add, {"peerURLs": ["http://h:1"]}),
-    "remove": (cluster.remove, {"ID": 4}),
-    "promote": (cluster.promote, {"ID": 4}),
+    "add": (cluster.add_member, {"peerURLs": ["http://h:1"]}),
+    "remove": (cluster.remove_member, {"ID": 4}),
+    "promote": (cluster.promote_member, {"ID": 4}),
 }
 ETCDCTL_TIMEOUT_MS = 5_000
 
@@ -55,7 +55,7 @@ def change(monkeypatch):
                 else:
                     response = reply(1, 2, "")
                     now_ms += sum(ask.arguments[2:])
-                ask = plan.throw(refusal_of(response)) if response[2] else plan.send(response)
+                ask = plan.throw(translate_error(response)) if response[2] else plan.send(response)
         except StopIteration:
             return None, used, now_ms
         except EtcdError as error:
@@ -73,7 +73,7 @@ def test_add_waits_for_an_invited_node_that_is_starting(change):
 
 
 def test_promote_waits_for_the_learner_after_a_long_election(change):
-    election = [failure(errors.NoLeader)] * round(1_000 * cluster.START_S / cluster.PAUSE_MS + 1)
+    election = [failure(errors.NoLeader)] * round(1_000 * cluster.START_WAIT_S / cluster.PAUSE_MS + 1)
     assert change("promote", [*election, LAGGING, DONE])[0] is None
 
 

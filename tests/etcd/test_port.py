@@ -12,7 +12,7 @@ from ports import free_ports
 from real_node import until
 
 from danube_raft.config import Config
-from danube_raft.grpc.frames import Code
+from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.etcd import front, messages
 from danube_raft.node.transport.node_link import NodeLink
@@ -153,7 +153,7 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
 
     async def run():
         link = FakeLink()
-        served = front.Front(link, has_keys=False)
+        served = front.EtcdRouter(link, has_keys=False)
         client = Client(served.serve)
         number = client.request(b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False)
         served.leader_changed(False)
@@ -163,13 +163,13 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
         client.step()
         return link.told, client.answer(number)[2].get("grpc-status"), client.resets()
 
-    ended = [("watch_cancel", 1)], "14", {1: Code.NO_ERROR}
+    ended = [("watch_cancel", 1)], "14", {1: ErrorCode.NO_ERROR}
     assert asyncio.run(run()) == (([], None, {}) if returns else ended)
 
 
 @pytest.mark.parametrize(("path", "status"), [("/version", "200"), ("/v3/unknown", "404")])
 def test_a_plain_request_is_answered_when_it_is_complete(path, status):
-    client = Client(front.Front(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
     number = client.request(b"{", tuple((dict(REQUEST) | {":path": path}).items()), end=False)
     assert client.resets() == {}
     client.h2.send_data(number, b"}", end_stream=True)
@@ -190,7 +190,7 @@ class Call:
 
     def __init__(self, path):
         self.link = FakeLink()
-        self.front = front.Front(self.link, has_keys=False)
+        self.front = front.EtcdRouter(self.link, has_keys=False)
         self.client = Client(self.front.serve)
         self.method = messages.METHODS[path]
         self.number = self.client.request(headers=tuple((dict(REQUEST) | {":path": path}).items()), end=False)
@@ -208,7 +208,7 @@ class Call:
         while self._taken < len(body):
             start = self._taken + 5
             self._taken = start + int.from_bytes(body[start - 4 : start], "big")
-            found.append(self.method.answer.FromString(body[start : self._taken]))
+            found.append(self.method.response.FromString(body[start : self._taken]))
         return found
 
 

@@ -10,11 +10,11 @@ from danube_raft.wire.local import MetricsReply, MetricsRequest
 def supervised():
     """A function that scrapes, the messages to the supervisor, and the frames from it."""
     sent, frames = [], []
-    source = scrapes.Scrapes(SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None))
+    source = scrapes.MetricsFetcher(SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None))
 
     def scrape():
         result = asyncio.get_running_loop().create_future()
-        source.metrics(result.set_result)
+        source.fetch(result.set_result)
         return result
 
     return scrape, sent, frames

@@ -15,7 +15,7 @@ from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.grpc import listener
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.node.etcd.tls import Certificates, first_expiry, user_of
+from danube_raft.node.etcd.tls import Certificates, certificate_user, earliest_expiry
 
 
 @pytest.fixture
@@ -51,12 +51,12 @@ async def serving(certificates, connections_max=10):
 
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
-        address, port = bound.getsockname(), GrpcPort(serve, connections_max, user_of)
+        address, port = bound.getsockname(), GrpcPort(serve, connections_max, certificate_user)
         await port.listen(bound, lambda: certificates.context)
         try:
             yield address, connect
         finally:
-            await port.leave(0)
+            await port.drain(0)
 
 
 async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(files):
@@ -154,7 +154,7 @@ def test_the_expiry_of_a_file_is_that_of_its_first_certificate_to_expire(tmp_pat
     issue(tmp_path, "late", days=30_000)
     issue(tmp_path, "early", days=days)
     pem = b"".join((tmp_path / name).read_bytes() for name in ("late.pem", "late-key.pem", "early.pem"))
-    assert first_expiry(pem) == pytest.approx(time.time() + days * 86_400, abs=600)
+    assert earliest_expiry(pem) == pytest.approx(time.time() + days * 86_400, abs=600)
 
 
 def test_admin_certificates_need_a_client_ca():

@@ -201,7 +201,7 @@ async def test_fragments_stay_below_the_limit_and_the_last_one_says_so(monkeypat
 
 
 async def test_only_a_window_of_watches_starts_at_once(monkeypatch):
-    monkeypatch.setattr(starts, "WINDOW", 2)
+    monkeypatch.setattr(starts, "MAX_STARTS_IN_FLIGHT", 2)
     call = Call(PATH)
     for _ in range(6):
         call.send(create_request={"key": b"a"})
@@ -219,11 +219,11 @@ async def test_only_a_window_of_watches_starts_at_once(monkeypatch):
     await eventually(lambda: len(call.link.frames) == 6)
     call.link.frames[5](mark(5))
     assert [answer.watch_id for answer in call.answers() if answer.created] == list(range(6))
-    assert starts.starts_of(call.link).queued == 0
+    assert starts.starts_for_link(call.link).queued == 0
 
 
 def test_calls_take_turns_to_start_their_watches(monkeypatch):
-    monkeypatch.setattr(starts, "WINDOW", 1)
+    monkeypatch.setattr(starts, "MAX_STARTS_IN_FLIGHT", 1)
     paced, started = starts.WatchStarts(), []
 
     class Named(str):
@@ -242,8 +242,8 @@ def test_calls_take_turns_to_start_their_watches(monkeypatch):
 
 async def test_events_are_serialized_once_for_all_watches_that_get_them(monkeypatch):
     call, filled = watching(10), []
-    fill = encoding.fill
-    monkeypatch.setattr(encoding, "fill", lambda into, found: filled.append(fill(into, found)))
+    fill = encoding.fill_key_value
+    monkeypatch.setattr(encoding, "fill_key_value", lambda into, found: filled.append(fill(into, found)))
     for value in (b"shared", b"second"):
         for receive in call.link.frames:
             receive(events(6, 7, value=value) if value == b"shared" else events(8, value=value))

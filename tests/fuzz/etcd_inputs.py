@@ -14,7 +14,7 @@ import struct
 
 from hpack import Encoder
 
-from danube_raft.grpc.frames import PREFACE, Kind, frame
+from danube_raft.grpc.frames import PREFACE, FrameType, pack_frame
 from danube_raft.node.etcd.gateway import PATHS
 from danube_raft.node.etcd.messages import METHODS
 
@@ -114,16 +114,16 @@ class EtcdInputs:
             ("content-type", "application/grpc"),
             ("grpc-timeout", rng.choice(("1S", "100m", "99999999H"))),
         ]
-        yield frame(Kind.HEADERS, 4, number, encoder.encode(headers))
+        yield pack_frame(FrameType.HEADERS, 4, number, encoder.encode(headers))
         chunks = [data[place : place + 16_384] for place in range(0, len(data), 16_384)] or [b""]
         ends = rng.random() < 0.8
         for place, chunk in enumerate(chunks, 1):
-            yield frame(Kind.DATA, int(ends and place == len(chunks)), number, chunk)
+            yield pack_frame(FrameType.DATA, int(ends and place == len(chunks)), number, chunk)
 
     def calls(self, rng, only_reads=False):
         encoder = Encoder()
         encoder.header_table_size = 0
-        parts = [PREFACE, frame(Kind.SETTINGS, 0, 0, b"")]
+        parts = [PREFACE, pack_frame(FrameType.SETTINGS, 0, 0, b"")]
         for number in range(1, 2 * rng.choice((1, 3, 20)), 2):
             path, message = self._request(rng, only_reads)
             packed = message.SerializeToString()
@@ -139,7 +139,7 @@ class EtcdInputs:
                 kind = rng.randrange(12)
             data = rng.randbytes(rng.choice((0, 4, 5, 6, 8, 100)))
             parts.append(
-                frame(kind, rng.choice((0, 1, 4, 5, 8, 255)), rng.choice((0, 1, 2, 3, 101, (1 << 31) - 1)), data)
+                pack_frame(kind, rng.choice((0, 1, 4, 5, 8, 255)), rng.choice((0, 1, 2, 3, 101, (1 << 31) - 1)), data)
             )
         return b"".join(parts)
 

@@ -20,8 +20,8 @@
     scrapes.py    fetches the node's metrics from the supervisor
     process.py    process lifecycle
 
-A service is a generator that yields requests to the node, receives their replies, and returns the response for its
-client. It reads like sequential code, and costs little more than callbacks.
+A service returns a procedure: a generator that yields requests to the node, receives their replies, and returns the
+response for its client. It reads like sequential code, and costs little more than callbacks.
 
 Rules:
 - The only state is caches, rate limits and per-connection state. The process may exit at any time without affecting the

@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 from danube_raft.errors import MemberExists, MemberNotFound, NoLeader, Uncertain
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import EtcdError, answered, refused
-from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan, serve_once
+from danube_raft.node.etcd.records import EtcdError, server_error, with_header
+from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT
 from danube_raft.wire.status import MemberChangeProgress, MemberStatus
@@ -24,109 +24,117 @@ from danube_raft.wire.status import MemberChangeProgress, MemberStatus
 ATTEMPTS = 30
 PAUSE_MS = 100
 """With `ATTEMPTS`, this covers an election."""
-START_S = 2.0
+START_WAIT_S = 2.0
 """How long a change waits for a new node to respond or a learner to catch up. The error must reach etcdctl before its
 5 s timeout."""
-CHANGE_S = 60.0
+CHANGE_WAIT_S = 60.0
 """How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
-ANSWER_S = 0.5
+DEADLINE_MARGIN_S = 0.5
 """A change fails this long before the client's deadline, so that the client receives the reason."""
 
 
-def _pause() -> Plan:
+def _pause() -> Procedure:
     """Wait for `PAUSE_MS`, or until the leader changes."""
-    leader, term, _role = (yield Ask("leadership_poll"))[R_RESULT:]
-    yield Ask("leadership_poll", (term, leader, PAUSE_MS))
+    leader, term, _role = (yield NodeRequest("leadership_poll"))[R_RESULT:]
+    yield NodeRequest("leadership_poll", (term, leader, PAUSE_MS))
 
 
-def _of_leader(ask: Ask) -> Plan:
+def _query_leader(node_request: NodeRequest) -> Procedure:
     """Send a query to the leader. Retry during an election, which removing the leader causes."""
     for _ in range(ATTEMPTS - 1):
         try:
-            return (yield ask)
-        except EtcdError as refusal:
-            if refusal.code != NoLeader.code:
+            return (yield node_request)
+        except EtcdError as error:
+            if error.code != NoLeader.code:
                 raise
         yield from _pause()
-    return (yield ask)
+    return (yield node_request)
 
 
-def _listed(answer: Any, reply: Reply) -> Any:
+def _add_members(response: Any, reply: Reply) -> Any:
     """Add all members to a response. As in etcd, its header has no revision."""
     rows: Sequence[MemberStatus] = reply[R_RESULT]
     for member in rows:
-        answer.members.add(
+        response.members.add(
             ID=member["node_id"],
             name=member["raft_addr"],
             peerURLs=[f"http://{member['raft_addr']}"],
             clientURLs=[member["etcd_url"]] if member.get("etcd_url") else [],
             isLearner=member["kind"] == "learner",
         )
-    answered(answer, reply).header.revision = 0
-    return answer
+    with_header(response, reply).header.revision = 0
+    return response
 
 
-def members(request: Any) -> Plan:
+def list_members(request: Any) -> Procedure:
     """Serve MemberList. Only a linearizable request needs a quorum."""
     if request.linearizable:
-        yield Ask(*EMPTY_READ, LINEARIZABLE)
-    return _listed(messages.MemberListResponse(), (yield from _of_leader(Ask("members"))))
+        yield NodeRequest(*EMPTY_READ, LINEARIZABLE)
+    return _add_members(messages.MemberListResponse(), (yield from _query_leader(NodeRequest("members"))))
 
 
-class _Change:
+class _MemberChange:
     """One call that changes the membership or the leader. `timeout_ms` is the client's timeout, or 0."""
 
     def __init__(self, action: str, member: str, timeout_ms: int, learner: bool = False) -> None:
         self._action, self._member, self._learner = action, member, learner
         self._started_at = monotonic()
         timeout_s = timeout_ms / 1_000
-        self._limit_s = min(CHANGE_S, max(timeout_s - ANSWER_S, timeout_s / 2)) if timeout_ms else CHANGE_S
+        self._limit_s = (
+            min(CHANGE_WAIT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2)) if timeout_ms else CHANGE_WAIT_S
+        )
         self._first_reply_at: float | None = None
-        """`START_S` counts from the leader's first reply, because an election may have preceded it."""
+        """`START_WAIT_S` counts from the leader's first reply, because an election may have preceded it."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 
-    def run(self, answer: Any = None) -> Plan:
-        """Complete the change. Returns `answer` with the members, or without `answer` the leader's last reply."""
+    def run(self, response: Any = None) -> Procedure:
+        """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
         try:
             reply = yield from self._poll()
             self._may_have_started = True
-            return reply if answer is None else _listed(answer, (yield from _of_leader(Ask("members"))))
-        except EtcdError as refusal:
+            return (
+                reply
+                if response is None
+                else _add_members(response, (yield from _query_leader(NodeRequest("members"))))
+            )
+        except EtcdError as error:
             # No request can change a member that does not exist.
-            if not self._may_have_started or refusal.code == MemberNotFound.code:
+            if not self._may_have_started or error.code == MemberNotFound.code:
                 raise
             # Go's client would silently retry after DEADLINE_EXCEEDED, and report the result of the retry instead.
-            raise refused(
+            raise server_error(
                 Status.UNAVAILABLE,
                 f"the outcome of the change ({self._action} {self._member}) is unknown: "
-                f"{refusal.text.removeprefix('etcdserver: ')}. It may be complete or may still complete; list the "
+                f"{error.text.removeprefix('etcdserver: ')}. It may be complete or may still complete; list the "
                 "members, or repeat the request to keep waiting",
             ) from None
 
     @property
-    def _left_ms(self) -> int:
+    def _remaining_ms(self) -> int:
         return round(1_000 * (self._started_at + self._limit_s - monotonic()))
 
     @property
-    def _is_late(self) -> bool:
+    def _is_out_of_time(self) -> bool:
         """Whether the time is too short for a pause and another request."""
-        return self._left_ms <= 2 * PAUSE_MS
+        return self._remaining_ms <= 2 * PAUSE_MS
 
-    def _poll(self) -> Plan:
-        """Repeat the request until the change is complete.
+    def _poll(self) -> Procedure:
+        """Retry the request until the change is complete.
 
         Retry during an election, which removing the leader causes.
         """
         arguments, failures = (self._action, self._member, self._learner), 0
         while True:
             try:
-                reply = yield Ask("change_members", arguments, timeout_ms=min(max(1, self._left_ms), TIMEOUT_MS))
-            except EtcdError as refusal:
-                self._may_have_started |= refusal.code == Uncertain.code
+                reply = yield NodeRequest(
+                    "change_members", arguments, timeout_ms=min(max(1, self._remaining_ms), TIMEOUT_MS)
+                )
+            except EtcdError as error:
+                self._may_have_started |= error.code == Uncertain.code
                 failures += 1
-                is_transient = refusal.code in (NoLeader.code, Uncertain.code)
-                if not is_transient or failures == ATTEMPTS or self._is_late:
+                is_transient = error.code in (NoLeader.code, Uncertain.code)
+                if not is_transient or failures == ATTEMPTS or self._is_out_of_time:
                     raise
             else:
                 if reply[R_RESULT]["done"]:
@@ -149,60 +157,62 @@ class _Change:
         else:
             obstacle, self._may_have_started = "", True
         if self._may_have_started:
-            if self._is_late:
-                raise refused(Status.UNAVAILABLE, state["waiting"])
-        elif self._is_late or monotonic() - self._first_reply_at >= START_S:
-            raise refused(Status.FAILED_PRECONDITION, obstacle)
+            if self._is_out_of_time:
+                raise server_error(Status.UNAVAILABLE, state["waiting"])
+        elif self._is_out_of_time or monotonic() - self._first_reply_at >= START_WAIT_S:
+            raise server_error(Status.FAILED_PRECONDITION, obstacle)
 
 
-def serve_change(service: Callable[[int, Any], Plan], call: Rpc, client: Client) -> None:
+def serve_change(service: Callable[[int, Any], Procedure], call: Rpc, client: Client) -> None:
     """Serve a unary call whose service also takes the client's timeout."""
-    serve_once(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
+    serve_unary(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
 
 
-def add(timeout_ms: int, request: Any) -> Plan:
+def add_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberAdd. The new node must already be running, and must not belong to a cluster."""
-    address = _address(request.peerURLs)
-    answer = messages.MemberAddResponse()
+    address = _parse_peer_address(request.peerURLs)
+    response = messages.MemberAddResponse()
     try:
-        yield from _Change("add", address, timeout_ms, request.isLearner).run(answer)
-    except EtcdError as refusal:
-        if refusal.code != MemberExists.code:
+        yield from _MemberChange("add", address, timeout_ms, request.isLearner).run(response)
+    except EtcdError as error:
+        if error.code != MemberExists.code:
             raise
-        why = f"cannot add {address}: the node belongs to another cluster; restart it with an empty data directory"
-        raise refused(Status.FAILED_PRECONDITION, why) from None
-    for member in answer.members:
+        reason = f"cannot add {address}: the node belongs to another cluster; restart it with an empty data directory"
+        raise server_error(Status.FAILED_PRECONDITION, reason) from None
+    for member in response.members:
         if member.name == address:
-            answer.member.CopyFrom(member)
-    return answer
+            response.member.CopyFrom(member)
+    return response
 
 
-def _address(urls: Sequence[str]) -> str:
+def _parse_peer_address(urls: Sequence[str]) -> str:
     """The Raft address in the peer URLs of a new member. Raises EtcdError."""
     if len(urls) > 1:
-        raise refused(Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise")
+        raise server_error(
+            Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise"
+        )
     try:
         return urlsplit(urls[0]).netloc or urls[0]
     except (IndexError, ValueError):
-        raise refused(Status.INVALID_ARGUMENT, "given member URLs are invalid") from None
+        raise server_error(Status.INVALID_ARGUMENT, "given member URLs are invalid") from None
 
 
-def remove(timeout_ms: int, request: Any) -> Plan:
+def remove_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberRemove."""
-    return _Change("remove", str(request.ID), timeout_ms).run(messages.MemberRemoveResponse())
+    return _MemberChange("remove", str(request.ID), timeout_ms).run(messages.MemberRemoveResponse())
 
 
-def promote(timeout_ms: int, request: Any) -> Plan:
+def promote_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberPromote."""
-    return _Change("promote", str(request.ID), timeout_ms).run(messages.MemberPromoteResponse())
+    return _MemberChange("promote", str(request.ID), timeout_ms).run(messages.MemberPromoteResponse())
 
 
-def move_leader(timeout_ms: int, request: Any) -> Plan:
+def move_leader(timeout_ms: int, request: Any) -> Procedure:
     """Serve MoveLeader."""
     try:
-        reply = yield from _Change("transfer", str(request.targetID), timeout_ms).run()
-    except EtcdError as refusal:
-        if refusal.code != MemberNotFound.code:
+        reply = yield from _MemberChange("transfer", str(request.targetID), timeout_ms).run()
+    except EtcdError as error:
+        if error.code != MemberNotFound.code:
             raise
-        raise refused(Status.FAILED_PRECONDITION, "bad leader transferee") from None
-    return answered(messages.MoveLeaderResponse(), reply)
+        raise server_error(Status.FAILED_PRECONDITION, "bad leader transferee") from None
+    return with_header(messages.MoveLeaderResponse(), reply)

@@ -1,4 +1,4 @@
-"""Routes each request on the etcd port to its handler. `ONCE` lists the plain unary methods, `STREAMS` the streaming methods.
+"""Routes each request on the etcd port to its handler (`HANDLERS`).
 
 This module also tracks whether the node has a leader, and fails the calls that require a leader when it has none.
 """
@@ -26,11 +26,11 @@ from danube_raft.node.etcd import (
 )
 from danube_raft.node.etcd.auth.callers import Callers
 from danube_raft.node.etcd.auth.calls import AuthService
-from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer, refuse
+from danube_raft.node.etcd.gateway import PATHS, JsonCall, respond_error, respond_json
 from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
-from danube_raft.node.etcd.metrics import Metrics, serve_metrics
-from danube_raft.node.etcd.service import NODE, Client, Service, serve_once
+from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
+from danube_raft.node.etcd.service import NODE_USER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
 from danube_raft.node.transport.node_link import NodeLink, Reply
@@ -43,12 +43,12 @@ LEADERLESS_S: Final = 3.0
 """As in etcd, open calls survive this long without a leader. An election takes much less time."""
 POLL_MS: Final = 10_000
 CHECK_MS: Final = 1_000
-AGAIN_S: Final = 0.1
+RETRY_S: Final = 0.1
 SWEEP_MIN: Final = 100
 VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.VERSION)
 
-ONCE: Final[Mapping[str, Service]] = {
-    "/etcdserverpb.KV/Range": kv.find,
+UNARY_METHODS: Final[Mapping[str, Service]] = {
+    "/etcdserverpb.KV/Range": kv.read_range,
     "/etcdserverpb.KV/Put": kv.put,
     "/etcdserverpb.KV/DeleteRange": kv.delete,
     "/etcdserverpb.KV/Txn": txn.txn,
@@ -56,8 +56,8 @@ ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.Lease/LeaseGrant": lease.grant,
     "/etcdserverpb.Lease/LeaseRevoke": lease.revoke,
     "/etcdserverpb.Lease/LeaseTimeToLive": lease.time_to_live,
-    "/etcdserverpb.Lease/LeaseLeases": lease.leases,
-    "/etcdserverpb.Cluster/MemberList": cluster.members,
+    "/etcdserverpb.Lease/LeaseLeases": lease.list_leases,
+    "/etcdserverpb.Cluster/MemberList": cluster.list_members,
     "/etcdserverpb.Maintenance/Alarm": maintenance.alarm,
     "/etcdserverpb.Maintenance/Status": maintenance.status,
     "/etcdserverpb.Maintenance/Defragment": maintenance.defragment,
@@ -67,11 +67,11 @@ ONCE: Final[Mapping[str, Service]] = {
     "/v3lockpb.Lock/Unlock": locks.unlock,
     "/v3electionpb.Election/Campaign": election.campaign,
     "/v3electionpb.Election/Proclaim": election.proclaim,
-    "/v3electionpb.Election/Leader": election.leader,
+    "/v3electionpb.Election/Leader": election.get_leader,
     "/v3electionpb.Election/Resign": election.resign,
 }
 """Unary methods: one request, one response."""
-STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
+STREAMING_METHODS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.KV/RangeStream": range_stream.serve,
     "/etcdserverpb.Watch/Watch": watch_stream.serve,
     "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive,
@@ -79,42 +79,42 @@ STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 }
 
 
-SERVED: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
-    **{path: partial(serve_once, service) for path, service in ONCE.items()},
-    "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_change, cluster.add),
-    "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_change, cluster.remove),
-    "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_change, cluster.promote),
+HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
+    **{path: partial(serve_unary, service) for path, service in UNARY_METHODS.items()},
+    "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_change, cluster.add_member),
+    "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_change, cluster.remove_member),
+    "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_change, cluster.promote_member),
     "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_change, cluster.move_leader),
-    **STREAMS,
+    **STREAMING_METHODS,
 }
 
 
-def _end_leaderless(call: Rpc) -> None:
+def _fail_leaderless(call: Rpc) -> None:
     call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
 
 
-class Front:
+class EtcdRouter:
     """Serves the requests of all connections."""
 
-    def __init__(self, link: NodeLink, has_keys: bool, metrics: Metrics | None = None) -> None:
+    def __init__(self, link: NodeLink, has_keys: bool, metrics: FetchMetrics | None = None) -> None:
         self._metrics = metrics
         self._callers = Callers(link, has_keys)
         self._health = Health()
-        self._served: Mapping[str, Callable[[Rpc, Client], None]] = {
-            **SERVED,
-            **AuthService(self._callers.accepts_passwords).served,
+        self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
+            **HANDLERS,
+            **AuthService(self._callers.accepts_passwords).handlers,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
-            "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
+            "/grpc.health.v1.Health/Check": partial(serve_unary, self._health.check),
             "/grpc.health.v1.Health/Watch": self._health.watch,
         }
-        self._prober = Client(link, NODE)
+        self._prober = Client(link, NODE_USER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
-        self._needing: set[Rpc] = set()
+        self._calls_needing_leader: set[Rpc] = set()
         """Calls that require a leader, including completed calls that have not been swept yet."""
         self._sweep_at = SWEEP_MIN
-        """The size of `_needing` at which completed calls are swept."""
-        self._ending: asyncio.TimerHandle | None = None
+        """The size of `_calls_needing_leader` at which completed calls are swept."""
+        self._leaderless_timer: asyncio.TimerHandle | None = None
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""
@@ -124,13 +124,13 @@ class Front:
             # Any web page can make a browser send a POST, from loopback or with the user's certificate. Browsers add
             # this header to every such request.
             exchange.on_end = partial(
-                refuse, exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are not allowed"
+                respond_error, exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are not allowed"
             )
         elif path in METHODS:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
-            if fields.get(NEEDS_LEADER) != "true" or self._admit_needing(call, method):
-                self._served[path](call, self._callers.client(exchange))
+            if fields.get(NEEDS_LEADER) != "true" or self._admit_leader_call(call, method):
+                self._handlers[path](call, self._callers.client(exchange))
         else:
             self._serve_other(exchange, path)
 
@@ -138,7 +138,7 @@ class Front:
         fields = exchange.headers.fields
         if fields.get("content-type", "").startswith("application/grpc"):
             # Respond immediately, because the client of a streaming method waits for a response before it half-closes.
-            GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.of_method(path))
+            GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.explain_method(path))
             return
         if path.startswith("/v3beta/"):
             path = path.replace("/v3beta/", "/v3/", 1)
@@ -151,83 +151,85 @@ class Front:
     def _serve_json(self, exchange: Exchange, path: str) -> None:
         call = JsonCall(exchange, path)
         if exchange.headers.fields.get(JSON_NEEDS_LEADER) != "true":
-            self._served[path](call, self._callers.client(exchange))
+            self._handlers[path](call, self._callers.client(exchange))
         elif not self.has_leader:
-            call.on_end = partial(_end_leaderless, call)
-        elif self._admit_needing(call, METHODS[path]):
-            self._served[path](call, self._callers.client(exchange))
+            call.on_end = partial(_fail_leaderless, call)
+        elif self._admit_leader_call(call, METHODS[path]):
+            self._handlers[path](call, self._callers.client(exchange))
 
     def _serve_plain(self, exchange: Exchange, path: str) -> None:
         if path in PATHS:
-            refuse(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
+            respond_error(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
         elif path == "/version":
-            answer(exchange, 200, VERSIONS)
+            respond_json(exchange, 200, VERSIONS)
         elif path in probes.PATHS:
             probes.serve(exchange, path, self._prober, self.has_leader)
         elif path == "/metrics" and self._metrics is not None:
             serve_metrics(exchange, self._callers.client(exchange), self._metrics)
-        elif reason := unsupported.of_route(path):
-            refuse(exchange, 501, Status.UNIMPLEMENTED, reason)
+        elif reason := unsupported.explain_route(path):
+            respond_error(exchange, 501, Status.UNIMPLEMENTED, reason)
         else:
-            refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
+            respond_error(exchange, 404, Status.NOT_FOUND, "Not Found")
 
-    def _admit_needing(self, call: Rpc, method: Method) -> bool:
+    def _admit_leader_call(self, call: Rpc, method: Method) -> bool:
         """Admit a call that requires a leader. If there is no leader, fail the call and return False."""
         if not self.has_leader:
-            _end_leaderless(call)
+            _fail_leaderless(call)
             return False
-        if method.has_many_answers:
-            self._needing.add(call)
-            if len(self._needing) >= self._sweep_at:
-                self._needing = {each for each in self._needing if not each.exchange.is_over}
-                self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
+        if method.is_server_streaming:
+            self._calls_needing_leader.add(call)
+            if len(self._calls_needing_leader) >= self._sweep_at:
+                self._calls_needing_leader = {
+                    open_call for open_call in self._calls_needing_leader if not open_call.exchange.is_finished
+                }
+                self._sweep_at = max(SWEEP_MIN, 2 * len(self._calls_needing_leader))
         return True
 
     def leader_changed(self, has_leader: bool) -> None:
         """Record whether the node has a leader."""
         self.has_leader = has_leader
         self._health.set_serving(has_leader)
-        if has_leader and self._ending is not None:
-            self._ending.cancel()
-            self._ending = None
-        elif not has_leader and self._ending is None:
-            self._ending = asyncio.get_running_loop().call_later(LEADERLESS_S, self._end_needing)
+        if has_leader and self._leaderless_timer is not None:
+            self._leaderless_timer.cancel()
+            self._leaderless_timer = None
+        elif not has_leader and self._leaderless_timer is None:
+            self._leaderless_timer = asyncio.get_running_loop().call_later(LEADERLESS_S, self._fail_leader_calls)
 
-    def _end_needing(self) -> None:
+    def _fail_leader_calls(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
-        self._ending = None
-        calls, self._needing = self._needing, set()
+        self._leaderless_timer = None
+        calls, self._calls_needing_leader = self._calls_needing_leader, set()
         for call in calls:
-            if not call.exchange.is_over:
-                _end_leaderless(call)
+            if not call.exchange.is_finished:
+                _fail_leaderless(call)
 
 
 class LeaderPoll:
-    """Calls `changed` with whether there is a leader, whenever that may have changed.
+    """Calls `on_change` with whether there is a leader, whenever that may have changed.
 
     A failed poll is inconclusive, because this process may have been paused past its deadline, so a short check
     follows. If that also fails, the node is not serving, and the port reports no leader.
     """
 
-    def __init__(self, link: NodeLink, changed: Callable[[bool], None]) -> None:
+    def __init__(self, link: NodeLink, on_change: Callable[[bool], None]) -> None:
         self._link = link
-        self._changed = changed
+        self._on_change = on_change
 
     def check(self) -> None:
         """Query the node's current leader, then follow leader changes."""
-        self._link.request(b"", "leadership_poll", (0, 0, 0), self._checked, timeout_ms=CHECK_MS)
+        self._link.request(b"", "leadership_poll", (0, 0, 0), self._on_check_reply, timeout_ms=CHECK_MS)
 
-    def _checked(self, reply: Reply) -> None:
+    def _on_check_reply(self, reply: Reply) -> None:
         if reply[R_STATUS]:
-            self._changed(False)
-            asyncio.get_running_loop().call_later(AGAIN_S, self.check)
+            self._on_change(False)
+            asyncio.get_running_loop().call_later(RETRY_S, self.check)
         else:
-            self._polled(reply)
+            self._on_poll_reply(reply)
 
-    def _polled(self, reply: Reply) -> None:
+    def _on_poll_reply(self, reply: Reply) -> None:
         if reply[R_STATUS]:
             self.check()
             return
         leader, term, _ = reply[R_RESULT:]
-        self._changed(leader != 0)
-        self._link.request(b"", "leadership_poll", (term, leader, POLL_MS), self._polled, timeout_ms=2 * POLL_MS)
+        self._on_change(leader != 0)
+        self._link.request(b"", "leadership_poll", (term, leader, POLL_MS), self._on_poll_reply, timeout_ms=2 * POLL_MS)

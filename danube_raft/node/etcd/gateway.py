@@ -20,26 +20,52 @@ from danube_raft.grpc.exchange import Exchange, Fields, ignore
 from danube_raft.grpc.limits import MESSAGE_BYTES
 from danube_raft.node.etcd.messages import METHODS
 
-_CALLS: Final = """
-kv/range KV/Range                       kv/put KV/Put                               kv/deleterange KV/DeleteRange
-kv/txn KV/Txn                           kv/compaction KV/Compact                    watch Watch/Watch
-lease/grant Lease/LeaseGrant            lease/revoke Lease/LeaseRevoke              kv/lease/revoke Lease/LeaseRevoke
-lease/keepalive Lease/LeaseKeepAlive    lease/timetolive Lease/LeaseTimeToLive      kv/lease/timetolive Lease/LeaseTimeToLive
-lease/leases Lease/LeaseLeases          kv/lease/leases Lease/LeaseLeases           cluster/member/list Cluster/MemberList
-cluster/member/add Cluster/MemberAdd    cluster/member/remove Cluster/MemberRemove  cluster/member/promote Cluster/MemberPromote
-maintenance/alarm Maintenance/Alarm     maintenance/status Maintenance/Status       maintenance/defragment Maintenance/Defragment
-maintenance/snapshot Maintenance/Snapshot
-maintenance/hash Maintenance/HashKV     maintenance/hashkv Maintenance/HashKV       maintenance/transfer-leadership Maintenance/MoveLeader
-auth/status Auth/AuthStatus             auth/authenticate Auth/Authenticate         auth/enable Auth/AuthEnable
-auth/disable Auth/AuthDisable           auth/user/add Auth/UserAdd                  auth/user/get Auth/UserGet
-auth/user/list Auth/UserList            auth/user/delete Auth/UserDelete            auth/user/changepw Auth/UserChangePassword
-auth/user/grant Auth/UserGrantRole      auth/user/revoke Auth/UserRevokeRole        auth/role/add Auth/RoleAdd
-auth/role/get Auth/RoleGet              auth/role/list Auth/RoleList                auth/role/delete Auth/RoleDelete
-auth/role/grant Auth/RoleGrantPermission                                            auth/role/revoke Auth/RoleRevokePermission
-"""
-_words = _CALLS.split()
+_METHOD_BY_PATH: Final = {
+    "kv/range": "KV/Range",
+    "kv/put": "KV/Put",
+    "kv/deleterange": "KV/DeleteRange",
+    "kv/txn": "KV/Txn",
+    "kv/compaction": "KV/Compact",
+    "watch": "Watch/Watch",
+    "lease/grant": "Lease/LeaseGrant",
+    "lease/revoke": "Lease/LeaseRevoke",
+    "kv/lease/revoke": "Lease/LeaseRevoke",
+    "lease/keepalive": "Lease/LeaseKeepAlive",
+    "lease/timetolive": "Lease/LeaseTimeToLive",
+    "kv/lease/timetolive": "Lease/LeaseTimeToLive",
+    "lease/leases": "Lease/LeaseLeases",
+    "kv/lease/leases": "Lease/LeaseLeases",
+    "cluster/member/list": "Cluster/MemberList",
+    "cluster/member/add": "Cluster/MemberAdd",
+    "cluster/member/remove": "Cluster/MemberRemove",
+    "cluster/member/promote": "Cluster/MemberPromote",
+    "maintenance/alarm": "Maintenance/Alarm",
+    "maintenance/status": "Maintenance/Status",
+    "maintenance/defragment": "Maintenance/Defragment",
+    "maintenance/snapshot": "Maintenance/Snapshot",
+    "maintenance/hash": "Maintenance/HashKV",
+    "maintenance/hashkv": "Maintenance/HashKV",
+    "maintenance/transfer-leadership": "Maintenance/MoveLeader",
+    "auth/status": "Auth/AuthStatus",
+    "auth/authenticate": "Auth/Authenticate",
+    "auth/enable": "Auth/AuthEnable",
+    "auth/disable": "Auth/AuthDisable",
+    "auth/user/add": "Auth/UserAdd",
+    "auth/user/get": "Auth/UserGet",
+    "auth/user/list": "Auth/UserList",
+    "auth/user/delete": "Auth/UserDelete",
+    "auth/user/changepw": "Auth/UserChangePassword",
+    "auth/user/grant": "Auth/UserGrantRole",
+    "auth/user/revoke": "Auth/UserRevokeRole",
+    "auth/role/add": "Auth/RoleAdd",
+    "auth/role/get": "Auth/RoleGet",
+    "auth/role/list": "Auth/RoleList",
+    "auth/role/delete": "Auth/RoleDelete",
+    "auth/role/grant": "Auth/RoleGrantPermission",
+    "auth/role/revoke": "Auth/RoleRevokePermission",
+}
 PATHS: Final = {
-    **{f"/v3/{path}": f"/etcdserverpb.{method}" for path, method in zip(_words[::2], _words[1::2], strict=True)},
+    **{f"/v3/{path}": f"/etcdserverpb.{method}" for path, method in _METHOD_BY_PATH.items()},
     **{f"/v3/lock/{name}": f"/v3lockpb.Lock/{name.capitalize()}" for name in ("lock", "unlock")},
     **{
         f"/v3/election/{name}": f"/v3electionpb.Election/{name.capitalize()}"
@@ -48,48 +74,58 @@ PATHS: Final = {
 }
 """The gRPC method for each gateway path."""
 HTTP_STATUS: Final = {
-    Status.INVALID_ARGUMENT: 400, Status.DEADLINE_EXCEEDED: 504, Status.NOT_FOUND: 404, Status.PERMISSION_DENIED: 403,
-    Status.RESOURCE_EXHAUSTED: 429, Status.FAILED_PRECONDITION: 400, Status.OUT_OF_RANGE: 400, Status.UNIMPLEMENTED: 501,
-    Status.INTERNAL: 500, Status.UNAVAILABLE: 503, Status.UNAUTHENTICATED: 401, Status.CANCELLED: 408, Status.DATA_LOSS: 500,
+    Status.INVALID_ARGUMENT: 400,
+    Status.DEADLINE_EXCEEDED: 504,
+    Status.NOT_FOUND: 404,
+    Status.PERMISSION_DENIED: 403,
+    Status.RESOURCE_EXHAUSTED: 429,
+    Status.FAILED_PRECONDITION: 400,
+    Status.OUT_OF_RANGE: 400,
+    Status.UNIMPLEMENTED: 501,
+    Status.INTERNAL: 500,
+    Status.UNAVAILABLE: 503,
+    Status.UNAUTHENTICATED: 401,
+    Status.CANCELLED: 408,
+    Status.DATA_LOSS: 500,
     Status.UNKNOWN: 500,
-}  # fmt: skip
+}
 _JSON: Final = {"content-type": "application/json"}
 _SPACE: Final = re.compile(r"\s*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 
 
-def _packed(value: Any) -> bytes:
+def _encode_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
 def respond(exchange: Exchange, status: int, body: bytes, fields: Fields) -> None:
     """Send a whole response."""
-    exchange.begin(status, {**fields, "content-length": str(len(body))})
+    exchange.send_headers(status, {**fields, "content-length": str(len(body))})
     if exchange.headers.fields[":method"] != "HEAD":
         exchange.write(body)
     exchange.finish()
 
 
-def answer(exchange: Exchange, status: int, value: Any) -> None:
+def respond_json(exchange: Exchange, status: int, value: Any) -> None:
     """Respond with a JSON value."""
-    respond(exchange, status, _packed(value), _JSON)
+    respond(exchange, status, _encode_json(value), _JSON)
 
 
-def refuse(exchange: Exchange, http: int, status: Status, text: str) -> None:
+def respond_error(exchange: Exchange, http_status: int, status: Status, text: str) -> None:
     """Respond with an error."""
-    answer(exchange, http, {"error": text, "code": int(status), "message": text})
+    respond_json(exchange, http_status, {"error": text, "code": int(status), "message": text})
 
 
 def _check_base64(descriptor: Any, message: dict[str, Any]) -> None:
     """Raise ParseError if a bytes field is not base64. protobuf would drop invalid characters and so change the key."""
     for name, value in message.items():
         field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
-        for each in value if isinstance(value, list) else [value]:
-            if field is None or each is None:
+        for element in value if isinstance(value, list) else [value]:
+            if field is None or element is None:
                 continue
-            if field.message_type is not None and isinstance(each, dict):
-                _check_base64(field.message_type, each)
-            elif field.type == field.TYPE_BYTES and not (isinstance(each, str) and _BASE64.fullmatch(each)):
+            if field.message_type is not None and isinstance(element, dict):
+                _check_base64(field.message_type, element)
+            elif field.type == field.TYPE_BYTES and not (isinstance(element, str) and _BASE64.fullmatch(element)):
                 raise json_format.ParseError(f"{name} must be base64")
 
 
@@ -103,9 +139,9 @@ class JsonCall:
         self._method = METHODS[path]
         self._body: list[bytes] = []
         self._size = 0
-        self._has_begun = False
+        self._has_sent_headers = False
         exchange.on_data = self._receive
-        exchange.on_end = self._end
+        exchange.on_end = self._on_request_end
         if (timeout_ms := exchange.headers.timeout_ms) is not None:
             # A gRPC client enforces its own deadline. A JSON client relies on the server.
             expire = partial(self.finish, None, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
@@ -113,50 +149,50 @@ class JsonCall:
 
     def _receive(self, data: bytes) -> None:
         self._size += len(data)
-        if self._size > MESSAGE_BYTES or not self.exchange.hold(self._size):
+        if self._size > MESSAGE_BYTES or not self.exchange.set_partial_bytes(self._size):
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="the request is too large")
         else:
             self._body.append(data)
 
-    def _end(self) -> None:
+    def _on_request_end(self) -> None:
         """Process the request body, which may contain several concatenated JSON messages."""
-        decoder, place = json.JSONDecoder(), 0
+        decoder, offset = json.JSONDecoder(), 0
         try:
             text = b"".join(self._body).decode().strip() or "{}"
-            while place < len(text) and not (self.exchange.is_over or self.exchange.is_working):
-                value, place = decoder.raw_decode(text, place)
-                place = _SPACE.match(text, place).end()  # type: ignore[union-attr]
-                self.on_message(self._message(value))
+            while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
+                value, offset = decoder.raw_decode(text, offset)
+                offset = _SPACE.match(text, offset).end()  # type: ignore[union-attr]
+                self.on_message(self._parse_message(value))
         except (ValueError, TypeError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
             return
         self.on_end()
 
-    def _message(self, value: Any) -> Any:
+    def _parse_message(self, value: Any) -> Any:
         if not isinstance(value, dict):
             raise json_format.ParseError("the request must be a JSON object")
         _check_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 
-    def _plain(self, message: bytes) -> Any:
-        return json_format.MessageToDict(self._method.answer.FromString(message), preserving_proto_field_name=True)
+    def _to_json(self, message: bytes) -> Any:
+        return json_format.MessageToDict(self._method.response.FromString(message), preserving_proto_field_name=True)
 
     def open(self) -> None:
-        if self._method.has_many_answers and not self._has_begun:
-            self._has_begun = True
-            self.exchange.begin(200, _JSON)
+        if self._method.is_server_streaming and not self._has_sent_headers:
+            self._has_sent_headers = True
+            self.exchange.send_headers(200, _JSON)
 
     def send(self, message: bytes) -> None:
         self.open()
-        self.exchange.write(_packed({"result": self._plain(message)}) + b"\n")
+        self.exchange.write(_encode_json({"result": self._to_json(message)}) + b"\n")
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         self.on_message = self.on_end = ignore
-        if not self._has_begun:
+        if not self._has_sent_headers:
             if status:
-                refuse(self.exchange, HTTP_STATUS[status], status, text)
+                respond_error(self.exchange, HTTP_STATUS[status], status, text)
             else:
-                answer(self.exchange, 200, {} if message is None else self._plain(message))
+                respond_json(self.exchange, 200, {} if message is None else self._to_json(message))
             return
         if message is not None:
             self.send(message)
@@ -168,5 +204,5 @@ class JsonCall:
                 "http_code": HTTP_STATUS[status],
                 "message": text,
             }
-            self.exchange.write(_packed({"error": error}) + b"\n")
+            self.exchange.write(_encode_json({"error": error}) + b"\n")
         self.exchange.finish()

@@ -16,14 +16,14 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.service import Client, Plan
+from danube_raft.node.etcd.service import Client, Procedure
 
 SERVING: Final = 1
 NOT_SERVING: Final = 2
 SERVICE_UNKNOWN: Final = 3
 
 
-def _packed(status: int) -> bytes:
+def _encode_status(status: int) -> bytes:
     return bytes(messages.HealthCheckResponse(status=status).SerializeToString())
 
 
@@ -40,9 +40,9 @@ class Health:
         if status != self._status:
             self._status = status
             for call in tuple(self._watchers):
-                call.send(_packed(status))
+                call.send(_encode_status(status))
 
-    def check(self, request: Any) -> Plan:
+    def check(self, request: Any) -> Procedure:
         """Serve Check. It needs no request to the node."""
         yield from ()
         if request.service:
@@ -52,12 +52,12 @@ class Health:
     def watch(self, call: Rpc, client: Client) -> None:  # noqa: ARG002
         """Serve Watch: send the current status, and then each change."""
 
-        def take(request: Any) -> None:
+        def on_request(request: Any) -> None:
             call.on_message = call.on_end = ignore
             if not request.service:
                 self._watchers.add(call)
                 call.exchange.on_close = lambda: self._watchers.discard(call)
-            call.send(_packed(SERVICE_UNKNOWN if request.service else self._status))
+            call.send(_encode_status(SERVICE_UNKNOWN if request.service else self._status))
 
-        call.on_message = take
+        call.on_message = on_request
         call.on_end = lambda: call.finish(status=Status.INTERNAL, text="grpc: the call has no message")

@@ -14,8 +14,8 @@ from danube_raft.errors import LeaseExists, LeaseNotFound, NoLeader, Overloaded,
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import EtcdError, answered, refused, signed, unsigned
-from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan
+from danube_raft.node.etcd.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
+from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import R_RESULT
@@ -24,90 +24,90 @@ from danube_raft.wire.limits import MAX_INTEGER
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
 TTL_MAX_S: Final = 9_000_000_000
-AGAIN_S: Final = 0.1
+RETRY_S: Final = 0.1
 """Delay before a keep-alive is retried."""
 ELECTION_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
-_TRANSIENT: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
-NONE: Final = -1
+_TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
+MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
 RENEWALS_MAX: Final = 100_000
 """Maximum pending keep-alive requests per call."""
-_HEADER: Final = Ask("status")
+_HEADER_REQUEST: Final = NodeRequest("status")
 """A request that is sent only for its response header. It needs no permission."""
 
 
-def grant(request: Any) -> Plan:
+def grant(request: Any) -> Procedure:
     """Serve LeaseGrant."""
     if request.TTL > TTL_MAX_S:
-        raise refused(Status.OUT_OF_RANGE, "too large lease TTL")
+        raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
     ttl = max(request.TTL, TTL_MIN_S)
     reply = yield from new_lease(ttl * 1_000, request.ID)
-    return answered(messages.LeaseGrantResponse(ID=signed(reply[R_RESULT]), TTL=ttl), reply)
+    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(reply[R_RESULT]), TTL=ttl), reply)
 
 
-def new_lease(ttl_ms: int, wanted: int = 0) -> Generator[Ask, Reply, Reply]:
+def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, Reply, Reply]:
     """Grant a lease with the requested ID, or with a random ID.
 
     etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the
     old owner would renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
     """
     while True:
-        chosen = unsigned(wanted) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
+        lease_id = to_node_lease_id(requested_id) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
         try:
-            return (yield Ask("lease_grant", (ttl_ms, chosen)))
-        except EtcdError as refusal:
-            if wanted or refusal.code != LeaseExists.code:
+            return (yield NodeRequest("lease_grant", (ttl_ms, lease_id)))
+        except EtcdError as error:
+            if requested_id or error.code != LeaseExists.code:
                 raise
 
 
-def revoke(request: Any) -> Plan:
+def revoke(request: Any) -> Procedure:
     """Serve LeaseRevoke."""
     if not request.ID:
-        yield _HEADER
-        raise refused(Status.NOT_FOUND, "requested lease not found")
-    reply = yield Ask("lease_revoke", (unsigned(request.ID),))
-    return answered(messages.LeaseRevokeResponse(), reply)
+        yield _HEADER_REQUEST
+        raise server_error(Status.NOT_FOUND, "requested lease not found")
+    reply = yield NodeRequest("lease_revoke", (to_node_lease_id(request.ID),))
+    return with_header(messages.LeaseRevokeResponse(), reply)
 
 
-def time_to_live(request: Any) -> Plan:
+def time_to_live(request: Any) -> Procedure:
     """Serve LeaseTimeToLive."""
-    answer = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=NONE)
+    response = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=MISSING_LEASE_TTL)
     if not request.ID:
-        return answered(answer, (yield _HEADER))
+        return with_header(response, (yield _HEADER_REQUEST))
     try:
-        reply = yield Ask("lease_time_to_live", (unsigned(request.ID), request.keys))
-    except EtcdError as refusal:
-        if refusal.code != LeaseNotFound.code:
+        reply = yield NodeRequest("lease_time_to_live", (to_node_lease_id(request.ID), request.keys))
+    except EtcdError as error:
+        if error.code != LeaseNotFound.code:
             raise
-        return answered(answer, (yield _HEADER))
-    ttl_ms, left_ms, _, *keys = reply[R_RESULT:]
-    answer.grantedTTL, answer.TTL = ttl_ms // 1_000, left_ms // 1_000
+        return with_header(response, (yield _HEADER_REQUEST))
+    ttl_ms, remaining_ms, _, *keys = reply[R_RESULT:]
+    response.grantedTTL, response.TTL = ttl_ms // 1_000, remaining_ms // 1_000
     if keys:
-        answer.keys.extend(map(key_bytes, keys[0]))
-    return answered(answer, reply)
+        response.keys.extend(map(key_bytes, keys[0]))
+    return with_header(response, reply)
 
 
-def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
+def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: list all leases, earliest expiry first."""
-    found: list[tuple[int, ...]] = []
+    rows: list[tuple[int, ...]] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
-        reply = yield Ask("lease_list", (found.pop()[0] if found else 0,))
-        found += reply[R_RESULT]
+        reply = yield NodeRequest("lease_list", (rows.pop()[0] if rows else 0,))
+        rows += reply[R_RESULT]
         if len(reply[R_RESULT]) < LEASE_PAGE_SIZE:
             break
-    answer = messages.LeaseLeasesResponse()
-    for lease, *_ in sorted(found, key=itemgetter(2)):
-        answer.leases.add(ID=signed(lease))
-    return answered(answer, reply)
+    response = messages.LeaseLeasesResponse()
+    for lease, *_ in sorted(rows, key=itemgetter(2)):
+        response.leases.add(ID=to_etcd_lease_id(lease))
+    return with_header(response, reply)
 
 
 def keep_alive(call: Rpc, client: Client) -> None:
     """Serve LeaseKeepAlive."""
     call.open()
     renewals = KeepAlive(call, client)
-    call.on_message, call.on_end = renewals.take, renewals.end
+    call.on_message, call.on_end = renewals.on_request, renewals.on_end
 
 
 class KeepAlive:
@@ -120,68 +120,68 @@ class KeepAlive:
     def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
         self._client = client
-        self._waiting: dict[int, int] = {}
+        self._pending_by_lease: dict[int, int] = {}
         """The number of pending requests for each lease."""
-        self._unanswered = 0
+        self._pending_count = 0
         """The total number of pending requests."""
-        self._has_ended = False
+        self._is_half_closed = False
 
-    def take(self, request: Any) -> None:
+    def on_request(self, request: Any) -> None:
         """Renew a lease. Requests that arrive while its renewal is in flight each get a copy of the same response."""
-        if self._unanswered >= RENEWALS_MAX:
+        if self._pending_count >= RENEWALS_MAX:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
-        self._unanswered += 1
+        self._pending_count += 1
         lease = request.ID
-        self._waiting[lease] = self._waiting.get(lease, 0) + 1
-        if self._waiting[lease] == 1:
+        self._pending_by_lease[lease] = self._pending_by_lease.get(lease, 0) + 1
+        if self._pending_by_lease[lease] == 1:
             self._renew(lease, monotonic())
 
-    def end(self) -> None:
+    def on_end(self) -> None:
         """Handle the end of the client's request stream."""
-        self._has_ended = True
+        self._is_half_closed = True
         self._finish_if_done()
 
-    def _renew(self, lease: int, since: float) -> None:
-        if not self._call.exchange.is_over:
-            self._client.run(_renewed(lease, since), self._answer, partial(self._fail, lease, since))
+    def _renew(self, lease: int, requested_at: float) -> None:
+        if not self._call.exchange.is_finished:
+            self._client.run(_try_renewal(lease, requested_at), self._respond, partial(self._fail, lease, requested_at))
 
-    def _answer(self, answer: Any) -> None:
-        packed = answer.SerializeToString()
-        for _ in range(self._waiting.pop(answer.ID)):
-            self._unanswered -= 1
+    def _respond(self, response: Any) -> None:
+        packed = response.SerializeToString()
+        for _ in range(self._pending_by_lease.pop(response.ID)):
+            self._pending_count -= 1
             self._call.send(packed)
         self._finish_if_done()
 
     def _finish_if_done(self) -> None:
-        if self._has_ended and not self._waiting:
+        if self._is_half_closed and not self._pending_by_lease:
             self._call.finish()
 
-    def _fail(self, lease: int, since: float, refusal: EtcdError) -> None:
-        if refusal.code in _TRANSIENT:
-            asyncio.get_running_loop().call_later(AGAIN_S, self._renew, lease, since)
+    def _fail(self, lease: int, requested_at: float, error: EtcdError) -> None:
+        if error.code in _TRANSIENT_ERRORS:
+            asyncio.get_running_loop().call_later(RETRY_S, self._renew, lease, requested_at)
         else:
-            self._call.finish(status=refusal.status, text=refusal.text)
+            self._call.finish(status=error.status, text=error.text)
 
 
-def _renewed(lease: int, since: float) -> Plan:
-    """One attempt at a renewal that the client requested at the time `since`."""
-    answer = messages.LeaseKeepAliveResponse(ID=lease)
+def _try_renewal(lease: int, requested_at: float) -> Procedure:
+    """One attempt at a renewal that the client requested at the time `requested_at`."""
+    response = messages.LeaseKeepAliveResponse(ID=lease)
     if not lease:
-        return answered(answer, (yield _HEADER))
+        return with_header(response, (yield _HEADER_REQUEST))
     try:
-        reply = yield Ask("lease_keep_alive", ((unsigned(lease),),), None, TIMEOUT_MS - ELECTION_MS)
-    except EtcdError as refusal:
-        if refusal.code in _TRANSIENT and 1_000 * (monotonic() - since) >= TIMEOUT_MS - ELECTION_MS:
+        reply = yield NodeRequest("lease_keep_alive", ((to_node_lease_id(lease),),), None, TIMEOUT_MS - ELECTION_MS)
+    except EtcdError as error:
+        if error.code in _TRANSIENT_ERRORS and 1_000 * (monotonic() - requested_at) >= TIMEOUT_MS - ELECTION_MS:
             yield from _require_leader()
         raise
-    answer.TTL = reply[R_RESULT][0] // 1_000
-    return answered(answer, reply)
+    response.TTL = reply[R_RESULT][0] // 1_000
+    return with_header(response, reply)
 
 
-def _require_leader() -> Generator[Ask, Reply, None]:
+def _require_leader() -> Generator[NodeRequest, Reply, None]:
     """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone is inconclusive, because the
     node may have been paused."""
-    leader, term, _ = (yield Ask("leadership_poll"))[R_RESULT:]
-    if not leader and not (yield Ask("leadership_poll", (term, 0, ELECTION_MS)))[R_RESULT]:
-        raise refused(Status.UNAVAILABLE, "no leader")
+    leader, term, _ = (yield NodeRequest("leadership_poll"))[R_RESULT:]
+    if not leader and not (yield NodeRequest("leadership_poll", (term, 0, ELECTION_MS)))[R_RESULT]:
+        raise server_error(Status.UNAVAILABLE, "no leader")

@@ -20,9 +20,9 @@ class Method(NamedTuple):
     """A gRPC method: its request and response classes, and whether each direction is a stream."""
 
     request: Any
-    answer: Any
-    has_many_requests: bool
-    has_many_answers: bool
+    response: Any
+    is_client_streaming: bool
+    is_server_streaming: bool
 
     def decode(self, data: bytes) -> Any:
         """Parse a request. Raises ValueError if it is malformed."""

@@ -13,11 +13,11 @@ from danube_raft.errors import Unauthenticated
 from danube_raft.grpc.call import Status
 from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd.gateway import respond
-from danube_raft.node.etcd.probes import TEXT, is_read
+from danube_raft.node.etcd.probes import TEXT_HEADERS, require_get_or_head
 from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.node.etcd.service import Client, NodeRequest, Procedure
 
-Metrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
+FetchMetrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
 """Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
 
 _PROMETHEUS: Final = {"content-type": "text/plain; version=0.0.4; charset=utf-8"}
@@ -27,31 +27,31 @@ _DENIED: Final = (
 )
 
 
-def serve_metrics(exchange: Exchange, client: Client, metrics: Metrics) -> None:
+def serve_metrics(exchange: Exchange, client: Client, metrics: FetchMetrics) -> None:
     """Serve `/metrics`."""
 
     def send(text: bytes | None) -> None:
         if text is None:
-            respond(exchange, 503, b"the node's metrics are unavailable; retry shortly\n", TEXT)
+            respond(exchange, 503, b"the node's metrics are unavailable; retry shortly\n", TEXT_HEADERS)
         else:
             respond(exchange, 200, text, _PROMETHEUS)
 
-    def failed(refusal: EtcdError) -> None:
-        if refusal.status == Status.PERMISSION_DENIED:
-            respond(exchange, 403, _DENIED, TEXT)
-        elif refusal.code == Unauthenticated.code:
-            respond(exchange, 401, _NO_LOGIN, {**TEXT, "www-authenticate": "Bearer"})
-        elif refusal.status == Status.FAILED_PRECONDITION:
-            respond(exchange, 403, f"{refusal.text}\n".encode(), TEXT)
+    def on_error(error: EtcdError) -> None:
+        if error.status == Status.PERMISSION_DENIED:
+            respond(exchange, 403, _DENIED, TEXT_HEADERS)
+        elif error.code == Unauthenticated.code:
+            respond(exchange, 401, _NO_LOGIN, {**TEXT_HEADERS, "www-authenticate": "Bearer"})
+        elif error.status == Status.FAILED_PRECONDITION:
+            respond(exchange, 403, f"{error.text}\n".encode(), TEXT_HEADERS)
         else:
             send(None)
 
-    if not is_read(exchange):
+    if not require_get_or_head(exchange):
         return
     exchange.is_working = True
-    client.run(_authenticated(), lambda _: metrics(send), failed)
+    client.run(_check_authentication(), lambda _: metrics(send), on_error)
 
 
-def _authenticated() -> Plan:
+def _check_authentication() -> Procedure:
     """Raises EtcdError unless the node authenticates the user."""
-    yield Ask("whoami")
+    yield NodeRequest("whoami")

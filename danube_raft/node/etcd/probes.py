@@ -16,35 +16,35 @@ from urllib.parse import parse_qs
 
 from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.grpc.exchange import Exchange
-from danube_raft.node.etcd.gateway import answer, respond
-from danube_raft.node.etcd.maintenance import alarms_of, is_learner
+from danube_raft.node.etcd.gateway import respond, respond_json
+from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.service import Ask, Client
+from danube_raft.node.etcd.service import Client, NodeRequest
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import LINEARIZABLE, STALE
 
-Check: TypeAlias = Generator[Ask, Reply, str]
+Check: TypeAlias = Generator[NodeRequest, Reply, str]
 """Returns why the check failed, or an empty string. May also raise EtcdError."""
 
-TEXT: Final = {"content-type": "text/plain; charset=utf-8"}
-_KEY: Final = b"health"
+TEXT_HEADERS: Final = {"content-type": "text/plain; charset=utf-8"}
+_PROBE_KEY: Final = b"health"
 """The key that a probe reads. It need not exist."""
 
 
 def _serializable_read(has_leader: bool) -> Check:  # noqa: ARG001
-    yield Ask("get", (_KEY,), STALE)
+    yield NodeRequest("get", (_PROBE_KEY,), STALE)
     return ""
 
 
-def _alive(has_leader: bool) -> Check:
+def _liveness_read(has_leader: bool) -> Check:
     """The read of a liveness probe.
 
     It passes on a node that is overloaded or has yet to catch up, because a restart would not help.
     """
     try:
         yield from _serializable_read(has_leader)
-    except EtcdError as refusal:
-        if refusal.code not in (Overloaded.code, NoLeader.code):
+    except EtcdError as error:
+        if error.code not in (Overloaded.code, NoLeader.code):
             raise
     return ""
 
@@ -52,22 +52,22 @@ def _alive(has_leader: bool) -> Check:
 def _linearizable_read(has_leader: bool) -> Check:
     if not has_leader:
         return "etcdserver: no leader"
-    yield Ask("get", (_KEY,), LINEARIZABLE)
+    yield NodeRequest("get", (_PROBE_KEY,), LINEARIZABLE)
     return ""
 
 
 def _data_corruption(has_leader: bool) -> Check:  # noqa: ARG001
-    alarms = alarms_of((yield Ask("status")))
+    alarms = active_alarms((yield NodeRequest("status")))
     return "alarm activated: CORRUPT" if any(kind == "corrupt" for _, kind in alarms) else ""
 
 
 def _non_learner(has_leader: bool) -> Check:  # noqa: ARG001
-    return "not supported for learner" if is_learner((yield Ask("status"))) else ""
+    return "not supported for learner" if is_learner((yield NodeRequest("status"))) else ""
 
 
 Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
-_GROUPS: Final[Mapping[str, Checks]] = {
-    "/livez": {"serializable_read": _alive},
+_CHECK_GROUPS: Final[Mapping[str, Checks]] = {
+    "/livez": {"serializable_read": _liveness_read},
     "/readyz": {
         "data_corruption": _data_corruption,
         "serializable_read": _serializable_read,
@@ -75,64 +75,68 @@ _GROUPS: Final[Mapping[str, Checks]] = {
         "non_learner": _non_learner,
     },
 }
-_SINGLE: Final = {
-    f"{group}/{name}": {name: check} for group, checks in _GROUPS.items() for name, check in checks.items()
+_SINGLE_CHECKS: Final = {
+    f"{group}/{name}": {name: check} for group, checks in _CHECK_GROUPS.items() for name, check in checks.items()
 }
-PATHS: Final = frozenset(("/health", *_GROUPS, *_SINGLE))
+PATHS: Final = frozenset(("/health", *_CHECK_GROUPS, *_SINGLE_CHECKS))
 
 
-def is_read(exchange: Exchange) -> bool:
+def require_get_or_head(exchange: Exchange) -> bool:
     """Whether the method is GET or HEAD. Any other is rejected here."""
     if exchange.headers.fields[":method"] in ("GET", "HEAD"):
         return True
-    respond(exchange, 405, b"Method Not Allowed\n", {**TEXT, "allow": "GET, HEAD"})
+    respond(exchange, 405, b"Method Not Allowed\n", {**TEXT_HEADERS, "allow": "GET, HEAD"})
     return False
 
 
 def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> None:
     """Serve a request for one of `PATHS`."""
-    if not is_read(exchange):
+    if not require_get_or_head(exchange):
         return
     query = parse_qs(exchange.headers.fields[":path"].partition("?")[2], keep_blank_values=True)
     excluded = query.get("exclude", [])
 
     def report_health(reason: str) -> None:
-        answer(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
+        respond_json(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
 
     def report_checks(failures: Mapping[str, str]) -> None:
-        lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items())
+        lines = "".join(
+            f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n" for name, reason in failures.items()
+        )
         if any(failures.values()):
-            respond(exchange, 503, f"{lines}\n".encode(), TEXT)
+            respond(exchange, 503, f"{lines}\n".encode(), TEXT_HEADERS)
         else:
-            respond(exchange, 200, f"{lines if 'verbose' in query else ''}ok\n".encode(), TEXT)
+            respond(exchange, 200, f"{lines if 'verbose' in query else ''}ok\n".encode(), TEXT_HEADERS)
 
-    def failed(refusal: EtcdError) -> None:
-        report_health(f"RANGE ERROR:{refusal.text}")
+    def on_error(error: EtcdError) -> None:
+        report_health(f"RANGE ERROR:{error.text}")
 
     exchange.is_working = True
     if path == "/health":
         is_serializable = query.get("serializable", [""])[0] == "true"
-        client.run(_health(excluded, is_serializable, has_leader), report_health, failed)
+        client.run(_check_health(excluded, is_serializable, has_leader), report_health, on_error)
     else:
-        checks = _SINGLE.get(path) or {name: check for name, check in _GROUPS[path].items() if name not in excluded}
-        client.run(_run_checks(checks, has_leader), report_checks, failed)
+        checks = _SINGLE_CHECKS.get(path) or {
+            name: check for name, check in _CHECK_GROUPS[path].items() if name not in excluded
+        }
+        client.run(_run_checks(checks, has_leader), report_checks, on_error)
 
 
-def _health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
-    for _, kind in alarms_of((yield Ask("status"))):
+def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
+    for _, kind in active_alarms((yield NodeRequest("status"))):
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
-        return (yield from _alive(has_leader))
+        return (yield from _liveness_read(has_leader))
     return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
 
 
-def _run_checks(checks: Checks, has_leader: bool) -> Generator[Ask, Reply, dict[str, str]]:
+def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, Reply, dict[str, str]]:
     """By check: why it failed, or an empty string."""
     failures = {}
     for name, check in checks.items():
         try:
             failures[name] = yield from check(has_leader)
-        except EtcdError as refusal:
-            failures[name] = refusal.text
+        except EtcdError as error:
+            failures[name] = error.text
     return failures

@@ -15,10 +15,10 @@ from danube_raft.errors import DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.net import resolve_for_bind
 from danube_raft.node.boot import Boot
-from danube_raft.node.etcd.front import Front, LeaderPoll
-from danube_raft.node.etcd.scrapes import Scrapes
-from danube_raft.node.etcd.service import status_of
-from danube_raft.node.etcd.tls import Certificates, user_of
+from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
+from danube_raft.node.etcd.scrapes import MetricsFetcher
+from danube_raft.node.etcd.service import parse_status
+from danube_raft.node.etcd.tls import Certificates, certificate_user
 from danube_raft.node.handler import ETCD, ETCD_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
@@ -32,12 +32,12 @@ from danube_raft.wire.client import R_STATUS
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import EtcdStatus, NodeStatus
 
-AGAIN_S = 0.1
-FOLLOW_S = 0.5
+RETRY_S = 0.1
+AUTH_POLL_S = 0.5
 """How often a port with a client CA checks whether authentication is enabled."""
-YOUNG_OBJECTS = 50_000
+GC_THRESHOLD = 50_000
 """Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
-LEAVE_S = 0.5
+SHUTDOWN_GRACE_S = 0.5
 """The grace period for in-flight requests when the node stops."""
 
 
@@ -47,7 +47,7 @@ def serve(boot: Boot) -> int:
     address = ipc_address(boot.sockets, boot.identity.boot_epoch)
     edge = LocalEdge(context, address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS)
+    gc.set_threshold(GC_THRESHOLD)
     try:
         asyncio.run(_run(boot, edge))
     except DanubeRaftError as error:
@@ -60,10 +60,10 @@ def serve(boot: Boot) -> int:
 
 
 async def _run(boot: Boot, edge: LocalEdge) -> None:
-    await _Process(boot, edge).run()
+    await _EtcdProcess(boot, edge).run()
 
 
-class _Process:
+class _EtcdProcess:
     """Owns the port, the link to the node, and the background tasks."""
 
     def __init__(self, boot: Boot, edge: LocalEdge) -> None:
@@ -72,36 +72,36 @@ class _Process:
         self._edge = edge
         self._certificates = Certificates(boot.config)
         self._link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
-        self._front = Front(self._link, boot.keys is not None, metrics=Scrapes(edge).metrics)
-        most = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._port = GrpcPort(self._front.serve, most, user_of)
+        self._router = EtcdRouter(self._link, boot.keys is not None, metrics=MetricsFetcher(edge).fetch)
+        connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+        self._port = GrpcPort(self._router.serve, connections_max, certificate_user)
         self._stopped = asyncio.Event()
-        self._turns = 0
+        self._report_count = 0
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self._stopped.set)
-        reporting = loop.create_task(self._report())
-        reloading = loop.create_task(self._reload())
-        following = loop.create_task(self._follow_authentication())
+        report_task = loop.create_task(self._report())
+        reload_task = loop.create_task(self._reload())
+        auth_task = loop.create_task(self._follow_authentication())
         try:
             if await self._wait_for_level():
                 await self._listen()
                 self._edge.send([Ready(ETCD, os.getpid())])
-                LeaderPoll(self._link, self._front.leader_changed).check()
+                LeaderPoll(self._link, self._router.leader_changed).check()
                 await self._stopped.wait()
-                await self._port.leave(LEAVE_S)
+                await self._port.drain(SHUTDOWN_GRACE_S)
         finally:
-            reporting.cancel()
-            reloading.cancel()
-            following.cancel()
+            report_task.cancel()
+            reload_task.cancel()
+            auth_task.cancel()
             loop.remove_reader(sys.stdin.fileno())
             self._link.close()
 
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._port.listen(bound_to(config.etcd_listen), self._certificates.for_connection)
+            await self._port.listen(bind_socket(config.etcd_listen), self._certificates.for_connection)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
@@ -113,7 +113,7 @@ class _Process:
             if (await self._status()).get("feature_level", 1) >= ETCD_LEVEL:
                 return True
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopped.wait(), AGAIN_S)
+                await asyncio.wait_for(self._stopped.wait(), RETRY_S)
         return False
 
     async def _status(self) -> NodeStatus:
@@ -121,14 +121,14 @@ class _Process:
         replies: asyncio.Queue[Reply] = asyncio.Queue(1)
         self._link.request(b"", "status", (), replies.put_nowait)
         reply = await replies.get()
-        return {} if reply[R_STATUS] else status_of(reply)
+        return {} if reply[R_STATUS] else parse_status(reply)
 
     async def _follow_authentication(self) -> None:
-        """With a cluster key and authentication enabled, a client may log in with a password instead of a certificate."""
+        """With a cluster key and authentication enabled, a password may replace the client certificate."""
         while self._boot.keys is not None and self._config.etcd_client_ca_file:
             if status := await self._status():
                 self._certificates.are_optional = status["auth_enabled"]
-            await asyncio.sleep(FOLLOW_S)
+            await asyncio.sleep(AUTH_POLL_S)
 
     async def _reload(self) -> None:
         """Reload changed certificate files, in a thread because their file system may be slow."""
@@ -139,19 +139,19 @@ class _Process:
     async def _report(self) -> None:
         """Periodically report liveness and statistics to the supervisor."""
         while True:
-            self._turns += 1
+            self._report_count += 1
             status: EtcdStatus = {
                 "etcd_connections": len(self._port.connections),
                 **self._certificates.report,
             }
-            self._edge.send([ProgressReport(self._turns), StatusReport(status)])
+            self._edge.send([ProgressReport(self._report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)
 
 
-def bound_to(address: str) -> socket.socket:
+def bind_socket(address: str) -> socket.socket:
     """Return a socket bound to this address, which may contain a host name. Raises OSError."""
-    family, end = resolve_for_bind(*split_address("etcd_listen", address))
-    opened = socket.socket(family)
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    opened.bind(end)
-    return opened
+    family, socket_address = resolve_for_bind(*split_address("etcd_listen", address))
+    bound_socket = socket.socket(family)
+    bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    bound_socket.bind(socket_address)
+    return bound_socket

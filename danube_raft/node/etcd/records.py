@@ -46,27 +46,27 @@ class EtcdError(Exception):
         self.details = details
 
 
-def refused(status: Status, text: str) -> EtcdError:
+def server_error(status: Status, text: str) -> EtcdError:
     """Create an error with etcd's standard `etcdserver:` prefix."""
     return EtcdError(status, f"etcdserver: {text}")
 
 
-def plaintext_refusal() -> EtcdError:
+def plaintext_error() -> EtcdError:
     """The error for a password or a token on a port that other hosts reach without TLS."""
-    return refused(
+    return server_error(
         Status.FAILED_PRECONDITION,
         "this port accepts no passwords or tokens, because it has no TLS and is not on loopback; "
         "set etcd_cert_file, or etcd_plaintext_passwords on a trusted network",
     )
 
 
-DENIALS: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
+DENIAL_CODES: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
 """The errors that a lagging node may return by mistake. The request was not applied."""
-FINAL: Final = frozenset(
+FINAL_STATUSES: Final = frozenset(
     (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION)
 )
 """The errors after which the port does not retry for a stream."""
-_KNOWN: Final[dict[int, tuple[Status, str]]] = {
+_ERRORS_BY_CODE: Final[dict[int, tuple[Status, str]]] = {
     errors.KeyEmpty.code: (Status.INVALID_ARGUMENT, "key is not provided"),
     errors.RequestTooLarge.code: (Status.INVALID_ARGUMENT, "request is too large"),
     errors.TooManyOperations.code: (Status.INVALID_ARGUMENT, "too many operations in txn request"),
@@ -92,7 +92,7 @@ _KNOWN: Final[dict[int, tuple[Status, str]]] = {
     errors.ProtocolVersion.code: (Status.UNAVAILABLE, "not capable"),
     errors.Uncertain.code: (Status.UNAVAILABLE, "request timed out"),
 }
-"""By code of the node's error."""
+"""The etcd error for each error code of the node."""
 AUTH_ERRORS: Final = {
     accounts.NO_USER: (Status.FAILED_PRECONDITION, "user name not found"),
     accounts.USER_EXISTS: (Status.FAILED_PRECONDITION, "user name already exists"),
@@ -105,57 +105,61 @@ AUTH_ERRORS: Final = {
     accounts.EMPTY_RANGE: (Status.INVALID_ARGUMENT, "invalid auth management"),
     accounts.ROOT_REQUIRED: (Status.INVALID_ARGUMENT, "invalid auth management"),
 }
-LOGIN_NEEDED: Final = {
+LOGIN_ERRORS: Final = {
     NO_CREDENTIALS: (Status.INVALID_ARGUMENT, "user name is empty"),
     INVALID_TOKEN: (Status.UNAUTHENTICATED, "invalid auth token"),
 }
-"""By details of Unauthenticated. Clients log in again after these errors."""
-_INVALID: Final = {
+"""The etcd error for each `details` value of Unauthenticated. Clients log in again after these errors."""
+_INVALID_ARGUMENT_ERRORS: Final = {
     **AUTH_ERRORS,
     NO_SUCH_KEY: (Status.INVALID_ARGUMENT, "key not found"),
     RESERVED_KEY: (Status.PERMISSION_DENIED, "permission denied"),
 }
-"""By details of InvalidArgument."""
+"""The etcd error for each `details` value of InvalidArgument."""
 
 
-def refusal_of(reply: Reply) -> EtcdError:
+def translate_error(reply: Reply) -> EtcdError:
     """Translate an error reply from the node into the error for an etcd client."""
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
-    known = _KNOWN.get(code)
+    translation = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        known = (Status.FAILED_PRECONDITION, message) if details == accounts.MEMBER_EXPOSED else _INVALID.get(details)
+        translation = (
+            (Status.FAILED_PRECONDITION, message)
+            if details == accounts.MEMBER_EXPOSED
+            else _INVALID_ARGUMENT_ERRORS.get(details)
+        )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
-        known = LOGIN_NEEDED.get(details, known)
+        translation = LOGIN_ERRORS.get(details, translation)
     elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
-        known = Status.FAILED_PRECONDITION, message
+        translation = Status.FAILED_PRECONDITION, message
     elif code == errors.Rejected.code and details == ALARM:
-        known = Status.DATA_LOSS, "corrupt cluster"
-    status, text = known or (Status.INVALID_ARGUMENT, str(message))
+        translation = Status.DATA_LOSS, "corrupt cluster"
+    status, text = translation or (Status.INVALID_ARGUMENT, str(message))
     return EtcdError(status, f"etcdserver: {text}", code, details)
 
 
-def answered(answer: M, reply: Reply) -> M:
+def with_header(response: M, reply: Reply) -> M:
     """Fill the response header from a node reply, and return the response."""
-    header: Any = answer.header  # type: ignore[attr-defined]
+    header: Any = response.header  # type: ignore[attr-defined]
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
     header.raft_term, header.revision = reply[R_TERM], reply[R_REVISION]
-    return answer
+    return response
 
 
-def header_only(reply: Reply) -> Any:
+def header_only_response(reply: Reply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
     _HEADER.cluster_id, _HEADER.member_id, _HEADER.raft_term, _HEADER.revision = reply[R_CLUSTER_ID:R_RESULT]
     return _HEADER_ONLY
 
 
-def fill(into: Any, record: tuple[Any, ...]) -> None:
+def fill_key_value(key_value: Any, record: tuple[Any, ...]) -> None:
     """Fill a KeyValue with a record."""
-    key, value, into.create_revision, into.mod_revision, into.version, lease, _ = record
-    into.key = key.encode() if isinstance(key, str) else key
+    key, value, key_value.create_revision, key_value.mod_revision, key_value.version, lease, _ = record
+    key_value.key = key.encode() if isinstance(key, str) else key
     if value:
-        into.value = value
+        key_value.value = value
     if lease:
-        into.lease = signed(lease)
+        key_value.lease = to_etcd_lease_id(lease)
 
 
 class ChunkedRange:
@@ -174,7 +178,7 @@ class ChunkedRange:
         chunk, size = messages.RangeResponse(), 0
         add = chunk.kvs.add
         for record in records:
-            fill(add(), record)
+            fill_key_value(add(), record)
             size += len(record[1] or b"")
             if size >= CHUNK_BYTES:
                 self._chunks.append(chunk.SerializeToString())
@@ -187,12 +191,12 @@ class ChunkedRange:
         return b"".join((self.summary.SerializeToString(), *self._chunks))
 
 
-def end_of(range_end: bytes) -> bytes | None:
+def to_range_end(range_end: bytes) -> bytes | None:
     """The end of a range; None: no bound."""
-    return None if range_end == b"\0" else bound_of(range_end)
+    return None if range_end == b"\0" else truncate_bound(range_end)
 
 
-def bound_of(key: bytes) -> bytes:
+def truncate_bound(key: bytes) -> bytes:
     """A range bound that the node accepts and that selects the same keys.
 
     No stored key is longer than `MAX_KEY_BYTES`.
@@ -200,9 +204,9 @@ def bound_of(key: bytes) -> bytes:
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 
 
-def span_of(request: Any) -> tuple[bytes, bytes | None]:
+def key_range(request: Any) -> tuple[bytes, bytes | None]:
     """The start and the end of the range that a request's `key` and `range_end` select."""
-    return bound_of(request.key), end_of(request.range_end or request.key + b"\0")
+    return truncate_bound(request.key), to_range_end(request.range_end or request.key + b"\0")
 
 
 def is_one_key(request: Any) -> bool:
@@ -210,17 +214,17 @@ def is_one_key(request: Any) -> bool:
     return not request.range_end and len(request.key) <= MAX_KEY_BYTES
 
 
-def clamped(number: int) -> int:
+def clamp(number: int) -> int:
     """The nearest number that the node accepts. No revision, version or count is outside of that interval."""
     return min(max(number, 0), MAX_INTEGER)
 
 
-def unsigned(lease: int) -> int:
+def to_node_lease_id(lease: int) -> int:
     """The node's ID for a lease ID of an etcd client."""
     return lease & MAX_LEASE
 
 
-def signed(lease: int) -> int:
+def to_etcd_lease_id(lease: int) -> int:
     """The etcd client's ID for a lease ID of the node."""
     return lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
 
@@ -228,4 +232,4 @@ def signed(lease: int) -> int:
 def check_key(key: bytes) -> None:
     """Raise EtcdError if the key is empty."""
     if not key:
-        raise refused(Status.INVALID_ARGUMENT, "key is not provided")
+        raise server_error(Status.INVALID_ARGUMENT, "key is not provided")

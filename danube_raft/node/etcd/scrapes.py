@@ -20,28 +20,28 @@ POLL_S = 0.005
 WAITING_MAX = 1_000
 """Scrapes that wait for the supervisor. Further scrapes fail at once."""
 
-Done = Callable[[bytes | None], None]
+OnMetrics = Callable[[bytes | None], None]
 
 
-class Scrapes:
+class MetricsFetcher:
     """Serves scrapes over the edge to the supervisor, on which nothing else arrives."""
 
     def __init__(self, edge: LocalEdge) -> None:
         self._edge = edge
-        self._waiting: list[Done] = []
+        self._waiting: list[OnMetrics] = []
         self._text: bytes | None = None
         self._cached_until = 0.0
         self._in_flight = False
         """Stays set after a timeout, so that requests do not pile up at a stalled supervisor."""
 
-    def metrics(self, done: Done) -> None:
-        """Call `done` with the metrics in the Prometheus text format, or with None if they are unavailable."""
+    def fetch(self, on_metrics: OnMetrics) -> None:
+        """Call `on_metrics` with the metrics in the Prometheus text format, or with None if they are unavailable."""
         if monotonic() < self._cached_until:
-            done(self._text)
+            on_metrics(self._text)
         elif len(self._waiting) >= WAITING_MAX:
-            done(None)
+            on_metrics(None)
         else:
-            self._waiting.append(done)
+            self._waiting.append(on_metrics)
             if len(self._waiting) == 1:
                 self._request()
 
@@ -66,5 +66,5 @@ class Scrapes:
             return
         self._text, self._cached_until = text, monotonic() + CACHE_S
         waiting, self._waiting = self._waiting, []
-        for done in waiting:
-            loop.call_soon(done, text)
+        for on_metrics in waiting:
+            loop.call_soon(on_metrics, text)

@@ -21,8 +21,8 @@ from typing import Any, Final
 from danube_raft.etcd_file.bolt_pages import HASH_BYTES
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import refused
-from danube_raft.node.etcd.service import BARRIER, Ask, Client, Plan, serve_coroutine
+from danube_raft.node.etcd.records import server_error
+from danube_raft.node.etcd.service import BARRIER, Client, NodeRequest, Procedure, serve_coroutine
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import R_RESULT
@@ -32,7 +32,7 @@ CALLS_MAX: Final = 8
 BLOB_BYTES: Final = 32 << 10
 """As in etcd."""
 POLL_S: Final = 0.05
-TAKE_S: Final = 600
+SNAPSHOT_TIMEOUT_S: Final = 600
 """How long the node may need for its snapshot."""
 STALLED_S: Final = 60
 """How long a client may leave a response unread."""
@@ -44,8 +44,8 @@ class SnapshotCalls:
     """The Snapshot calls of one port."""
 
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
-        self._admitted = 0
+        self._conversion_lock = asyncio.Lock()
+        self._call_count = 0
 
     def serve(self, call: Rpc, client: Client) -> None:
         """Serve Snapshot."""
@@ -54,34 +54,36 @@ class SnapshotCalls:
     async def _stream(self, call: Rpc, _request: Any, client: Client) -> Any:
         """Send the database, and return the last response. As in etcd, that response has only the SHA-256."""
         # The permission is checked first, so that no other user can occupy the queue.
-        await client.result(_single(BARRIER))
-        index, _ = await client.result(_single(Ask("snapshot_take", (0,))))
-        if self._admitted >= CALLS_MAX:
-            raise refused(Status.RESOURCE_EXHAUSTED, "too many requests")
-        self._admitted += 1
+        await client.result(_single_request(BARRIER))
+        index, _ = await client.result(_single_request(NodeRequest("snapshot_take", (0,))))
+        if self._call_count >= CALLS_MAX:
+            raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
+        self._call_count += 1
         try:
-            async with self._turn:
-                return messages.SnapshotResponse(blob=await _convert(await _taken(client, index), call))
+            async with self._conversion_lock:
+                return messages.SnapshotResponse(blob=await _convert(await _await_snapshot_file(client, index), call))
         finally:
-            self._admitted -= 1
+            self._call_count -= 1
 
 
-def _single(ask: Ask) -> Plan:
-    """A plan that returns the result fields of one request."""
-    return (yield ask)[R_RESULT:]
+def _single_request(node_request: NodeRequest) -> Procedure:
+    """A procedure that returns the result fields of one request."""
+    return (yield node_request)[R_RESULT:]
 
 
-async def _taken(client: Client, index: int) -> Path:
+async def _await_snapshot_file(client: Client, index: int) -> Path:
     """Wait for a snapshot that includes the entry `index`, and return its file."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(TAKE_S):
+        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
             while True:
-                _, found = await client.result(_single(Ask("snapshot_take", (index,))))
-                if found is not None:
-                    name = SnapshotMeta(found[0], found[1], 0).name
+                _, snapshot = await client.result(_single_request(NodeRequest("snapshot_take", (index,))))
+                if snapshot is not None:
+                    name = SnapshotMeta(snapshot[0], snapshot[1], 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_S)
-    raise refused(Status.UNAVAILABLE, f"timed out after {TAKE_S} s waiting for a snapshot; see the node's log")
+    raise server_error(
+        Status.UNAVAILABLE, f"timed out after {SNAPSHOT_TIMEOUT_S} s waiting for a snapshot; see the node's log"
+    )
 
 
 async def _convert(file: Path, call: Rpc) -> bytes:
@@ -94,10 +96,10 @@ async def _convert(file: Path, call: Rpc) -> bytes:
         await _relay(child.stdout, call)
         return await child.stdout.readexactly(HASH_BYTES)
     except asyncio.IncompleteReadError:
-        _, said = await child.communicate()
-        reason = said.decode(errors="replace").strip() or f"exit code {child.returncode}"
+        _, stderr = await child.communicate()
+        reason = stderr.decode(errors="replace").strip() or f"exit code {child.returncode}"
         log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
-        raise refused(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
+        raise server_error(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
     finally:
         with suppress(ProcessLookupError):
             child.kill()
@@ -118,4 +120,4 @@ async def _relay(output: asyncio.StreamReader, call: Rpc) -> None:
             async with asyncio.timeout(STALLED_S):
                 await sent.wait()
         except TimeoutError:
-            raise refused(Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_S} s") from None
+            raise server_error(Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_S} s") from None

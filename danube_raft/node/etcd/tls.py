@@ -38,7 +38,7 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
-        self._seen: tuple[bytes, ...] = ()
+        self._last_contents: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
             self._load(self._read())
@@ -56,7 +56,7 @@ class Certificates:
             return
         try:
             contents = self._read()
-            if contents != self._seen and self._load(contents):
+            if contents != self._last_contents and self._load(contents):
                 log.info("reloaded the certificates of the etcd port")
         except ConfigInvalid as error:
             if error.message != self.report.get("etcd_reload_error"):
@@ -69,59 +69,61 @@ class Certificates:
         try:
             return tuple(Path(path).read_bytes() if path else b"" for path in paths)
         except OSError as error:
-            self._seen = ()
+            self._last_contents = ()
             raise ConfigInvalid(f"cannot read {error.filename}: {error.strerror}") from None
 
     def _load(self, contents: tuple[bytes, ...]) -> bool:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
-        self._seen = contents
+        self._last_contents = contents
         context = server_context(self._config)
         if self._read() != contents:
-            self._seen = ()
+            self._last_contents = ()
             return False
         chain, _, authorities = contents
         self.context = context
         self.report = {
-            "etcd_certificate_expiry_seconds": first_expiry(chain),
-            "etcd_client_ca_expiry_seconds": first_expiry(authorities),
+            "etcd_certificate_expiry_seconds": earliest_expiry(chain),
+            "etcd_client_ca_expiry_seconds": earliest_expiry(authorities),
         }
         return True
 
 
-def first_expiry(pem: bytes) -> int | None:
+def earliest_expiry(pem: bytes) -> int | None:
     """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
-    times = []
+    expiries = []
     for body in _PEM.findall(pem):
         # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.
         with contextlib.suppress(ValueError, IndexError):
-            times.append(_not_after(base64.b64decode(body)))
-    return min(times, default=None)
+            expiries.append(_not_after(base64.b64decode(body)))
+    return min(expiries, default=None)
 
 
 def _not_after(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    signed = _elements(_elements(certificate)[0][1])[0][1]
-    _serial, _algorithm, _issuer, validity, *_ = (content for tag, content in _elements(signed) if tag != _VERSION_TAG)
-    tag, time = _elements(validity)[1]
+    tbs_certificate = _split_der(_split_der(certificate)[0][1])[0][1]
+    _serial, _algorithm, _issuer, validity, *_ = (
+        content for tag, content in _split_der(tbs_certificate) if tag != _VERSION_TAG
+    )
+    tag, time = _split_der(validity)[1]
     if tag == _UTC_TIME_TAG:
         time = (b"19" if time >= b"50" else b"20") + time
     return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
+def _split_der(der: bytes) -> list[tuple[int, bytes]]:
     """Split consecutive DER values into (tag, content)."""
-    found = []
+    elements = []
     while der:
         tag, size, start = der[0], der[1], 2
         if size & 0x80:
             start += size & 0x7F
             size = int.from_bytes(der[2:start])
-        found.append((tag, der[start : start + size]))
+        elements.append((tag, der[start : start + size]))
         der = der[start + size :]
-    return found
+    return elements
 
 
-def user_of(connection: ssl.SSLObject | None) -> str | None:
+def certificate_user(connection: ssl.SSLObject | None) -> str | None:
     """The common name in a client's certificate; None if the client has sent no certificate."""
     certificate: Any = None if connection is None else connection.getpeercert()
     if not certificate:

@@ -10,7 +10,10 @@ from typing import Final
 
 from danube_raft.node.etcd.messages import METHODS
 
-_DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/guides/upgrade.md"
+_DOWNGRADE: Final = (
+    "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; "
+    "see docs/guides/upgrade.md"
+)
 _UPDATE: Final = (
     "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
 )
@@ -28,17 +31,19 @@ _ROUTES: Final = {
 }
 """By prefix of a path of the JSON gateway."""
 _SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)
-NAME_CHARACTERS: Final = 200
+MAX_PATH_CHARACTERS: Final = 200
 """How much of an unknown path is repeated in the error, which must fit into one frame."""
 
 
-def of_method(path: str) -> str:
+def explain_method(path: str) -> str:
     """Why the gRPC method at this path is not served."""
-    service, _, method = path[1:NAME_CHARACTERS].rpartition("/")
-    unknown = f"unknown method {method} for service {service}" if service in _SERVICES else f"unknown service {service}"
-    return next((reason for prefix, reason in _METHODS.items() if path.startswith(prefix)), unknown)
+    service, _, method = path[1:MAX_PATH_CHARACTERS].rpartition("/")
+    default_reason = (
+        f"unknown method {method} for service {service}" if service in _SERVICES else f"unknown service {service}"
+    )
+    return next((reason for prefix, reason in _METHODS.items() if path.startswith(prefix)), default_reason)
 
 
-def of_route(path: str) -> str | None:
+def explain_route(path: str) -> str | None:
     """Why this path of etcd's JSON gateway is not served; None if etcd lacks it too."""
     return next((reason for prefix, reason in _ROUTES.items() if path.startswith(prefix)), None)

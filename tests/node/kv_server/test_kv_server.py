@@ -109,7 +109,9 @@ def test_one_long_entry_reports_its_progress(node, monkeypatch):
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     node.commit(NOOP, *[put(index, f"/k{index}") for index in range(2, 26)])
-    monkeypatch.setattr(node.kv.snapshots.files, "report_progress", lambda: reports.append(len(node.machine.history.records)))
+    monkeypatch.setattr(
+        node.kv.snapshots.files, "report_progress", lambda: reports.append(len(node.machine.history.records))
+    )
     node.commit(batch(26, payload("delete_prefix", "/k")))
     assert reports == [16, 8, 0]
 

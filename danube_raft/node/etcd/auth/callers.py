@@ -20,17 +20,17 @@ from danube_raft.node.etcd.service import Client
 from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.transport.node_link import NodeLink
 
-CLIENTS_KEPT: Final = 1_000
-TOKEN_CHARACTERS: Final = 256
-MALFORMED: Final = b"?"
+MAX_CACHED_CLIENTS: Final = 1_000
+MAX_TOKEN_CHARACTERS: Final = 256
+MALFORMED_TOKEN: Final = b"?"
 """Replaces a token that no node can have issued. The kv-server rejects it like any other invalid token."""
 
 
-def _token_of(header: str | None) -> bytes:
+def _parse_token(header: str | None) -> bytes:
     if header is None:
         return b""
     token = header.removeprefix("Bearer ")
-    return token.encode() if token.isascii() and token.replace(".", "").isalnum() else MALFORMED
+    return token.encode() if token.isascii() and token.replace(".", "").isalnum() else MALFORMED_TOKEN
 
 
 class Callers:
@@ -50,16 +50,16 @@ class Callers:
         """The sender of a request."""
         fields = exchange.headers.fields
         header = fields.get("token") or fields.get("grpc-metadata-token") or fields.get("authorization")
-        if header is not None and len(header) > TOKEN_CHARACTERS:
+        if header is not None and len(header) > MAX_TOKEN_CHARACTERS:
             header = ""
         client = self._clients.get((exchange.caller, header))
         if client is None:
-            if len(self._clients) >= CLIENTS_KEPT:
+            if len(self._clients) >= MAX_CACHED_CLIENTS:
                 self._clients.clear()
-            client = self._clients[exchange.caller, header] = self._new(exchange.caller, _token_of(header))
+            client = self._clients[exchange.caller, header] = self._new_client(exchange.caller, _parse_token(header))
         return client
 
-    def _new(self, caller: Caller, token: bytes) -> Client:
+    def _new_client(self, caller: Caller, token: bytes) -> Client:
         is_open = self._are_anonymous_open if caller.user is None else self._are_certified_open
         is_ignored = bool(token) and not self.accepts_passwords
         credentials = Credentials(is_open, b"" if is_ignored else token, (caller.user or "").encode())

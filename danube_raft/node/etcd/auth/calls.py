@@ -1,6 +1,6 @@
 """etcd's Auth service: logins, users, roles, and enabling authentication.
 
-These calls are rare and may wait for a thread, so they are coroutines and not plans. The kv-server checks the
+These calls are rare and may wait for a thread, so they are coroutines and not procedures. The kv-server checks the
 permission for each change. A request that the port rejects itself is first checked for the role root, so that errors
 come in etcd's order and only an admin can make the port hash a new password.
 """
@@ -21,93 +21,93 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv import accounts
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.auth.logins import Logins
-from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, answered, plaintext_refusal, refused
+from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, plaintext_error, server_error, with_header
 from danube_raft.node.etcd.service import (
     BARRIER,
-    NODE,
-    Ask,
+    NODE_USER,
     Client,
-    Plan,
+    NodeRequest,
+    Procedure,
+    parse_status,
     require_admin,
     serve_coroutine,
-    status_of,
 )
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL
 from danube_raft.wire.passwords import PASSWORD_BYTES
 
-Call: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
+AuthHandler: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
-LEVEL_S: Final = 4.0
+LEVEL_WAIT_S: Final = 4.0
 """How long a change waits for feature level 3, and AuthEnable for the members to confirm it. etcdctl times out after
 5 s."""
-AGAIN_S: Final = 0.1
-LOGIN_BYTES: Final = 16 << 10
+RETRY_S: Final = 0.1
+MAX_LOGIN_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""
-_FAILED: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
+_LOGIN_FAILED: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
 _NO_USER: Final = AUTH_ERRORS[accounts.NO_USER]
 _NO_ROLE: Final = AUTH_ERRORS[accounts.NO_ROLE]
-_EVERY_KEY: Final = b"", accounts.UNBOUNDED_END, FULL_ACCESS
+_ROOT_PERMISSION: Final = b"", accounts.UNBOUNDED_END, FULL_ACCESS
 
 
-def _one(ask: Ask) -> Plan:
-    return (yield ask)
+def _single_request(node_request: NodeRequest) -> Procedure:
+    return (yield node_request)
 
 
-async def _ask(client: Client, ask: Ask) -> Reply:
-    reply: Reply = await client.result(_one(ask))
+async def _request_node(client: Client, node_request: NodeRequest) -> Reply:
+    reply: Reply = await client.result(_single_request(node_request))
     return reply
 
 
-async def _change(client: Client, op: str, *arguments: Any) -> Reply:
-    until = monotonic() + LEVEL_S
+async def _write(client: Client, op: str, *arguments: Any) -> Reply:
+    deadline = monotonic() + LEVEL_WAIT_S
     while True:
         try:
-            return await _ask(client, Ask(op, arguments))
-        except EtcdError as refusal:
-            awaits_level = refusal.code == ProtocolVersion.code or refusal.details == UNCONFIRMED_LEVEL
-            if not awaits_level or monotonic() >= until:
+            return await _request_node(client, NodeRequest(op, arguments))
+        except EtcdError as error:
+            awaits_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_LEVEL
+            if not awaits_level or monotonic() >= deadline:
                 raise
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
 
 
 async def _require(client: Client, condition: object, error: tuple[Status, str]) -> None:
     if not condition:
         await client.result(require_admin())
-        raise refused(*error)
+        raise server_error(*error)
 
 
-async def _listed(client: Client, op: str, name: str = "") -> Reply:
-    return await _ask(client, Ask(op, (name,), LINEARIZABLE))
+async def _read_listing(client: Client, op: str, name: str = "") -> Reply:
+    return await _request_node(client, NodeRequest(op, (name,), LINEARIZABLE))
 
 
-def _done(reply: Reply) -> Any:
+def _header_only_response(reply: Reply) -> Any:
     """The response to any change: all of them have only a header."""
-    return answered(messages.AuthEnableResponse(), reply)
+    return with_header(messages.AuthEnableResponse(), reply)
 
 
 # ---------------------------------------------------------------- users
 
 
 async def _user_get(request: Any, client: Client) -> Any:
-    reply = await _listed(client, "user_list", request.name)
+    reply = await _read_listing(client, "user_list", request.name)
     if request.name not in reply[R_RESULT]:
-        raise refused(*_NO_USER)
-    return answered(messages.AuthUserGetResponse(roles=reply[R_RESULT][request.name]["roles"]), reply)
+        raise server_error(*_NO_USER)
+    return with_header(messages.AuthUserGetResponse(roles=reply[R_RESULT][request.name]["roles"]), reply)
 
 
 async def _user_list(_: Any, client: Client) -> Any:
-    reply = await _listed(client, "user_list")
-    return answered(messages.AuthUserListResponse(users=list(reply[R_RESULT])), reply)
+    reply = await _read_listing(client, "user_list")
+    return with_header(messages.AuthUserListResponse(users=list(reply[R_RESULT])), reply)
 
 
 async def _user_delete(request: Any, client: Client) -> Any:
     await _require(client, request.name, _NO_USER)
-    reply = await _change(client, "user_remove", request.name)
+    reply = await _write(client, "user_remove", request.name)
     if not reply[R_RESULT]:
-        raise refused(*_NO_USER)
-    return _done(reply)
+        raise server_error(*_NO_USER)
+    return _header_only_response(reply)
 
 
 async def _require_names(client: Client, user: str, role: str, no_role: tuple[Status, str]) -> None:
@@ -115,18 +115,18 @@ async def _require_names(client: Client, user: str, role: str, no_role: tuple[St
     await _require(client, user, _NO_USER)
     if not role:
         await client.result(require_admin())
-        users = (await _listed(client, "user_list", user))[R_RESULT]
-        raise refused(*(no_role if user in users else _NO_USER))
+        users = (await _read_listing(client, "user_list", user))[R_RESULT]
+        raise server_error(*(no_role if user in users else _NO_USER))
 
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
     await _require_names(client, request.user, request.role, _NO_ROLE)
-    return _done(await _change(client, "user_grant_role", request.user, request.role))
+    return _header_only_response(await _write(client, "user_grant_role", request.user, request.role))
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
     await _require_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
-    return _done(await _change(client, "user_revoke_role", request.name, request.role))
+    return _header_only_response(await _write(client, "user_revoke_role", request.name, request.role))
 
 
 # ---------------------------------------------------------------- roles
@@ -134,27 +134,27 @@ async def _user_revoke_role(request: Any, client: Client) -> Any:
 
 async def _role_add(request: Any, client: Client) -> Any:
     await _require(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
-    return _done(await _change(client, "role_add", request.name))
+    return _header_only_response(await _write(client, "role_add", request.name))
 
 
 async def _role_get(request: Any, client: Client) -> Any:
-    reply = await _listed(client, "role_list", request.role)
+    reply = await _read_listing(client, "role_list", request.role)
     if request.role not in reply[R_RESULT]:
-        raise refused(*_NO_ROLE)
-    answer = messages.AuthRoleGetResponse()
-    for key, end, access in (_EVERY_KEY,) if request.role == accounts.ROOT else reply[R_RESULT][request.role]:
-        answer.perm.add(permType=ACCESS_TYPES.index(access), key=key, range_end=end)
-    return answered(answer, reply)
+        raise server_error(*_NO_ROLE)
+    response = messages.AuthRoleGetResponse()
+    for key, end, access in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else reply[R_RESULT][request.role]:
+        response.perm.add(permType=ACCESS_TYPES.index(access), key=key, range_end=end)
+    return with_header(response, reply)
 
 
 async def _role_list(_: Any, client: Client) -> Any:
-    reply = await _listed(client, "role_list")
-    return answered(messages.AuthRoleListResponse(roles=list(reply[R_RESULT])), reply)
+    reply = await _read_listing(client, "role_list")
+    return with_header(messages.AuthRoleListResponse(roles=list(reply[R_RESULT])), reply)
 
 
 async def _role_delete(request: Any, client: Client) -> Any:
     await _require(client, request.role, _NO_ROLE)
-    return _done(await _change(client, "role_remove", request.role))
+    return _header_only_response(await _write(client, "role_remove", request.role))
 
 
 async def _role_grant(request: Any, client: Client) -> Any:
@@ -163,28 +163,30 @@ async def _role_grant(request: Any, client: Client) -> Any:
     await _require(client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType"))
     await _require(client, request.name, _NO_ROLE)
     permission = perm.key, perm.range_end, ACCESS_TYPES[perm.permType]
-    return _done(await _change(client, "role_grant", request.name, *permission))
+    return _header_only_response(await _write(client, "role_grant", request.name, *permission))
 
 
 async def _role_revoke(request: Any, client: Client) -> Any:
     await _require(client, request.role, _NO_ROLE)
-    return _done(await _change(client, "role_revoke", request.role, request.key, request.range_end))
+    return _header_only_response(await _write(client, "role_revoke", request.role, request.key, request.range_end))
 
 
 # ---------------------------------------------------------------- the service
 
 
 async def _disable(_: Any, client: Client) -> Any:
-    return _done(await _change(client, "auth_disable"))
+    return _header_only_response(await _write(client, "auth_disable"))
 
 
 async def _status(_: Any, client: Client) -> Any:
     """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
-    await _ask(client, BARRIER)
-    reply = await _ask(client, Ask("status", user=None if client.credentials.token else NODE))
-    found = status_of(reply)
-    answer = messages.AuthStatusResponse(enabled=found["auth_enabled"], authRevision=found["auth_revision"])
-    return answered(answer, reply)
+    await _request_node(client, BARRIER)
+    reply = await _request_node(client, NodeRequest("status", user=None if client.credentials.token else NODE_USER))
+    node_status = parse_status(reply)
+    response = messages.AuthStatusResponse(
+        enabled=node_status["auth_enabled"], authRevision=node_status["auth_revision"]
+    )
+    return with_header(response, reply)
 
 
 class AuthService:
@@ -193,7 +195,7 @@ class AuthService:
     def __init__(self, accepts_passwords: bool) -> None:
         self._accepts_passwords = accepts_passwords
         self._logins = Logins()
-        calls: dict[str, Call] = {
+        calls: dict[str, AuthHandler] = {
             "AuthEnable": self._enable,
             "AuthDisable": _disable,
             "AuthStatus": _status,
@@ -212,49 +214,49 @@ class AuthService:
             "RoleGrantPermission": _role_grant,
             "RoleRevokePermission": _role_revoke,
         }
-        self.served: Mapping[str, Callable[[Rpc, Client], None]] = {
+        self.handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             f"/etcdserverpb.Auth/{name}": partial(serve_coroutine, call) for name, call in calls.items()
         }
 
     def _check_transport(self) -> None:
         if not self._accepts_passwords:
-            raise plaintext_refusal()
+            raise plaintext_error()
 
     async def _enable(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
         self._check_transport()
-        return _done(await _change(client, "auth_enable"))
+        return _header_only_response(await _write(client, "auth_enable"))
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
-        if request.ByteSize() > LOGIN_BYTES:
-            raise refused(*_FAILED)
+        if request.ByteSize() > MAX_LOGIN_BYTES:
+            raise server_error(*_LOGIN_FAILED)
         name = request.name if len(request.name.encode()) <= MAX_NAME_BYTES else ""
-        reply = await _ask(client, Ask("user_login", (name,), LINEARIZABLE, user=NODE))
+        reply = await _request_node(client, NodeRequest("user_login", (name,), LINEARIZABLE, user=NODE_USER))
         is_enabled, password_hash, token = reply[R_RESULT:]
         credentials = client.credentials
         if not is_enabled and (credentials.has_open_access or credentials.name):
-            raise refused(Status.FAILED_PRECONDITION, "authentication is not enabled")
+            raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
         self._check_transport()
         has_token = token is not None and hmac.compare_digest(token, credentials.token)
         if not await self._logins.verify(client.host, name, request.password.encode(), password_hash, has_token):
-            raise refused(*_FAILED)
-        return answered(messages.AuthenticateResponse(token=token), reply)
+            raise server_error(*_LOGIN_FAILED)
+        return with_header(messages.AuthenticateResponse(token=token), reply)
 
     async def _user_add(self, request: Any, client: Client) -> Any:
         await _require(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
-        password_hash = None if request.options.no_password else await self._hash_of(request, client)
+        password_hash = None if request.options.no_password else await self._password_hash(request, client)
         secret = secrets.token_bytes(SECRET_BYTES)
-        return _done(await _change(client, "user_create", request.name, password_hash, secret))
+        return _header_only_response(await _write(client, "user_create", request.name, password_hash, secret))
 
     async def _change_password(self, request: Any, client: Client) -> Any:
         await _require(client, request.name, _NO_USER)
         # As in etcd, no password matches after a change to the empty password.
         is_empty = not (request.password or request.hashedPassword)
-        password_hash = b"" if is_empty else await self._hash_of(request, client)
+        password_hash = b"" if is_empty else await self._password_hash(request, client)
         secret = secrets.token_bytes(SECRET_BYTES)
-        return _done(await _change(client, "user_password", request.name, password_hash, secret))
+        return _header_only_response(await _write(client, "user_password", request.name, password_hash, secret))
 
-    async def _hash_of(self, request: Any, client: Client) -> bytes:
+    async def _password_hash(self, request: Any, client: Client) -> bytes:
         self._check_transport()
         password = request.password.encode()
         if len(password) > PASSWORD_BYTES:
@@ -265,4 +267,4 @@ class AuthService:
         try:
             return base64.b64decode(request.hashedPassword, validate=True)
         except ValueError:
-            raise refused(Status.INVALID_ARGUMENT, "hashedPassword must be a bcrypt hash in base64") from None
+            raise server_error(Status.INVALID_ARGUMENT, "hashedPassword must be a bcrypt hash in base64") from None

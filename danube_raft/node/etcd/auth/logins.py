@@ -27,7 +27,7 @@ from time import monotonic
 from typing import Final, TypeVar
 
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd.records import refused
+from danube_raft.node.etcd.records import server_error
 from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire.passwords import hash_password, verify_password
 
@@ -36,10 +36,10 @@ T = TypeVar("T")
 THREADS: Final = max(1, min(4, len(os.sched_getaffinity(0)) // 2))
 """At most half of the CPUs hash, so that logins cannot starve the node."""
 FREE_FAILURES: Final = 5
-FAILURE_S: Final = 0.5
+GUESS_INTERVAL_S: Final = 0.5
 """After `FREE_FAILURES`, a lane gets one new guess per this interval."""
-FORGET_S: Final = 2 * FAILURE_S
-"""Longer than `FAILURE_S`, so that a lane stays slow while the guesses continue."""
+FAILURE_EXPIRY_S: Final = 2 * GUESS_INTERVAL_S
+"""Longer than `GUESS_INTERVAL_S`, so that a lane stays slow while the guesses continue."""
 LANE_MAX: Final = 1_000
 """Logins that wait in one lane."""
 HOST_HASHES_MAX: Final = 256
@@ -49,12 +49,12 @@ WAITING_MAX: Final = 20_000
 
 Beyond it, a request is accepted only if its own queue is empty.
 """
-RESULTS_MAX: Final = 10_000
+CACHED_RESULTS_MAX: Final = 10_000
 
 log = logging.getLogger("danube_raft.etcd")
 
 
-class _Queues:
+class _KeyedQueues:
     """A FIFO queue for each key. Only the head of a queue runs."""
 
     def __init__(self, length_max: int) -> None:
@@ -68,7 +68,7 @@ class _Queues:
         """Wait for the head of a queue. Raises EtcdError if the queue is full."""
         length = self._lengths.get(key, 0)
         if length >= self._length_max or (length and self._total >= WAITING_MAX):
-            raise refused(Status.RESOURCE_EXHAUSTED, "too many requests")
+            raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
         self._lengths[key] = length + 1
         self._total += 1
         try:
@@ -86,18 +86,18 @@ class Logins:
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(THREADS, "bcrypt")
-        self._lanes = _Queues(LANE_MAX)
-        self._hosts = _Queues(HOST_HASHES_MAX)
+        self._lanes = _KeyedQueues(LANE_MAX)
+        self._hosts = _KeyedQueues(HOST_HASHES_MAX)
         self._failures: dict[Hashable, int] = {}
-        """By lane: the charged guesses. One expires every `FORGET_S`."""
+        """By lane: the charged guesses. One expires every `FAILURE_EXPIRY_S`."""
         self._results: OrderedDict[bytes, bool] = OrderedDict()
         """By keyed digest of user, hash and password; the least recently used first. A new password has a new hash."""
         self._digest_key = secrets.token_bytes(32)
-        self._lines = LogRateLimiter(log, "%d more logins failed")
+        self._log_limit = LogRateLimiter(log, "%d more logins failed")
 
     async def hash(self, host: str, password: bytes) -> bytes:
         """A new hash of a password. Raises EtcdError if too many hashes wait."""
-        return await self._in_thread(host, partial(hash_password, password))
+        return await self._run_in_thread(host, partial(hash_password, password))
 
     async def verify(
         self, host: str, user: str, password: bytes, password_hash: bytes | None, has_token: bool = False
@@ -107,33 +107,33 @@ class Logins:
         digest = hashlib.blake2b(repr((user, password_hash, password)).encode(), key=self._digest_key).digest()
         async with self._lanes.head(lane):
             if self._failures.get(lane, 0) >= FREE_FAILURES:
-                await asyncio.sleep(FAILURE_S)
+                await asyncio.sleep(GUESS_INTERVAL_S)
             if digest in self._results:
                 self._results.move_to_end(digest)
                 return self._results[digest]
-            self._charge(lane)
-            matches = await self._in_thread(host, partial(verify_password, password, password_hash))
+            self._charge_guess(lane)
+            matches = await self._run_in_thread(host, partial(verify_password, password, password_hash))
             self._results[digest] = matches
-            if len(self._results) > RESULTS_MAX:
+            if len(self._results) > CACHED_RESULTS_MAX:
                 self._results.popitem(last=False)
-        if not matches and self._lines.should_log(int(monotonic() * 1_000)):
+        if not matches and self._log_limit.should_log(int(monotonic() * 1_000)):
             # An unknown name may be a password that was typed into the wrong field.
-            who = f"user {user!a}" if password_hash else "a user that is unknown or has no password"
-            log.warning("login from %s failed for %s", host, who)
+            subject = f"user {user!a}" if password_hash else "a user that is unknown or has no password"
+            log.warning("login from %s failed for %s", host, subject)
         return matches
 
-    def _charge(self, lane: Hashable) -> None:
+    def _charge_guess(self, lane: Hashable) -> None:
         if lane not in self._failures:
-            asyncio.get_running_loop().call_later(FORGET_S, self._expire, lane)
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_guess, lane)
         self._failures[lane] = min(self._failures.get(lane, 0) + 1, 2 * FREE_FAILURES)
 
-    def _expire(self, lane: Hashable) -> None:
+    def _expire_guess(self, lane: Hashable) -> None:
         self._failures[lane] -= 1
         if self._failures[lane]:
-            asyncio.get_running_loop().call_later(FORGET_S, self._expire, lane)
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_guess, lane)
         else:
             del self._failures[lane]
 
-    async def _in_thread(self, host: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, host: str, work: Callable[[], T]) -> T:
         async with self._hosts.head(host):
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)

@@ -30,7 +30,7 @@ ATTEMPTS: Final = 5
 """Queries for one progress request. A query is repeated if an event or a new watch has overtaken its result."""
 
 
-class _Query:
+class _PositionQuery:
     """Fetches the positions of watches.
 
     `on_synced` gets those of each response that have caught up, with the store's revision.
@@ -50,43 +50,48 @@ class _Query:
         """Query the node. If it has none of the watches, nothing is called."""
         by_link: defaultdict[NodeLink, list[RangeWatch]] = defaultdict(list)
         for watch in watches:
-            if watch.number:
+            if watch.node_watch_id:
                 by_link[watch.link].append(watch)
-        for link, linked in by_link.items():
-            for start in range(0, len(linked), MAX_WATCH_POSITIONS):
-                batch = linked[start : start + MAX_WATCH_POSITIONS]
-                numbers = [watch.number for watch in batch]
+        for link, link_watches in by_link.items():
+            for start in range(0, len(link_watches), MAX_WATCH_POSITIONS):
+                batch = link_watches[start : start + MAX_WATCH_POSITIONS]
+                node_watch_ids = [watch.node_watch_id for watch in batch]
                 self._in_flight += 1
-                link.request(user, "watch_positions", (numbers,), partial(self._receive, batch, numbers))
+                link.request(user, "watch_positions", (node_watch_ids,), partial(self._receive, batch, node_watch_ids))
 
-    def _receive(self, batch: list[RangeWatch], numbers: list[int], reply: Reply) -> None:
+    def _receive(self, batch: list[RangeWatch], node_watch_ids: list[int], reply: Reply) -> None:
         self._in_flight -= 1
         if not reply[R_STATUS]:
             revision = reply[R_REVISION]
-            found = zip(batch, numbers, reply[R_RESULT], strict=True)
+            positions = zip(batch, node_watch_ids, reply[R_RESULT], strict=True)
             self._on_synced(
-                [watch for watch, number, at in found if at == revision and watch.number == number], revision
+                [
+                    watch
+                    for watch, node_watch_id, position in positions
+                    if position == revision and watch.node_watch_id == node_watch_id
+                ],
+                revision,
             )
         if not self._in_flight:
             self._on_done()
 
 
-class Progress:
+class ProgressNotifier:
     """Sends the progress responses of one call."""
 
     def __init__(self, stream: WatchOwner) -> None:
         self._stream = stream
-        self._requested = _Query(self._collect, self._respond)
-        self._waiting = self._serving = 0
+        self._requested_query = _PositionQuery(self._collect, self._respond)
+        self._waiting_requests = self._served_requests = 0
         """The numbers of requests for the next query and for the running one.
 
         A response is never older than its request.
         """
         self._attempts = 0
-        self._asked: list[RangeWatch] = []
+        self._queried_watches: list[RangeWatch] = []
         self._synced: dict[RangeWatch, int] = {}
         """The results of the running query."""
-        self._periodic = _Query(self._notify, self.notify_if_due)
+        self._periodic_query = _PositionQuery(self._notify, self.notify_if_due)
         self._subscribers: dict[RangeWatch, None] = {}
         """An ordered set."""
         self._timer: asyncio.TimerHandle | None = None
@@ -96,39 +101,43 @@ class Progress:
 
     def request(self) -> None:
         """Serve a progress request."""
-        self._waiting = min(self._waiting + 1, REQUESTS_MAX)
-        if not self._requested.is_running:
+        self._waiting_requests = min(self._waiting_requests + 1, REQUESTS_MAX)
+        if not self._requested_query.is_running:
             self._serve_waiting()
 
     def _serve_waiting(self) -> None:
-        self._serving, self._waiting, self._attempts = self._waiting, 0, 0
-        if self._serving:
+        self._served_requests, self._waiting_requests, self._attempts = self._waiting_requests, 0, 0
+        if self._served_requests:
             self._query()
 
     def _query(self) -> None:
         self._attempts += 1
         # A new watch whose start is still queued counts as created after this request.
-        self._asked = [watch for watch in self._stream.by_id.values() if watch.number or watch.is_created]
-        self._requested.start(self._stream.client.user, self._asked)
+        self._queried_watches = [
+            watch for watch in self._stream.by_id.values() if watch.node_watch_id or watch.is_created
+        ]
+        self._requested_query.start(self._stream.client.user, self._queried_watches)
 
     def _collect(self, watches: list[RangeWatch], revision: int) -> None:
         self._synced.update(dict.fromkeys(watches, revision))
 
     def _respond(self) -> None:
         by_id, synced = self._stream.by_id, self._synced
-        asked = [watch for watch in self._asked if by_id.get(watch.id) is watch]
-        self._asked, self._synced = [], {}
-        if asked and all(watch in synced and synced[watch] >= watch.start_revision for watch in asked):
-            revision = min(synced[watch] for watch in asked)
+        queried = [watch for watch in self._queried_watches if by_id.get(watch.id) is watch]
+        self._queried_watches, self._synced = [], {}
+        if queried and all(watch in synced and synced[watch] >= watch.start_revision for watch in queried):
+            revision = min(synced[watch] for watch in queried)
             # Clients apply the response to every watch whose `created` they have received.
-            if all(watch in synced and watch.may_report(revision) for watch in by_id.values() if watch.is_created):
-                for _ in range(self._serving):
+            if all(
+                watch in synced and watch.can_report_progress(revision) for watch in by_id.values() if watch.is_created
+            ):
+                for _ in range(self._served_requests):
                     self._stream.send(revision)
-                for watch in asked:
-                    watch.floor = max(watch.floor, revision)
+                for watch in queried:
+                    watch.min_progress_revision = max(watch.min_progress_revision, revision)
             elif self._attempts < ATTEMPTS:
                 self._query()
-        if not self._requested.is_running:
+        if not self._requested_query.is_running:
             self._serve_waiting()
 
     # ---------------------------------------------------------------- periodically
@@ -146,16 +155,16 @@ class Progress:
             self._timer.cancel()
             self._timer, self._is_due = None, False
 
-    def _schedule(self, last: float) -> None:
-        """Set the timer to the next multiple of the interval after `last`, so that delays do not add up."""
+    def _schedule(self, last_due_at: float) -> None:
+        """Set the timer to the next multiple of the interval after `last_due_at`, so that delays do not add up."""
         loop = asyncio.get_running_loop()
         interval = self._stream.client.link.config.etcd_progress_ms / 1_000
-        missed = max(loop.time() - last, 0) // interval
-        due = last + (missed + 1) * interval
-        self._timer = loop.call_at(due, self._tick, due)
+        missed_intervals = max(loop.time() - last_due_at, 0) // interval
+        due_at = last_due_at + (missed_intervals + 1) * interval
+        self._timer = loop.call_at(due_at, self._tick, due_at)
 
-    def _tick(self, due: float) -> None:
-        self._schedule(due)
+    def _tick(self, due_at: float) -> None:
+        self._schedule(due_at)
         self._is_due = True
         self.notify_if_due()
 
@@ -164,15 +173,15 @@ class Progress:
 
         They wait for the previous ones to leave, so they never pile up for a slow client.
         """
-        if not self._is_due or self._stream.is_behind or self._periodic.is_running:
+        if not self._is_due or self._stream.has_unread_responses or self._periodic_query.is_running:
             return
         self._is_due = False
-        self._periodic.start(self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle])
+        self._periodic_query.start(self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle])
         for watch in self._subscribers:
             watch.is_idle = True
 
     def _notify(self, watches: list[RangeWatch], revision: int) -> None:
         for watch in watches:
-            if watch in self._subscribers and watch.may_report(revision):
-                watch.floor = revision
+            if watch in self._subscribers and watch.can_report_progress(revision):
+                watch.min_progress_revision = revision
                 self._stream.write(revision, watch.id_part)

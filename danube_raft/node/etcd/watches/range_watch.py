@@ -19,8 +19,15 @@ from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted, Unauthenticated
 from danube_raft.kv.events import event_revision
-from danube_raft.node.etcd.records import DENIALS, FINAL, LOGIN_NEEDED, bound_of, end_of, refusal_of
-from danube_raft.node.etcd.service import BARRIER, NODE, TIMEOUT_MS, Client
+from danube_raft.node.etcd.records import (
+    DENIAL_CODES,
+    FINAL_STATUSES,
+    LOGIN_ERRORS,
+    to_range_end,
+    translate_error,
+    truncate_bound,
+)
+from danube_raft.node.etcd.service import BARRIER, NODE_USER, TIMEOUT_MS, Client
 from danube_raft.node.etcd.watches import encoding
 from danube_raft.node.etcd.watches.starts import WatchStarts
 from danube_raft.node.transport.node_link import Reply
@@ -37,7 +44,7 @@ NO_PUT, NO_DELETE = 0, 1
 """The filters. As in etcd, other numbers are ignored."""
 
 
-def refusal(reason: str) -> dict[str, Any]:
+def rejection_fields(reason: str) -> dict[str, Any]:
     """The fields of the response that rejects a create request."""
     return {"watch_id": NO_WATCH, "created": True, "canceled": True, "cancel_reason": reason}
 
@@ -48,15 +55,15 @@ class WatchOwner(Protocol):
     client: Client
     starts: WatchStarts
     by_id: dict[int, RangeWatch]
-    owing: set[RangeWatch]
-    is_behind: bool
+    awaiting_credit: set[RangeWatch]
+    has_unread_responses: bool
     was_accepted: bool
 
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
     def write(self, revision: int, *parts: bytes) -> None: ...
     def respond(self) -> None: ...
     def remove(self, watch: RangeWatch) -> None: ...
-    def end_for_login(self, text: str) -> None: ...
+    def close_for_login(self, text: str) -> None: ...
 
 
 class RangeWatch:
@@ -64,10 +71,10 @@ class RangeWatch:
 
     def __init__(self, stream: WatchOwner, watch_id: int, request: Any) -> None:
         self.id = watch_id
-        self.id_part = encoding.id_part(watch_id)
+        self.id_part = encoding.encode_watch_id(watch_id)
         self.link = stream.client.link
         """The connection that carries its frames."""
-        self.number = 0
+        self.node_watch_id = 0
         """Its id at the node; 0: the node has no such watch now."""
         self.is_starting = False
         """Whether its start is queued or in flight."""
@@ -76,7 +83,7 @@ class RangeWatch:
         self.is_idle = True
         """Whether it has sent no events in this interval of the progress notifications."""
         self.start_revision: int = request.start_revision
-        self.floor: int = request.start_revision
+        self.min_progress_revision: int = request.start_revision
         """No progress response may be below this revision, because the client would resume too early."""
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
@@ -86,27 +93,27 @@ class RangeWatch:
         start = request.key or b"\0"
         end = request.range_end or start + b"\0"
         is_one_key = end == start + b"\0" and len(start) <= MAX_KEY_BYTES
-        self._keys = (start,) if is_one_key else (bound_of(start), end_of(end))
+        self._keys = (start,) if is_one_key else (truncate_bound(start), to_range_end(end))
         """One key, or the start and the end of a range."""
-        self._next = min(request.start_revision, MAX_INTEGER)
+        self._next_revision = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
-        self._opened_at = 0
+        self._opened_revision = 0
         """The store's revision in the first frame; 0: that frame has not arrived."""
-        self._oldest = 0
-        """The oldest revision that the store had when the watch was opened. As in etcd, its events have no previous records, because
-        those count as compacted. Kubernetes depends on that."""
+        self._oldest_revision = 0
+        """The oldest revision that the store had when the watch was opened. As in etcd, its events have no previous
+        records, because those count as compacted. Kubernetes depends on that."""
         self._is_replaying = False
-        """Whether events up to `_opened_at` may still arrive."""
+        """Whether events up to `_opened_revision` may still arrive."""
         self._is_closed = False
         self._has_caught_up = False
         """Whether the node has passed a barrier since the create request, so that a denial is final."""
-        self._early: list[Reply] = []
+        self._early_frames: list[Reply] = []
         """Frames that wait for `created`. The credit limits them."""
         self._events: list[Any] = []
         """Events that have arrived and were not sent yet."""
-        self._owed = 0
+        self._unreturned_credit = 0
         """Credit that has not been returned to the node yet."""
-        self._retry: asyncio.TimerHandle | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
 
     # ---------------------------------------------------------------- requests to the node
 
@@ -123,70 +130,72 @@ class RangeWatch:
         """See Startable."""
         client = self._stream.client
         options = self._with_previous, False, *self._kinds
-        arguments = *self._keys, self._next or None, WATCH_CREDIT_BYTES, *options
-        self._owed = self._opened_at = 0
+        arguments = *self._keys, self._next_revision or None, WATCH_CREDIT_BYTES, *options
+        self._unreturned_credit = self._opened_revision = 0
         self.link = client.link.link_for_watch()
         op = "watch_key" if len(self._keys) == 1 else "watch_range"
-        self.number = self.link.watch(client.user, op, arguments, self._receive)
+        self.node_watch_id = self.link.watch(client.user, op, arguments, self._receive)
 
     def _catch_up(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
 
-        def passed(reply: Reply) -> None:
+        def on_barrier(reply: Reply) -> None:
             if reply[R_STATUS]:
                 self._restart_later()
             elif not self._is_closed:
                 self._has_caught_up = True
                 self.start()
 
-        self._stream.client.link.request(NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS)
+        self._stream.client.link.request(
+            NODE_USER, BARRIER.op, BARRIER.arguments, on_barrier, BARRIER.consistency, TIMEOUT_MS
+        )
 
     def close(self) -> None:
         """Close the watch at the node."""
         self._is_closed = True
-        if self._retry is not None:
-            self._retry.cancel()
-        self._tell("watch_cancel")
-        self._forget()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+        self._send_one_way("watch_cancel")
+        self._unregister()
         self._finish_start()
 
-    def _forget(self) -> None:
-        self.link.remove_watch(self.number)
-        self.number = 0
+    def _unregister(self) -> None:
+        self.link.remove_watch(self.node_watch_id)
+        self.node_watch_id = 0
 
     def return_credit(self) -> None:
         """Return credit after the client has read all events. It is batched, because a request per frame would cost as
         much as the frame."""
-        if self._owed >= CREDIT_BYTES:
-            owed, self._owed = self._owed, 0
-            self._tell("watch_credit", owed)
+        if self._unreturned_credit >= CREDIT_BYTES:
+            credit, self._unreturned_credit = self._unreturned_credit, 0
+            self._send_one_way("watch_credit", credit)
 
-    def _tell(self, op: str, *arguments: int) -> None:
-        if self.number:
-            self.link.send_one_way(self._stream.client.user, op, self.number, *arguments)
+    def _send_one_way(self, op: str, *arguments: int) -> None:
+        if self.node_watch_id:
+            self.link.send_one_way(self._stream.client.user, op, self.node_watch_id, *arguments)
 
     # ---------------------------------------------------------------- the response to the create request
 
     @property
     def can_confirm(self) -> bool:
         """Whether the response to the create request is known."""
-        return bool(self._early) or self._is_closed
+        return bool(self._early_frames) or self._is_closed
 
     def confirm(self) -> None:
         """Send the response to the create request, then the frames that have waited for it."""
-        early, self._early = self._early, []
+        early_frames, self._early_frames = self._early_frames, []
         self.is_created = True
         if self._is_closed:
             self._stream.send(watch_id=self.id, created=True)
             return
-        first = early[0]
-        if reason := self._cancel_reason(first):
+        first_frame = early_frames[0]
+        if reason := self._cancel_reason(first_frame):
             self._stream.remove(self)
-            self._stream.send(**refusal(reason))
+            self._stream.send(**rejection_fields(reason))
             return
         self._stream.was_accepted = True
-        self._stream.write(first[R_REVISION], self.id_part, encoding.CREATED)
-        for reply in early:
+        self._stream.write(first_frame[R_REVISION], self.id_part, encoding.CREATED)
+        for reply in early_frames:
             self._process(reply)
 
     # ---------------------------------------------------------------- frames of the node
@@ -195,18 +204,18 @@ class RangeWatch:
         if self.is_starting:
             self._finish_start()
         if reply[R_STATUS]:
-            self._forget()
+            self._unregister()
             if self._needs_new_login(reply):
-                self._stream.end_for_login(refusal_of(reply).text)
+                self._stream.close_for_login(translate_error(reply).text)
                 return
         if self.is_created:
             self._process(reply)
-        elif reply[R_STATUS] in DENIALS and not self._early and not self._has_caught_up:
+        elif reply[R_STATUS] in DENIAL_CODES and not self._early_frames and not self._has_caught_up:
             self._catch_up()
-        elif not self._early and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
+        elif not self._early_frames and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
             self._restart_later()
         else:
-            self._early.append(reply)
+            self._early_frames.append(reply)
             self._stream.respond()
 
     def _needs_new_login(self, reply: Reply) -> bool:
@@ -214,48 +223,48 @@ class RangeWatch:
         return (
             reply[R_STATUS] == Unauthenticated.code
             and self._stream.was_accepted
-            and refusal_of(reply).details in LOGIN_NEEDED
+            and translate_error(reply).details in LOGIN_ERRORS
         )
 
     def _process(self, reply: Reply) -> None:
         if reply[R_STATUS]:
             self._fail(reply)
         elif reply[R_RESULT] == FRAME_PROGRESS:
-            self._take_mark(reply[R_REVISION], *reply[R_RESULT + 1 :])
+            self._on_progress_mark(reply[R_REVISION], *reply[R_RESULT + 1 :])
         else:
-            self._take_events(reply[R_RESULT + 1], reply[R_RESULT + 2], reply[R_RESULT + 3])
+            self._on_events(reply[R_RESULT + 1], reply[R_RESULT + 2], reply[R_RESULT + 3])
 
-    def _take_mark(self, store_revision: int, revision: int, compacted: int = 0) -> None:
-        if not self._opened_at:
-            self._opened_at = store_revision
-            self._oldest = compacted + 1 if compacted < store_revision else 0
-        self._is_replaying = revision < self._opened_at
-        self._next = max(self._next, revision + 1)
-        self._send(revision)
+    def _on_progress_mark(self, store_revision: int, revision: int, compaction_revision: int = 0) -> None:
+        if not self._opened_revision:
+            self._opened_revision = store_revision
+            self._oldest_revision = compaction_revision + 1 if compaction_revision < store_revision else 0
+        self._is_replaying = revision < self._opened_revision
+        self._next_revision = max(self._next_revision, revision + 1)
+        self._send_events(revision)
 
-    def _take_events(self, events: Any, revision: int, more: bool) -> None:
+    def _on_events(self, events: Any, revision: int, has_more: bool) -> None:
         # The node has charged at most this much. If less were returned, the watch would eventually stall.
-        self._owed += encoding.charge(events)
+        self._unreturned_credit += encoding.charged_credit(events)
         # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for
         # the mark.
         if self._is_replaying:
-            self._send(self._next - 1)
+            self._send_events(self._next_revision - 1)
         self._events += events
-        self._next = revision if more else revision + 1
+        self._next_revision = revision if has_more else revision + 1
         if not self._is_replaying:
-            self._send(self._next - 1)
-        if self._stream.is_behind:
-            self._stream.owing.add(self)
+            self._send_events(self._next_revision - 1)
+        if self._stream.has_unread_responses:
+            self._stream.awaiting_credit.add(self)
         else:
             self.return_credit()
 
-    def may_report(self, revision: int) -> bool:
+    def can_report_progress(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
         if self._events and event_revision(self._events[0]) <= revision:
             return False
-        return self.is_created and self.floor <= revision
+        return self.is_created and self.min_progress_revision <= revision
 
-    def _send(self, revision: int) -> None:
+    def _send_events(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
         events, self._events = self._events, []
         if events and event_revision(events[-1]) > revision:
@@ -263,22 +272,22 @@ class RangeWatch:
             events, self._events = events[:count], events[count:]
         if not events:
             return
-        self.floor, self.is_idle = revision, False
+        self.min_progress_revision, self.is_idle = revision, False
         # Watches that were opened at different times share their events, unless these include the oldest revision.
-        bare = self._oldest if self._oldest >= event_revision(events[0]) else 0
-        whole = encoding.events_part(events, bare)
-        is_split = self._is_fragmented and len(whole) > FRAGMENT_BYTES - encoding.ENVELOPE_BYTES
-        for part in encoding.fragments(events, bare, FRAGMENT_BYTES) if is_split else (whole,):
+        oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
+        encoded = encoding.encode_events(events, oldest_revision)
+        is_split = self._is_fragmented and len(encoded) > FRAGMENT_BYTES - encoding.ENVELOPE_BYTES
+        for part in encoding.split_into_fragments(events, oldest_revision, FRAGMENT_BYTES) if is_split else (encoded,):
             self._stream.write(revision, self.id_part, part)
 
     def _fail(self, reply: Reply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
-        self._send(self._next - 1)
+        self._send_events(self._next_revision - 1)
         self._events = []
         if reply[R_STATUS] == Compacted.code:
             # etcd's header has no revision here.
-            oldest = refusal_of(reply).details + 1
-            self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest)
+            oldest_revision = translate_error(reply).details + 1
+            self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest_revision)
         elif reason := self._cancel_reason(reply):
             self._stream.remove(self)
             self._stream.send(watch_id=self.id, canceled=True, cancel_reason=reason)
@@ -287,14 +296,14 @@ class RangeWatch:
 
     def _restart_later(self) -> None:
         if not self._is_closed:
-            self._retry = asyncio.get_running_loop().call_later(RETRY_S, self.start)
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self.start)
 
     def _cancel_reason(self, reply: Reply) -> str:
         """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
         if not reply[R_STATUS]:
             return ""
-        error = self._stream.client.refusal(reply)
-        if error.code in DENIALS:
+        error = self._stream.client.translate_error(reply)
+        if error.code in DENIAL_CODES:
             # Clients compare this with the text of the gRPC error in Go.
             return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.text}"
-        return error.text if error.status in FINAL else ""
+        return error.text if error.status in FINAL_STATUSES else ""

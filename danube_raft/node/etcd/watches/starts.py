@@ -1,8 +1,8 @@
 """Paces the starts of watches at the node.
 
 After a failover, clients resume thousands of watches at once. If all those requests went to the node together, the
-requests of other clients would wait behind them, in the node and again in this process. So only `WINDOW` starts are in
-flight, and the calls take turns.
+requests of other clients would wait behind them, in the node and again in this process. So only `MAX_STARTS_IN_FLIGHT`
+starts are in flight, and the calls are served round-robin.
 
 A start is in flight until its first response, which may be an error, or until its watch is closed.
 """
@@ -13,7 +13,7 @@ from collections import OrderedDict
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
-WINDOW: Final = 100
+MAX_STARTS_IN_FLIGHT: Final = 100
 
 
 class Startable(Protocol):
@@ -35,7 +35,7 @@ class WatchStarts:
 
     def add(self, call: object, watch: Startable) -> None:
         """Start a watch now, or queue it if the window is full."""
-        if len(self._in_flight) < WINDOW:
+        if len(self._in_flight) < MAX_STARTS_IN_FLIGHT:
             self._send(watch)
             return
         if call not in self._queues:
@@ -75,7 +75,7 @@ class WatchStarts:
 _BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
 
 
-def starts_of(link: object) -> WatchStarts:
+def starts_for_link(link: object) -> WatchStarts:
     """The starts of all clients that share this link."""
     if link not in _BY_LINK:
         _BY_LINK[link] = WatchStarts()

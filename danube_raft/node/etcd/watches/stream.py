@@ -1,4 +1,6 @@
-"""The Watch service: any number of watches on one call. `range_watch.py` has the single watch, `progress.py` the progress responses.
+"""The Watch service: any number of watches on one call.
+
+`range_watch.py` implements a single watch, and `progress.py` the progress responses.
 
 Clients match each `created` to its request by order. The node may respond in another order, because it serves the
 watches of a call on several connections and because a watch may need a retry. So the responses to create and cancel
@@ -16,10 +18,10 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.service import Client
-from danube_raft.node.etcd.watches.encoding import header_part
-from danube_raft.node.etcd.watches.progress import Progress
-from danube_raft.node.etcd.watches.range_watch import NO_WATCH, RangeWatch, refusal
-from danube_raft.node.etcd.watches.starts import starts_of
+from danube_raft.node.etcd.watches.encoding import encode_header
+from danube_raft.node.etcd.watches.progress import ProgressNotifier
+from danube_raft.node.etcd.watches.range_watch import NO_WATCH, RangeWatch, rejection_fields
+from danube_raft.node.etcd.watches.starts import starts_for_link
 
 WATCHES_MAX: Final = 20_000
 """Maximum watches per call. The Go client multiplexes all its watches on one call."""
@@ -27,16 +29,16 @@ ALL_WATCHES_MAX: Final = 200_000
 """Watches of all clients of this port."""
 QUEUED_MAX: Final = 2 * WATCHES_MAX
 """Create and cancel requests of one call that wait for their response. One more fails the call."""
-TOO_MANY: Final = "etcdserver: too many requests"
+TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 
 
 def serve(call: Rpc, client: Client) -> None:
     """Serve the watches of a call."""
     watches = WatchStream(call, client)
-    call.on_message = watches.take
+    call.on_message = watches.on_request
     # No `on_end`: some clients close their half of the call at once, and continue to read.
     call.exchange.on_close = watches.close
-    call.exchange.on_sent = watches.drained
+    call.exchange.on_sent = watches.on_drained
     call.open()
 
 
@@ -46,25 +48,25 @@ class WatchStream:
     def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
-        self.starts = starts_of(client.link)
+        self.starts = starts_for_link(client.link)
         self.by_id: dict[int, RangeWatch] = {}
-        self.owing: set[RangeWatch] = set()
+        self.awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
-        self.is_behind = False
+        self.has_unread_responses = False
         """Whether responses are queued because the client has not read them."""
         self.was_accepted = False
         """Whether the node has accepted the credentials of this call for a watch."""
         self._next_id = 0
         self._queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
-        self._progress = Progress(self)
+        self._progress = ProgressNotifier(self)
 
-    def take(self, request: Any) -> None:
+    def on_request(self, request: Any) -> None:
         """Process a request of the client."""
         kind = request.WhichOneof("request_union")
         if len(self._queue) >= QUEUED_MAX:
             self.close()
-            self.call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY)
+            self.call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
         elif kind == "create_request":
             self._create(request.create_request)
         elif kind == "cancel_request":
@@ -75,9 +77,9 @@ class WatchStream:
 
     def _create(self, request: Any) -> None:
         if reason := self._reason_to_reject(request):
-            self._queue.append(refusal(reason))
+            self._queue.append(rejection_fields(reason))
             return
-        watch = RangeWatch(self, request.watch_id or self._free_id(), request)
+        watch = RangeWatch(self, request.watch_id or self._allocate_id(), request)
         self.by_id[watch.id] = watch
         self._queue.append(watch)
         if request.progress_notify:
@@ -93,32 +95,32 @@ class WatchStream:
         if request.watch_id and request.watch_id in self.by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if len(self.by_id) >= WATCHES_MAX or self.client.link.watches + self.starts.queued >= ALL_WATCHES_MAX:
-            return TOO_MANY
+            return TOO_MANY_REQUESTS
         return ""
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         while self._next_id in self.by_id:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel(self, number: int) -> None:
-        watch = self.by_id.get(number)
+    def _cancel(self, watch_id: int) -> None:
+        watch = self.by_id.get(watch_id)
         if watch is not None:
             self.remove(watch)
-            self._queue.append({"watch_id": number, "canceled": True})
+            self._queue.append({"watch_id": watch_id, "canceled": True})
 
     def respond(self) -> None:
         """Send the queued responses, up to the first watch that still waits for the node."""
         queue = self._queue
         while queue:
-            first = queue[0]
-            if isinstance(first, dict):
+            head = queue[0]
+            if isinstance(head, dict):
                 queue.popleft()
-                self.send(**first)
-            elif first.can_confirm:
+                self.send(**head)
+            elif head.can_confirm:
                 queue.popleft()
-                first.confirm()
+                head.confirm()
             else:
                 return
 
@@ -130,17 +132,17 @@ class WatchStream:
     def write(self, revision: int, *parts: bytes) -> None:
         """Send a response that consists of a header with `revision`, and of these serialized parts."""
         link = self.client.link
-        self.is_behind = True
-        self.call.send(b"".join((header_part(link.cluster_id, link.node_id, link.term, revision), *parts)))
+        self.has_unread_responses = True
+        self.call.send(b"".join((encode_header(link.cluster_id, link.node_id, link.term, revision), *parts)))
 
     def remove(self, watch: RangeWatch) -> None:
         """Close a watch and free its id."""
         watch.close()
         self.by_id.pop(watch.id, None)
-        self.owing.discard(watch)
+        self.awaiting_credit.discard(watch)
         self._progress.unsubscribe(watch)
 
-    def end_for_login(self, text: str) -> None:
+    def close_for_login(self, text: str) -> None:
         """End the call, because its credentials are no longer valid. A call cannot change them.
 
         After UNAVAILABLE, etcd's clients log in, open a new call and resume their watches. A canceled watch would stay
@@ -149,11 +151,11 @@ class WatchStream:
         self.close()
         self.call.finish(status=Status.UNAVAILABLE, text=text)
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         """Called when all responses have been sent."""
-        self.is_behind = False
-        while self.owing:
-            self.owing.pop().return_credit()
+        self.has_unread_responses = False
+        while self.awaiting_credit:
+            self.awaiting_credit.pop().return_credit()
         self._progress.notify_if_due()
 
     def close(self) -> None:
