@@ -409,7 +409,7 @@ class Txn(NamedTuple):
 
     def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if any condition fails."""
-        return self._replace(others=self.else_steps + _as_steps(steps))
+        return self._replace(else_steps=self.else_steps + _as_steps(steps))
 
     def to_wire(self, codec: Codec) -> tuple[Any, ...]:
         """Return the arguments of the wire operation. For internal use."""
