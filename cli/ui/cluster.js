@@ -1,93 +1,198 @@
 // The header, the banners and the Cluster view.
 
-import {$, ask, fill, h, refill, say, svg, table} from "./dom.js";
-import {count, place, plural, prose, size, time} from "./format.js";
+import {$, callApi, h, refreshChildren, setChildren, span, svg, table} from "./dom.js";
+import {currentRoute, formatBytes, formatCount, formatDuration, plural, renderInlineCode} from "./format.js";
 
 const SPAN_MS = 600000;
 
-// Each sample starts with its age in ms. `figure(sample, seconds)` returns the value to plot, or null for no data.
-function plot(title, nodes, samples, figure, shown) {
-  const series = nodes.map(node => node[samples].slice(1).map((row, place) => [row[0], figure(row, (node[samples][place][0] - row[0]) / 1000)]));
+// Each sample starts with its age in ms. `metric(sample, seconds)` returns the value to plot, or null for no data.
+function plot(title, nodes, samples, metric, format) {
+  const series = nodes.map(node =>
+    node[samples].slice(1).map((row, index) => [row[0], metric(row, (node[samples][index][0] - row[0]) / 1000)]),
+  );
   const highest = Math.max(1, ...series.flat().map(([, value]) => value ?? 0));
-  const power = 10 ** Math.floor(Math.log10(highest)), top = [1, 2, 4, 6, 10].find(step => step * power >= highest) * power;
-  const oldest = Math.max(0, ...series.flat().map(([age]) => age)), span = [60000, 120000, 240000].find(ms => ms >= oldest) ?? SPAN_MS;
-  const holder = h("div"), legend = [];
+  const power = 10 ** Math.floor(Math.log10(highest)),
+    top = [1, 2, 4, 6, 10].find(step => step * power >= highest) * power;
+  const oldest = Math.max(0, ...series.flat().map(([age]) => age)),
+    windowMs = [60000, 120000, 240000].find(ms => ms >= oldest) ?? SPAN_MS;
+  const container = h("div"),
+    legend = [];
   const draw = () => {
-    const left = 46, width = holder.clientWidth - left, x = age => left + width * (1 - age / span), y = value => 130 - 122 * value / top;
-    const lines = series.map((points, place) => {
-      const steps = points.map(([age, value], at) => value == null || age > span ? "" :
-        `${points[at - 1]?.[1] == null || points[at - 1][0] > span ? "M" : "L"}${x(age).toFixed(1)} ${y(value).toFixed(1)}h0.1`);
-      return svg("path", {class: `s${place % 7}`, d: steps.join("")});
+    const left = 46,
+      width = container.clientWidth - left,
+      x = age => left + width * (1 - age / windowMs),
+      y = value => 130 - (122 * value) / top;
+    const lines = series.map((points, index) => {
+      const steps = points.map(([age, value], pointIndex) =>
+        value == null || age > windowMs
+          ? ""
+          : (points[pointIndex - 1]?.[1] == null || points[pointIndex - 1][0] > windowMs ? "M" : "L") +
+            `${x(age).toFixed(1)} ${y(value).toFixed(1)}h0.1`,
+      );
+      return svg("path", {class: `s${index % 7}`, d: steps.join("")});
     });
-    fill(holder, svg("svg", {role: "img", "aria-label": `${title} over the last ${time(span)}: maximum ${shown(highest)}`},
-      [0, top / 2, top].map(value => [
-        svg("line", {x1: left, x2: left + width, y1: y(value), y2: y(value)}),
-        svg("text", {x: left - 5, y: y(value) + 4, "text-anchor": "end"}, value ? shown(value) : "0")]),
-      [[span, "start"], [span / 2, "middle"], [0, "end"]].map(([age, anchor]) => svg("text", {x: x(age), y: 146, "text-anchor": anchor}, age ? `−${time(age)}` : "now")),
-      lines));
+    setChildren(
+      container,
+      svg(
+        "svg",
+        {role: "img", "aria-label": `${title} over the last ${formatDuration(windowMs)}: maximum ${format(highest)}`},
+        [0, top / 2, top].map(value => [
+          svg("line", {x1: left, x2: left + width, y1: y(value), y2: y(value)}),
+          svg("text", {x: left - 5, y: y(value) + 4, "text-anchor": "end"}, value ? format(value) : "0"),
+        ]),
+        [
+          [windowMs, "start"],
+          [windowMs / 2, "middle"],
+          [0, "end"],
+        ].map(([age, anchor]) =>
+          svg("text", {x: x(age), y: 146, "text-anchor": anchor}, age ? `−${formatDuration(age)}` : "now"),
+        ),
+        lines,
+      ),
+    );
   };
-  series.forEach((points, place) => {
+  series.forEach((points, index) => {
     const last = points.at(-1)?.[1];
-    if (points.length) legend.push(h("span", {}, say(`s${place % 7}`, "━ "), nodes[place].name, last != null && say("faint", ` ${shown(last)}`)));
+    if (points.length)
+      legend.push(
+        h(
+          "span",
+          {},
+          span(`s${index % 7}`, "━ "),
+          nodes[index].name,
+          last != null && span("faint", ` ${format(last)}`),
+        ),
+      );
   });
-  return [h("div", {class: "card"}, h("h2", {}, title), holder, h("div", {class: "legend"}, legend)), draw];
+  return [h("div", {class: "card"}, h("h2", {}, title), container, h("div", {class: "legend"}, legend)), draw];
 }
 
 function showPlots(nodes) {
-  if (!nodes.some(node => node.requests.length)) return fill($("plots"));
-  const mean = row => row.at(-3) ? row.at(-2) / row.at(-3) : null;
+  if (!nodes.some(node => node.requests.length)) return setChildren($("plots"));
+  const mean = row => (row.at(-3) ? row.at(-2) / row.at(-3) : null);
   const plots = [
-    plot("Requests per second", nodes, "requests", (row, seconds) => row[1] / seconds, count),
-    plot("Errors per second", nodes, "requests", (row, seconds) => row[2] / seconds, count),
-    plot("Mean write latency", nodes, "requests", mean, time),
-    plot("Mean fsync latency", nodes, "syncs", mean, time),
+    plot("Requests per second", nodes, "requests", (row, seconds) => row[1] / seconds, formatCount),
+    plot("Errors per second", nodes, "requests", (row, seconds) => row[2] / seconds, formatCount),
+    plot("Mean write latency", nodes, "requests", mean, formatDuration),
+    plot("Mean fsync latency", nodes, "syncs", mean, formatDuration),
   ];
-  fill($("plots"), plots.map(([card]) => card));
+  setChildren(
+    $("plots"),
+    plots.map(([card]) => card),
+  );
   plots.forEach(([, draw]) => draw());
 }
 
 function showCluster({checks, nodes, elections}) {
-  const known = (figure, shown) => figure == null ? null : shown(figure);
-  const reach = node => !node.answers ? say("problem", "not responding") : node.reachable === false ? say("problem", "partitioned") :
-    node.is_stuck ? say("problem", "disk stalled") : say("ok", "online");
-  refill($("nodes"), table([
-    ["Node", "wide", node => [say(`s${nodes.indexOf(node) % 7}`, "━ "), h("span", {class: "data", title: `node ${node.node_id}, Raft at ${node.raft_addr}`}, node.name)]],
-    ["Role", "bare", node => [node.role === "leader" ? h("b", {}, "leader") : node.role, node.kind && node.kind !== "voter" && ` (${node.kind})`]],
-    ["State", "bare", reach],
-    ["Lag (entries)", "number", node => node.answers && known(node.lag_entries, count)],
-    ["Disk free", "number", node => known(node.disk_free_bytes, bytes => node.low_space ? h("b", {class: "problem"}, `${size(bytes)}, full`) : size(bytes))],
-    ["Connections", "number", node => known(node.connections, count)],
-    ["Watches", "number", node => known(node.watchers, count)],
-    ["Version", "", node => node.version],
-  ], nodes, "No nodes found."));
+  const formatIfKnown = (metric, format) => (metric == null ? null : format(metric));
+  const stateLabel = node =>
+    !node.answers
+      ? span("problem", "not responding")
+      : node.reachable === false
+        ? span("problem", "partitioned")
+        : node.is_stuck
+          ? span("problem", "disk stalled")
+          : span("ok", "online");
+  refreshChildren(
+    $("nodes"),
+    table(
+      [
+        [
+          "Node",
+          "wide",
+          node => [
+            span(`s${nodes.indexOf(node) % 7}`, "━ "),
+            h("span", {class: "data", title: `node ${node.node_id}, Raft at ${node.raft_addr}`}, node.name),
+          ],
+        ],
+        [
+          "Role",
+          "bare",
+          node => [
+            node.role === "leader" ? h("b", {}, "leader") : node.role,
+            node.kind && node.kind !== "voter" && ` (${node.kind})`,
+          ],
+        ],
+        ["State", "bare", stateLabel],
+        ["Lag (entries)", "number", node => node.answers && formatIfKnown(node.lag_entries, formatCount)],
+        [
+          "Disk free",
+          "number",
+          node =>
+            formatIfKnown(node.disk_free_bytes, bytes =>
+              node.low_space ? h("b", {class: "problem"}, `${formatBytes(bytes)}, full`) : formatBytes(bytes),
+            ),
+        ],
+        ["Connections", "number", node => formatIfKnown(node.connections, formatCount)],
+        ["Watches", "number", node => formatIfKnown(node.watchers, formatCount)],
+        ["Version", "", node => node.version],
+      ],
+      nodes,
+      "No nodes found.",
+    ),
+  );
   showPlots(nodes);
-  refill($("elections"), table([["When", "short bare", line => `${time(line.age_ms)} ago`], ["Event", "wide", line => line.text]],
-    elections, "No leader changes recorded."));
-  refill($("checks"), table([
-    ["Result", "short bare", check => say(check.level, check.level)],
-    ["Check", "short bare", check => check.check],
-    ["Finding", "wide", check => [prose(check.text), check.step && h("div", {class: "faint"}, prose(check.step))]],
-  ], checks));
+  refreshChildren(
+    $("elections"),
+    table(
+      [
+        ["When", "short bare", line => `${formatDuration(line.age_ms)} ago`],
+        ["Event", "wide", line => line.text],
+      ],
+      elections,
+      "No leader changes recorded.",
+    ),
+  );
+  refreshChildren(
+    $("checks"),
+    table(
+      [
+        ["Result", "short bare", check => span(check.level, check.level)],
+        ["Check", "short bare", check => check.check],
+        [
+          "Finding",
+          "wide",
+          check => [
+            renderInlineCode(check.text),
+            check.step && h("div", {class: "faint"}, renderInlineCode(check.step)),
+          ],
+        ],
+      ],
+      checks,
+    ),
+  );
 }
 
-function showVerdict(level, text, troubles) {
+function showVerdict(level, text, findings) {
   $("verdict").className = level;
   if ($("verdict").textContent !== text) $("verdict").textContent = text;
   document.title = level === "ok" ? "danube-raft" : `${text} · danube-raft`;
-  refill($("troubles"), troubles.map(each => h("li", {class: each.level},
-    h("div", {}, h("b", {class: each.level}, `${each.check}: `), prose(each.text)), each.step && h("div", {}, "→ ", prose(each.step)))));
+  refreshChildren(
+    $("findings"),
+    findings.map(finding =>
+      h(
+        "li",
+        {class: finding.level},
+        h("div", {}, h("b", {class: finding.level}, `${finding.check}: `), renderInlineCode(finding.text)),
+        finding.step && h("div", {}, "→ ", renderInlineCode(finding.step)),
+      ),
+    ),
+  );
 }
 
-export async function lookAtMe() {
+export async function refreshUser() {
   // The verdict already reports a cluster that does not respond.
-  const me = await ask("me").catch(() => null);
-  if (me) $("me").textContent = (me.user ? `user ${me.user}` : "cluster admin") + (me.roles.length ? `, roles: ${me.roles.join(", ")}` : "");
+  const identity = await callApi("me").catch(() => null);
+  if (identity)
+    $("me").textContent =
+      (identity.user ? `user ${identity.user}` : "cluster admin") +
+      (identity.roles.length ? `, roles: ${identity.roles.join(", ")}` : "");
 }
 
 let cluster = null;
-export async function lookAtCluster() {
+export async function refreshCluster() {
   try {
-    cluster = await ask("cluster");
+    cluster = await callApi("cluster");
   } catch (error) {
     document.querySelector("main").classList.add("stale");
     return showVerdict("problem", "out of date", [{level: "problem", check: "web UI", text: error.message}]);
@@ -95,16 +200,32 @@ export async function lookAtCluster() {
   document.querySelector("main").classList.remove("stale");
   if (cluster.cluster_id || !$("cluster").textContent) {
     const [first, ...others] = cluster.endpoints.split(",");
-    refill($("cluster"), "cluster ", say("data", cluster.cluster_id), " at ", say("data", first), others.length > 0 && ` +${others.length}`);
+    refreshChildren(
+      $("cluster"),
+      "cluster ",
+      span("data", cluster.cluster_id),
+      " at ",
+      span("data", first),
+      others.length > 0 && ` +${others.length}`,
+    );
   }
-  const [problems, warnings] = ["problem", "warning"].map(level => cluster.checks.filter(check => check.level === level));
-  const verdict = problems.length ? ["problem", plural(problems.length, "problem")] : warnings.length ? ["warning", plural(warnings.length, "warning")] : ["ok", "healthy"];
+  const [problems, warnings] = ["problem", "warning"].map(level =>
+    cluster.checks.filter(check => check.level === level),
+  );
+  const verdict = problems.length
+    ? ["problem", plural(problems.length, "problem")]
+    : warnings.length
+      ? ["warning", plural(warnings.length, "warning")]
+      : ["ok", "healthy"];
   showVerdict(...verdict, [...problems, ...warnings]);
   const newest = cluster.nodes.filter(node => node.revision).sort((a, b) => b.revision - a.revision)[0];
-  $("totals").textContent = !newest ? "" : (newest.keys == null ? "" : `${plural(newest.keys, "key")} · ${size(newest.state_bytes)} · `) + `revision ${count(newest.revision)}`;
+  $("totals").textContent = !newest
+    ? ""
+    : (newest.keys == null ? "" : `${plural(newest.keys, "key")} · ${formatBytes(newest.state_bytes)} · `) +
+      `revision ${formatCount(newest.revision)}`;
   redrawCluster();
 }
 
 export function redrawCluster() {
-  if (cluster && place().view === "cluster") showCluster(cluster);
+  if (cluster && currentRoute().view === "cluster") showCluster(cluster);
 }

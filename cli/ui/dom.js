@@ -13,54 +13,84 @@ function build(element, attributes, children) {
   return element;
 }
 export const h = (tag, attributes = {}, ...children) => build(document.createElement(tag), attributes, children);
-export const svg = (tag, attributes, ...children) => build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
-export const say = (kind, ...text) => h("span", {class: kind}, text);
-export const remark = (kind, ...text) => h("p", {class: kind}, text);
+export const svg = (tag, attributes, ...children) =>
+  build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+export const span = (className, ...text) => h("span", {class: className}, text);
+export const paragraph = (className, ...text) => h("p", {class: className}, text);
 
-export function fill(element, ...children) {
+export function setChildren(element, ...children) {
   element.replaceChildren();
   build(element, {}, children);
 }
 
-// Like `fill`, for content that refreshes automatically.
+// Like `setChildren`, for content that refreshes automatically.
 // Preserves keyboard focus, and skips the update while text is selected.
-export function refill(element, ...children) {
+export function refreshChildren(element, ...children) {
   const selection = getSelection();
   if (!selection.isCollapsed && element.contains(selection.anchorNode)) return;
-  const focused = element.contains(document.activeElement) && document.activeElement.getAttribute("href");
-  fill(element, children);
-  if (focused) [...element.querySelectorAll("a")].find(link => link.getAttribute("href") === focused)?.focus({preventScroll: true});
+  const focusedHref = element.contains(document.activeElement) && document.activeElement.getAttribute("href");
+  setChildren(element, children);
+  if (focusedHref)
+    [...element.querySelectorAll("a")]
+      .find(link => link.getAttribute("href") === focusedHref)
+      ?.focus({preventScroll: true});
 }
 
-export async function ask(name, query = {}, {change, signal} = {}) {
-  const options = change ? {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(change)} : {signal};
-  let answer;
+export async function callApi(name, query = {}, {change, signal} = {}) {
+  const options = change
+    ? {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(change)}
+    : {signal};
+  let response;
   try {
-    answer = await (await fetch(`${name}?${new URLSearchParams(query)}`, options)).json();
+    response = await (await fetch(`${name}?${new URLSearchParams(query)}`, options)).json();
   } catch {
     throw new Error("`danube-raft ui` is not responding: restart it and open the URL that it prints");
   }
-  if (answer.error != null) throw Object.assign(new Error(answer.error), {kind: answer.kind});
-  return answer;
+  if (response.error != null) throw Object.assign(new Error(response.error), {kind: response.kind});
+  return response;
 }
 
 // Each column is [heading, class, function that renders a row's cell].
-export function table(columns, rows, ifEmpty) {
-  if (!rows.length) return remark("faint", ifEmpty);
-  return h("table", {},
-    h("thead", {}, h("tr", {}, columns.map(([name, kind]) => h("th", {class: kind, scope: "col"}, name)))),
-    h("tbody", {}, rows.map(row => h("tr", {}, columns.map(([name, kind, cell]) => h("td", {class: kind, "data-name": name}, cell(row)))))));
+export function table(columns, rows, emptyText) {
+  if (!rows.length) return paragraph("faint", emptyText);
+  return h(
+    "table",
+    {},
+    h(
+      "thead",
+      {},
+      h(
+        "tr",
+        {},
+        columns.map(([name, className]) => h("th", {class: className, scope: "col"}, name)),
+      ),
+    ),
+    h(
+      "tbody",
+      {},
+      rows.map(row =>
+        h(
+          "tr",
+          {},
+          columns.map(([name, className, cell]) => h("td", {class: className, "data-name": name}, cell(row))),
+        ),
+      ),
+    ),
+  );
 }
 
 export const button = (text, onclick, attributes = {}) => h("button", {type: "button", onclick, ...attributes}, text);
 
-// A group of buttons of which one is pressed. `choose` gets the name of the clicked button.
-export function switcher(label, names, choose) {
-  const press = chosen => buttons.forEach(each => each.setAttribute("aria-pressed", each.textContent === chosen));
-  const buttons = names.map(name => button(name, () => {
-    press(name);
-    choose(name);
-  }));
-  press(names[0]);
+// A group of buttons of which one is pressed. `onSelect` gets the name of the clicked button.
+export function switcher(label, names, onSelect) {
+  const markPressed = selectedName =>
+    buttons.forEach(each => each.setAttribute("aria-pressed", each.textContent === selectedName));
+  const buttons = names.map(name =>
+    button(name, () => {
+      markPressed(name);
+      onSelect(name);
+    }),
+  );
+  markPressed(names[0]);
   return h("div", {class: "switcher", role: "group", "aria-label": label}, buttons);
 }

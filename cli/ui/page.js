@@ -7,55 +7,55 @@
 //   history.js               its versions and their differences
 //   layout.js, diff.js       text algorithms, which do not touch the document
 
-import {follow, lookAtLoad, lookAtLocks, stopFollowing} from "./activity.js";
-import {lookAtCluster, lookAtMe, redrawCluster} from "./cluster.js";
+import {refreshLoad, refreshLocks, stopWatching, watchChanges} from "./activity.js";
+import {redrawCluster, refreshCluster, refreshUser} from "./cluster.js";
 import {$} from "./dom.js";
-import {hex, place, unhex} from "./format.js";
+import {currentRoute, hex, unhex} from "./format.js";
 import {markOpenKey, showList} from "./list.js";
-import {hasEdits, mayDiscard, openKey, showKey} from "./record.js";
+import {confirmDiscard, hasEdits, openKeyId, showKey} from "./record.js";
 
-const AGAIN_MS = 2000;
+const REFRESH_MS = 2000;
 const keysLink = document.querySelector("nav a[href='#keys']");
 
 // Other views only hide the key browser, so its edits and scroll positions survive a visit to them.
 function routeKeys(folder, key) {
-  if (key !== openKey() && !mayDiscard()) {
+  if (key !== openKeyId() && !confirmDiscard()) {
     history.replaceState(null, "", keysLink.hash);
     return;
   }
   keysLink.hash = location.hash;
   $("back").hash = `keys/${folder}`;
   showList(folder);
-  if (key !== openKey()) showKey(key);
+  if (key !== openKeyId()) showKey(key);
   markOpenKey();
 }
 
 function route() {
-  const {view, folder, key} = place();
+  const {view, folder, key} = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
     const name = link.hash.slice(1).split("/")[0];
     link.ariaCurrent = name === view ? "page" : null;
     $(`view-${name}`).hidden = name !== view;
   }
   document.body.classList.toggle("keys", view === "keys");
-  stopFollowing();
+  stopWatching();
   if (view === "keys") routeKeys(folder, key);
   if (view === "changes") {
     $("follow-prefix").value = unhex(folder);
-    follow(folder);
+    watchChanges(folder);
   }
   redrawCluster();
-  lookAtView();
+  refreshView();
 }
 
-const lookAtView = async () => ({load: lookAtLoad, locks: lookAtLocks})[place().view]?.();
+const refreshView = async () => ({load: refreshLoad, locks: refreshLocks})[currentRoute().view]?.();
 
 // A hidden tab puts no load on the nodes.
-async function again(look) {
+async function poll(refresh) {
   try {
-    if (!document.hidden) await look();
+    if (!document.hidden) await refresh();
   } finally {
-    setTimeout(again, AGAIN_MS, look);
+    setTimeout(poll, REFRESH_MS, refresh);
   }
 }
 
@@ -66,24 +66,25 @@ function goTo(hash) {
 
 $("find").onsubmit = event => {
   event.preventDefault();
-  const {folder, key} = place(), typed = $("find-prefix").value;
+  const {folder, key} = currentRoute(),
+    enteredPrefix = $("find-prefix").value;
   // A prefix that is not valid UTF-8 cannot be typed, so an unchanged field keeps its bytes.
-  const prefix = typed === unhex(folder) ? folder : hex(typed);
+  const prefix = enteredPrefix === unhex(folder) ? folder : hex(enteredPrefix);
   showList(prefix, {reload: true});
   goTo(`#keys/${prefix}/${key}`);
 };
 $("find-deleted").onchange = () => $("find").requestSubmit();
 $("find-text").oninput = () => $("find-text").value || $("find").requestSubmit();
-$("new-key").onclick = () => goTo(`#keys/${place().folder}/new`);
+$("new-key").onclick = () => goTo(`#keys/${currentRoute().folder}/new`);
 $("follow").onsubmit = event => {
   event.preventDefault();
   goTo(`#changes/${hex($("follow-prefix").value)}`);
 };
-$("sort").onchange = lookAtLoad;
+$("sort").onchange = refreshLoad;
 addEventListener("hashchange", route);
 addEventListener("resize", redrawCluster);
 addEventListener("beforeunload", event => hasEdits() && event.preventDefault());
 route();
-again(lookAtCluster);
-again(lookAtMe);
-setTimeout(again, AGAIN_MS, lookAtView);
+poll(refreshCluster);
+poll(refreshUser);
+setTimeout(poll, REFRESH_MS, refreshView);

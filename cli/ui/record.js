@@ -1,111 +1,208 @@
 // The open key: its value, its history, and the writes to it.
 //
-// Every write is conditional on the revision that is displayed. Every action that would replace an edited value calls `mayDiscard` first.
+// Every write is conditional on the revision that is displayed. Every action that would replace an edited value calls
+// `confirmDiscard` first.
 
-import {$, ask, button, fill, h, remark, say, switcher} from "./dom.js";
+import {$, button, callApi, h, paragraph, setChildren, span, switcher} from "./dom.js";
 import {valueEditor} from "./editor.js";
-import {count, failure, foldersOf, hex, moment, place, plural, size, time, unhex} from "./format.js";
+import {
+  ancestorFolders,
+  currentRoute,
+  errorMessage,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatTimestamp,
+  hex,
+  plural,
+  unhex,
+} from "./format.js";
 import {historyView} from "./history.js";
 import {markDeleted, showList} from "./list.js";
 
 // `id` is a key's id, "new" for a key that has no name yet, or "" if no key is open.
-let open = {id: null};
+let openCard = {id: null};
 
-export const openKey = () => open.id;
-export const hasEdits = () => Boolean(open.editor?.hasEdits());
-export const mayDiscard = () => !hasEdits() || confirm(`Discard your unsaved edits to ${open.name}?`);
+export const openKeyId = () => openCard.id;
+export const hasEdits = () => Boolean(openCard.editor?.hasEdits());
+export const confirmDiscard = () => !hasEdits() || confirm(`Discard your unsaved edits to ${openCard.name}?`);
 
-function facts({record, lease}) {
-  if (!record) return remark("faint", "This key does not exist.");
+function recordDetails({record, lease}) {
+  if (!record) return paragraph("faint", "This key does not exist.");
   return [
-    remark("faint", `${size(record.value.bytes)} · version ${count(record.version)} · revision ${record.mod_revision} · created ${moment(record.created_at_ms)}`),
-    record.lease && remark("", "Expires with lease ", say("data", record.lease),
-      lease && ` in ${time(lease.left_ms)} (TTL ${time(lease.ttl_ms)}) unless the lease is renewed. The lease has ${plural(lease.keys, "key")}.`)];
+    paragraph(
+      "faint",
+      `${formatBytes(record.value.bytes)} · version ${formatCount(record.version)} · ` +
+        `revision ${record.mod_revision} · created ${formatTimestamp(record.created_at_ms)}`,
+    ),
+    record.lease &&
+      paragraph(
+        "",
+        "Expires with lease ",
+        span("data", record.lease),
+        lease &&
+          ` in ${formatDuration(lease.left_ms)} (TTL ${formatDuration(lease.ttl_ms)}) unless the lease is renewed. ` +
+            `The lease has ${plural(lease.keys, "key")}.`,
+      ),
+  ];
 }
 
-// Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop later keystrokes.
-async function write(what, change, outcome) {
-  const card = open, focused = document.activeElement, position = what === "put" && card.editor.position();
-  fill(outcome);
+// Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop
+// later keystrokes.
+async function write(operation, change, outcome) {
+  const card = openCard,
+    focused = document.activeElement,
+    position = operation === "put" && card.editor.position();
+  setChildren(outcome);
   $("record").inert = true;
   try {
-    if ((await ask(what, {}, {change})).is_no_json) {
-      return fill(outcome, remark("warning", "This is not valid JSON, so clients that expect JSON cannot read it. A string needs double quotes. ",
-        button("Save it anyway", () => card.save("yes"))));
+    if ((await callApi(operation, {}, {change})).is_no_json) {
+      return setChildren(
+        outcome,
+        paragraph(
+          "warning",
+          "This is not valid JSON, so clients that expect JSON cannot read it. A string needs double quotes. ",
+          button("Save it anyway", () => card.save("yes")),
+        ),
+      );
     }
-    const isListed = markDeleted(change.key_id, what === "delete");
-    if (open !== card) return;
-    await showKey(change.key_id, {put: "Saved.", delete: "Deleted.", restore: "Restored."}[what]);
+    const isListed = markDeleted(change.key_id, operation === "delete");
+    if (openCard !== card) return;
+    await showKey(change.key_id, {put: "Saved.", delete: "Deleted.", restore: "Restored."}[operation]);
     $("record").inert = false;
-    if (position && open.id === change.key_id) open.editor?.moveTo(position);
-    if (place().view !== "keys") return;
-    if (card.id === "new") location.replace(`#keys/${foldersOf(change.key_id).at(-1)}/${change.key_id}`);
-    if (!isListed && !card.exists) showList(place().folder, {reload: true});
+    if (position && openCard.id === change.key_id) openCard.editor?.moveTo(position);
+    if (currentRoute().view !== "keys") return;
+    if (card.id === "new") location.replace(`#keys/${ancestorFolders(change.key_id).at(-1)}/${change.key_id}`);
+    if (!isListed && !card.exists) showList(currentRoute().folder, {reload: true});
   } catch (error) {
-    fill(outcome, failure(error));
+    setChildren(outcome, errorMessage(error));
   } finally {
     $("record").inert = false;
-    if (document.activeElement === document.body) (focused.isConnected ? focused : $("record").querySelector("h2"))?.focus();
+    if (document.activeElement === document.body)
+      (focused.isConnected ? focused : $("record").querySelector("h2"))?.focus();
   }
 }
 
 function valuePane(card, {key, record, may_write}, nameInput, outcome) {
-  const value = record?.value ?? {text: "", encoding: "text"}, unsaved = say("warning");
-  const editor = card.editor = valueEditor(value, {readonly: !may_write, oninput: () => {
-    unsaved.textContent = editor.hasEdits() ? "Unsaved edits" : "";
-    fill(outcome);
-  }});
+  const value = record?.value ?? {text: "", encoding: "text"},
+    unsavedLabel = span("warning");
+  const editor = (card.editor = valueEditor(value, {
+    readonly: !may_write,
+    oninput: () => {
+      unsavedLabel.textContent = editor.hasEdits() ? "Unsaved edits" : "";
+      setChildren(outcome);
+    },
+  }));
   const target = () => ({key_id: key?.id ?? hex(nameInput.value), revision: String(record?.mod_revision ?? 0)});
   card.save = (force = "") => {
     const text = editor.content();
-    if (!record || text !== value.text) return write("put", {...target(), value: text, encoding: value.encoding, force}, outcome);
-    fill(outcome, remark("warning", "Nothing was saved, because the value is unchanged.", editor.hasEdits() && " To change whitespace in JSON, use the Raw view."));
+    if (!record || text !== value.text)
+      return write("put", {...target(), value: text, encoding: value.encoding, force}, outcome);
+    setChildren(
+      outcome,
+      paragraph(
+        "warning",
+        "Nothing was saved, because the value is unchanged.",
+        editor.hasEdits() && " To change whitespace in JSON, use the Raw view.",
+      ),
+    );
   };
-  const remove = () => confirm(`Delete ${key.text}${hasEdits() ? " and discard your unsaved edits" : ""}?`) && write("delete", target(), outcome);
+  const remove = () =>
+    confirm(`Delete ${key.text}${hasEdits() ? " and discard your unsaved edits" : ""}?`) &&
+    write("delete", target(), outcome);
   const onkeydown = event => {
     if (!may_write || event.key !== "s" || !(event.ctrlKey || event.metaKey)) return;
     event.preventDefault();
     card.save();
   };
-  const element = h("div", {class: "pane", onkeydown}, editor.element, h("div", {class: "bar"},
-    may_write ? button("Save", () => card.save(), {class: "first"}) : say("faint", "You have no write permission for this key."),
-    may_write && record && button("Delete", remove), unsaved));
+  const element = h(
+    "div",
+    {class: "pane", onkeydown},
+    editor.element,
+    h(
+      "div",
+      {class: "bar"},
+      may_write
+        ? button("Save", () => card.save(), {class: "first"})
+        : span("faint", "You have no write permission for this key."),
+      may_write && record && button("Delete", remove),
+      unsavedLabel,
+    ),
+  );
   return {element, formats: h("div", {}, editor.switcher)};
 }
 
-function showCard(card, found, done) {
-  const {key, record} = found, outcome = h("div", {role: "alert"}, done && remark("ok", done));
-  const nameInput = !key && h("input", {"aria-label": "Key", value: unhex(place().folder) || "/", autocapitalize: "off", spellcheck: "false"});
+function showCard(card, keyInfo, successText) {
+  const {key, record} = keyInfo,
+    outcome = h("div", {role: "alert"}, successText && paragraph("ok", successText));
+  const nameInput =
+    !key &&
+    h("input", {
+      "aria-label": "Key",
+      value: unhex(currentRoute().folder) || "/",
+      autocapitalize: "off",
+      spellcheck: "false",
+    });
   Object.assign(card, {name: key?.text ?? "the new key", exists: Boolean(record)});
-  const value = valuePane(card, found, nameInput, outcome), past = h("div", {class: "pane", hidden: true});
-  const restore = (version, revision) => mayDiscard() && confirm(`Restore ${key.text} to its value at revision ${version.mod_revision}?`) &&
+  const value = valuePane(card, keyInfo, nameInput, outcome),
+    historyPane = h("div", {class: "pane", hidden: true});
+  const restore = (version, revision) =>
+    confirmDiscard() &&
+    confirm(`Restore ${key.text} to its value at revision ${version.mod_revision}?`) &&
     write("restore", {key_id: key.id, at: String(version.at), revision: String(revision)}, outcome);
-  const choose = tab => {
-    if (record) fill(outcome);
-    past.hidden = tab !== "History";
-    value.element.hidden = value.formats.hidden = !past.hidden;
-    if (past.hidden) return;
-    const holder = h("div", {class: "pane"}, remark("faint", "Loading…"));
-    fill(past, holder);
-    historyView(key, found.may_write ? restore : null).catch(failure).then(view => fill(holder, view));
+  const selectTab = tab => {
+    if (record) setChildren(outcome);
+    historyPane.hidden = tab !== "History";
+    value.element.hidden = value.formats.hidden = !historyPane.hidden;
+    if (historyPane.hidden) return;
+    const container = h("div", {class: "pane"}, paragraph("faint", "Loading…"));
+    setChildren(historyPane, container);
+    historyView(key, keyInfo.may_write ? restore : null)
+      .catch(errorMessage)
+      .then(view => setChildren(container, view));
   };
-  const heading = h("h2", {tabindex: "-1", class: "data"}, key?.text ?? "New key"), tabs = key && switcher("Key view", ["Value", "History"], choose);
-  fill($("record"), heading, nameInput, key && facts(found),
-    h("div", {class: "bar"}, tabs, value.formats, key && button("Reload", () => mayDiscard() && showKey(key.id), {class: "end"})),
-    outcome, value.element, past);
+  const heading = h("h2", {tabindex: "-1", class: "data"}, key?.text ?? "New key"),
+    tabs = key && switcher("Key view", ["Value", "History"], selectTab);
+  setChildren(
+    $("record"),
+    heading,
+    nameInput,
+    key && recordDetails(keyInfo),
+    h(
+      "div",
+      {class: "bar"},
+      tabs,
+      value.formats,
+      key && button("Reload", () => confirmDiscard() && showKey(key.id), {class: "end"}),
+    ),
+    outcome,
+    value.element,
+    historyPane,
+  );
   if (key && !record) tabs.lastChild.click();
   (nameInput || heading).focus();
 }
 
-export async function showKey(id, done = "") {
-  const card = open = {id};
+export async function showKey(id, successText = "") {
+  const card = (openCard = {id});
   $("view-keys").classList.toggle("open", id !== "");
-  fill($("record"), remark("faint", id ? "Loading…" : "Select a key."));
+  setChildren($("record"), paragraph("faint", id ? "Loading…" : "Select a key."));
   if (!id) return;
   try {
-    const found = id === "new" ? {may_write: true} : await ask("key", {key_id: id});
-    if (open === card) showCard(card, found, done);
+    const keyInfo = id === "new" ? {may_write: true} : await callApi("key", {key_id: id});
+    if (openCard === card) showCard(card, keyInfo, successText);
   } catch (error) {
-    if (open === card) fill($("record"), h("h2", {class: "data"}, unhex(id)), done && remark("ok", done), failure(error), h("div", {class: "bar"}, button("Reload", () => showKey(id))));
+    if (openCard === card)
+      setChildren(
+        $("record"),
+        h("h2", {class: "data"}, unhex(id)),
+        successText && paragraph("ok", successText),
+        errorMessage(error),
+        h(
+          "div",
+          {class: "bar"},
+          button("Reload", () => showKey(id)),
+        ),
+      );
   }
 }

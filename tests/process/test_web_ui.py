@@ -41,7 +41,7 @@ def open_web_ui(browser, cluster, key_file, **options):
         assert not errors
         ui.terminate()
         assert ui.wait(WAIT_S) == 0
-        expect(page.locator("#troubles")).to_contain_text("danube-raft ui is not responding")
+        expect(page.locator("#findings")).to_contain_text("danube-raft ui is not responding")
 
 
 def follow_links(page, *links):
@@ -97,10 +97,10 @@ def check_as_admin(page, cluster, store):
     expect(page.locator("#plots svg")).to_have_count(4)
     # This node is the only endpoint that the command was given.
     cluster.nodes[0].kill_all()
-    expect(page.locator("#troubles .problem").first).to_contain_text(f"{cluster.endpoints[0]} is not responding")
-    expect(page.locator("#troubles")).to_contain_text("2 of 3 voters are healthy")
+    expect(page.locator("#findings .problem").first).to_contain_text(f"{cluster.endpoints[0]} is not responding")
+    expect(page.locator("#findings")).to_contain_text("2 of 3 voters are healthy")
     cluster.nodes[2].kill_all()
-    expect(page.locator("#troubles .problem").first).to_contain_text("majority: 1 of 3 voters")
+    expect(page.locator("#findings .problem").first).to_contain_text("majority: 1 of 3 voters")
 
 
 def check_as_viewer(page):
