@@ -17,8 +17,8 @@ from typer.main import get_command
 from danube_raft_cli.main import main
 
 
-class Done(NamedTuple):
-    """What a command did."""
+class CliResult(NamedTuple):
+    """The exit code and the output of a command."""
 
     code: int
     out: str
@@ -26,16 +26,16 @@ class Done(NamedTuple):
 
     @property
     def json(self):
-        """Its output as one JSON value."""
+        """Standard output, parsed as JSON."""
         return json.loads(self.out)
 
 
 @pytest.fixture(autouse=True)
-def sigint():
+def default_sigint_handler():
     """A shell's background job ignores SIGINT, and so would every process that a test starts there."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
-    signal.signal(signal.SIGINT, before)
+    signal.signal(signal.SIGINT, previous_handler)
 
 
 @pytest.fixture
@@ -46,14 +46,14 @@ def node():
 
 
 @pytest.fixture(scope="session")
-def live(tmp_path_factory):
-    """A real node, which all tests share: each has keys of its own."""
+def live_node(tmp_path_factory):
+    """A real node that all tests share. Each test uses its own keys."""
     with own_node(tmp_path_factory.mktemp("live") / "data") as node:
         yield node
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory):
+def isolated_node(tmp_path_factory):
     """A real node for one module whose tests count revisions.
 
     On the shared node, the leases of other tests expire at any time.
@@ -63,8 +63,8 @@ def undisturbed(tmp_path_factory):
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _commands_made_once():
-    """Typer takes 30 ms to make them. Only tests run several command lines in one process."""
+def _cache_command_tree():
+    """Typer takes 30 ms to build the command tree. Only tests run several commands in one process."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("danube_raft_cli.main.get_command", cache(get_command))
         yield
@@ -72,58 +72,58 @@ def _commands_made_once():
 
 @pytest.fixture
 def run(capfd, monkeypatch):
-    """Runs one command line and captures all of it."""
+    """Runs one command line in this process, and returns its `CliResult`."""
     monkeypatch.delenv("DANUBE_RAFT_ENDPOINTS", raising=False)
 
     def call(*arguments):
         capfd.readouterr()
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exit_info:
             main(list(arguments))
         out, err = capfd.readouterr()
         assert "Traceback" not in err
-        return Done(ended.value.code, out, err)
+        return CliResult(exit_info.value.code, out, err)
 
     return call
 
 
 @pytest.fixture
-def ask(run, node, monkeypatch):
+def run_fake(run, node, monkeypatch):
     """`run`, with the fake node as the default endpoint."""
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
     return run
 
 
 @pytest.fixture
-def tell(run, live, monkeypatch):
-    """`run`, with the real node as the default endpoint, as for what `start` starts."""
-    monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", live.endpoint)
+def run_live(run, live_node, monkeypatch):
+    """`run`, with the real node as the default endpoint. The default also applies to `spawn_cli`."""
+    monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", live_node.endpoint)
     return run
 
 
 @pytest.fixture
-def start():
-    """Starts a command line as a process of its own, which ends with the test at the latest."""
-    with ExitStack() as ends:
+def spawn_cli():
+    """Starts a command line as a subprocess, which is killed at the end of the test."""
+    with ExitStack() as cleanup:
 
         def call(*arguments, **environment):
             command = [sys.executable, "-m", "danube_raft_cli", *arguments]
             environment = {**os.environ, **environment}
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-            process = ends.enter_context(subprocess.Popen(command, text=True, env=environment, **pipes))
-            ends.callback(process.kill)
+            process = cleanup.enter_context(subprocess.Popen(command, text=True, env=environment, **pipes))
+            cleanup.callback(process.kill)
             return process
 
         yield call
 
 
 @pytest.fixture
-def configurations(monkeypatch):
-    """Those with which `node start` was about to start a node. It ends with the exit code 7 instead."""
-    found = []
+def started_configs(monkeypatch):
+    """Those with which `node spawn_cli` was about to start a node. It ends with the exit code 7 instead."""
+    configs = []
 
     def run(config):
-        found.append(config)
+        configs.append(config)
         return 7
 
     monkeypatch.setattr("danube_raft.node.start.run", run)
-    return found
+    return configs

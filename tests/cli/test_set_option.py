@@ -6,7 +6,6 @@ import pytest
 import typer
 import yaml
 from cluster_keys import ClusterKeys
-
 from danube_raft.config import Config
 from danube_raft.node.embed import local_cluster
 
@@ -14,25 +13,25 @@ from danube_raft.node.embed import local_cluster
 @pytest.fixture
 def local_nodes(monkeypatch):
     """The nodes that `cluster start` was about to start. The command exits with 7 instead."""
-    found = []
+    configs = []
 
     def launch(config, _log):
-        found.append(config)
-        if len(found) == 3:
+        configs.append(config)
+        if len(configs) == 3:
             raise typer.Exit(7)
 
     monkeypatch.setattr(local_cluster, "SupervisorProcess", launch)
     monkeypatch.setattr("danube_raft.node.system.signals.StopRequest", contextlib.nullcontext)
-    return found
+    return configs
 
 
-def test_values_are_parsed_like_environment_variables(run, configurations):
-    given = [
+def test_values_are_parsed_like_environment_variables(run, started_configs):
+    assignments = [
         "slow_request_ms=2s", "Snapshot-Log-Bytes=128MiB", "expect_data=yes", "seed_nodes=a:1,b:2", "health_listen=",
         "backup_dir=/backups/a=b",
     ]  # fmt: skip
-    assert run("node", "start", *(f"--set={each}" for each in given)).code == 7
-    assert configurations == [
+    assert run("node", "start", *(f"--set={each}" for each in assignments)).code == 7
+    assert started_configs == [
         Config(
             slow_request_ms=2_000,
             snapshot_log_bytes=128 << 20,
@@ -44,18 +43,18 @@ def test_values_are_parsed_like_environment_variables(run, configurations):
     ]
 
 
-def test_it_overrides_the_environment_and_the_file(run, configurations, tmp_path, monkeypatch):
+def test_it_overrides_the_environment_and_the_file(run, started_configs, tmp_path, monkeypatch):
     file = tmp_path / "node.yaml"
     file.write_text("backup_keep: 1\ndigest_ms: 1\nexpect_data: true\nslow_request_ms: 1\n")
     monkeypatch.setenv("DANUBE_RAFT_DIGEST_MS", "2")
-    given = ("--set", "backup_keep=3", "--set", "digest_ms=0", "--set", "expect_data=false")
-    run("node", "start", "--config", str(file), *given)
-    assert configurations == [Config(backup_keep=3, digest_ms=0, expect_data=False, slow_request_ms=1)]
+    assignments = ("--set", "backup_keep=3", "--set", "digest_ms=0", "--set", "expect_data=false")
+    run("node", "start", "--config", str(file), *assignments)
+    assert started_configs == [Config(backup_keep=3, digest_ms=0, expect_data=False, slow_request_ms=1)]
 
 
 @pytest.mark.parametrize("command", ["node start", "node recover", "node verify", "cluster start"])
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("assignments", "message"),
     [
         (["heartbeat=5"], "unknown setting 'heartbeat': did you mean heartbeat_ms?"),
         (["config=node.yaml"], "unknown setting 'config'"),
@@ -67,15 +66,15 @@ def test_it_overrides_the_environment_and_the_file(run, configurations, tmp_path
         (["digest_ms=1", "digest-ms=2"], "--set digest_ms is given more than once"),
     ],
 )
-@pytest.mark.usefixtures("configurations", "local_nodes")
-def test_a_mistake_is_a_one_line_usage_error(run, tmp_path, command, given, said):
-    done = run(*command.split(), "--data-dir", str(tmp_path), *(f"--set={each}" for each in given))
-    assert (done.code, done.out, done.err.count("\n")) == (2, "", 1)
-    assert said in done.err
+@pytest.mark.usefixtures("started_configs", "local_nodes")
+def test_a_mistake_is_a_one_line_usage_error(run, tmp_path, command, assignments, message):
+    result = run(*command.split(), "--data-dir", str(tmp_path), *(f"--set={each}" for each in assignments))
+    assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
+    assert message in result.err
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ("node start --log-level info --set log-level=debug", "--set log_level conflicts with --log-level"),
         ("node start --set insecure=false --insecure", "--set insecure conflicts with --insecure"),
@@ -84,23 +83,25 @@ def test_a_mistake_is_a_one_line_usage_error(run, tmp_path, command, given, said
         ("cluster start --set client_listen=127.0.0.1:1", "`cluster start` derives this setting"),
     ],
 )
-@pytest.mark.usefixtures("configurations", "local_nodes")
-def test_a_conflict_with_a_dedicated_flag_is_rejected(run, tmp_path, monkeypatch, arguments, said):
+@pytest.mark.usefixtures("started_configs", "local_nodes")
+def test_a_conflict_with_a_dedicated_flag_is_rejected(run, tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
-    done = run(*arguments.split())
-    assert done.code == 2
-    assert said in done.err
+    result = run(*arguments.split())
+    assert result.code == 2
+    assert message in result.err
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("form", ["{key}", "cluster_key_file={key}", "digest_ms={key}", "password={word}", "{word}"])
-@pytest.mark.usefixtures("configurations")
-def test_a_secret_is_not_echoed(run, tmp_path, form):
+@pytest.mark.parametrize(
+    "template", ["{key}", "cluster_key_file={key}", "digest_ms={key}", "password={word}", "{word}"]
+)
+@pytest.mark.usefixtures("started_configs")
+def test_a_secret_is_not_echoed(run, tmp_path, template):
     key = ClusterKeys(tmp_path / "cluster.key").path.read_text().strip()
-    done = run("node", "start", "--set", form.format(key=key, word="opensesame"))
-    assert done.code == 2
-    assert key[15:35].lower() not in done.err.lower()
-    assert "opensesame" not in done.err
+    result = run("node", "start", "--set", template.format(key=key, word="opensesame"))
+    assert result.code == 2
+    assert key[15:35].lower() not in result.err.lower()
+    assert "opensesame" not in result.err
 
 
 def test_verify_checks_the_directory_that_is_set(run, tmp_path):
@@ -110,7 +111,7 @@ def test_verify_checks_the_directory_that_is_set(run, tmp_path):
 
 def test_a_local_cluster_passes_the_settings_to_every_node_and_its_file(run, tmp_path, local_nodes):
     key_file = str(ClusterKeys(tmp_path / "cluster.key").path)
-    given = ("--set", "slow_request_ms=2s", "--set", f"cluster_key_file={key_file}")
-    assert run("cluster", "start", "--data-dir", str(tmp_path / "cluster"), *given).code == 7
+    assignments = ("--set", "slow_request_ms=2s", "--set", f"cluster_key_file={key_file}")
+    assert run("cluster", "start", "--data-dir", str(tmp_path / "cluster"), *assignments).code == 7
     assert [(each.slow_request_ms, each.cluster_key_file) for each in local_nodes] == [(2_000, key_file)] * 3
     assert yaml.safe_load((tmp_path / "cluster" / "node3.yaml").read_text())["slow_request_ms"] == "2s"

@@ -9,20 +9,19 @@ import sys
 import time
 
 import pytest
+from danube_raft import __version__, errors
 from fake_node import LOST, FakeNode
 from real_node import ran
-
-from danube_raft import __version__, errors
 
 COMMANDS = [
     "get", "ls", "put", "delete", "cas", "next-id", "txn", "watch", "lock", "elect", "lease", "import", "export", "members", "digest",
     "bench", "node", "cluster", "snapshot",
 ]  # fmt: skip
-NOWHERE = ("--endpoints", "127.0.0.1:1", "--timeout", "300ms")
+UNREACHABLE_OPTIONS = ("--endpoints", "127.0.0.1:1", "--timeout", "300ms")
 
 
-def shell(*arguments, **settings):
-    """`danube-raft` as a process of its own."""
+def run_process(*arguments, **settings):
+    """Run `danube-raft` in a subprocess."""
     command = [sys.executable, "-m", "danube_raft_cli", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, **settings)
 
@@ -30,11 +29,11 @@ def shell(*arguments, **settings):
 def test_help_names_every_command_and_comes_at_once():
     times = []
     for _ in range(3):
-        begun = time.perf_counter()
-        done = shell("--help")
-        times.append(time.perf_counter() - begun)
-        assert done.returncode == 0
-        assert all(f"  {command}" in done.stdout for command in COMMANDS)
+        started_at = time.perf_counter()
+        result = run_process("--help")
+        times.append(time.perf_counter() - started_at)
+        assert result.returncode == 0
+        assert all(f"  {command}" in result.stdout for command in COMMANDS)
     # Half a second is the promise; a machine with more to do than processors is given its share.
     assert min(times) < 0.5 * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)), times
 
@@ -61,9 +60,9 @@ def test_help_loads_neither_sockets_nor_storage():
 )
 def test_every_command_has_help_under_both_names(run, command):
     for flag in ("-h", "--help"):
-        done = run(*command, flag)
-        assert (done.code, done.err) == (0, "")
-        assert "Usage: " in done.out
+        result = run(*command, flag)
+        assert (result.code, result.err) == (0, "")
+        assert "Usage: " in result.out
 
 
 @pytest.mark.parametrize(
@@ -83,34 +82,34 @@ def test_every_command_has_help_under_both_names(run, command):
 )
 def test_the_line_of_a_command_in_the_list_is_whole(run, group):
     """A longer first sentence is cut where the list of commands shows it."""
-    listed = run(*group, "--help").out.split("Commands:\n")[1]
-    assert "..." not in listed
+    command_list = run(*group, "--help").out.split("Commands:\n")[1]
+    assert "..." not in command_list
 
 
 def test_a_shell_can_ask_for_completions():
-    asked = {"_DANUBE_RAFT_COMPLETE": "complete_bash", "COMP_WORDS": "danube-raft lease g", "COMP_CWORD": "2"}
-    done = shell(env={**os.environ, **asked})
-    assert (done.stdout, done.returncode) == ("grant\n", 0)
+    completion_env = {"_DANUBE_RAFT_COMPLETE": "complete_bash", "COMP_WORDS": "danube-raft lease g", "COMP_CWORD": "2"}
+    result = run_process(env={**os.environ, **completion_env})
+    assert (result.stdout, result.returncode) == ("grant\n", 0)
 
 
 def test_version(run, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_VERSION", "1")
     assert run("--version").out == f"danube-raft {__version__}\n"
-    assert "danube-raft" not in run("get", "/k", *NOWHERE).out
+    assert "danube-raft" not in run("get", "/k", *UNREACHABLE_OPTIONS).out
 
 
 @pytest.mark.parametrize(("arguments", "command"), [((), "get"), (("node",), "start"), (("-o", "json"), "get")])
 def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
-    done = run(*arguments)
-    assert (done.code, done.out) == (2, "")
-    assert "error:" not in done.err
-    lines = done.err.splitlines()
+    result = run(*arguments)
+    assert (result.code, result.out) == (2, "")
+    assert "error:" not in result.err
+    lines = result.err.splitlines()
     assert lines[0].startswith("Usage: danube-raft")
     assert any(line.startswith(f"  {command} ") for line in lines)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("nonsense",), "error: No such command 'nonsense'; see danube-raft --help\n"),
         (("get",), "error: Missing argument 'KEY'; see danube-raft get --help\n"),
@@ -124,28 +123,28 @@ def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
         ),
     ],
 )
-def test_usage_errors_name_the_help(run, arguments, said):
-    assert run(*arguments) == (2, "", said)
+def test_usage_errors_name_the_help(run, arguments, message):
+    assert run(*arguments) == (2, "", message)
 
 
 def test_json_that_lost_its_quotes_in_the_shell_is_explained(run):
     assert "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
 
 
-def test_options_may_stand_on_both_sides_and_the_later_one_wins(ask, monkeypatch):
-    ask("put", "/k", "1")
-    assert ask("--output", "json", "get", "/k").json["value"] == 1
-    assert ask("get", "/k", "--output", "json").json["value"] == 1
-    assert ask("--output", "json", "get", "/k", "-o", "simple").out == "1\n"
+def test_options_may_stand_on_both_sides_and_the_later_one_wins(run_fake, monkeypatch):
+    run_fake("put", "/k", "1")
+    assert run_fake("--output", "json", "get", "/k").json["value"] == 1
+    assert run_fake("get", "/k", "--output", "json").json["value"] == 1
+    assert run_fake("--output", "json", "get", "/k", "-o", "simple").out == "1\n"
     monkeypatch.setenv("DANUBE_RAFT_OUTPUT", "json")
-    assert ask("get", "/k").json["value"] == 1
-    assert ask("--output", "simple", "get", "/k").out == "1\n"
+    assert run_fake("get", "/k").json["value"] == 1
+    assert run_fake("--output", "simple", "get", "/k").out == "1\n"
 
 
-def test_options_of_a_command_are_variables_too(ask, monkeypatch):
-    ask("put", "/k", "1")
+def test_options_of_a_command_are_variables_too(run_fake, monkeypatch):
+    run_fake("put", "/k", "1")
     monkeypatch.setenv("DANUBE_RAFT_GET_KEYS_ONLY", "1")
-    assert ask("get", "/k").out == "/k\n"
+    assert run_fake("get", "/k").out == "/k\n"
 
 
 @pytest.mark.parametrize(
@@ -174,18 +173,20 @@ def test_options_of_a_command_are_variables_too(ask, monkeypatch):
     ],
 )
 def test_wrong_usage_is_exit_code_2_and_one_line(run, arguments):
-    done = run(*arguments)
-    assert (done.code, done.out) == (2, "")
-    assert done.err.startswith("error: ")
-    assert done.err.count("\n") == 1
+    result = run(*arguments)
+    assert (result.code, result.out) == (2, "")
+    assert result.err.startswith("error: ")
+    assert result.err.count("\n") == 1
 
 
 def test_no_connection_is_exit_code_4(run):
     for command in (["get", "/k"], ["put", "/k", "1"], ["watch", "/k"], ["bench", "put"], ["node", "status"]):
-        done = run(*command, *NOWHERE)
-        assert done.code == 4, command
-        assert done.err.count("\n") <= 1
-    assert run("get", "/k", *NOWHERE).err.endswith("; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS\n")
+        result = run(*command, *UNREACHABLE_OPTIONS)
+        assert result.code == 4, command
+        assert result.err.count("\n") <= 1
+    assert run("get", "/k", *UNREACHABLE_OPTIONS).err.endswith(
+        "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -199,73 +200,73 @@ def test_no_connection_is_exit_code_4(run):
         (errors.InvalidArgument("not so"), 2),
     ],
 )
-def test_refusals_have_their_exit_codes(ask, node, error, code):
+def test_refusals_have_their_exit_codes(run_fake, node, error, code):
     node.script += [error] * 99
-    done = ask("get", "/k", "--timeout", "300ms")
-    assert (done.code, done.out) == (code, "")
-    assert done.err == f"error: {type(error).__name__}: {error.message}\n"
+    result = run_fake("get", "/k", "--timeout", "300ms")
+    assert (result.code, result.out) == (code, "")
+    assert result.err == f"error: {type(error).__name__}: {error.message}\n"
 
 
-def test_a_write_without_an_answer_is_exit_code_5(ask, node):
+def test_a_write_without_an_answer_is_exit_code_5(run_fake, node):
     node.script += [LOST] * 9
-    done = ask("put", "/k", "1", "--timeout", "200ms")
-    assert done.code == 5
-    assert done.err.startswith("error: Uncertain: ")
+    result = run_fake("put", "/k", "1", "--timeout", "200ms")
+    assert result.code == 5
+    assert result.err.startswith("error: Uncertain: ")
 
 
-def test_a_message_of_several_lines_stays_one(ask, node):
+def test_a_message_of_several_lines_stays_one(run_fake, node):
     node.script.append(errors.NoSpace("full\nreally\nfull"))
-    assert ask("put", "/k", "1").err == "error: NoSpace: full really full\n"
+    assert run_fake("put", "/k", "1").err == "error: NoSpace: full really full\n"
 
 
 def test_status_has_one_entry_per_endpoint_dead_or_alive(run, node):
-    done = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms")
-    alive, dead = done.json
-    assert done.code == 0
-    assert (alive["endpoint"], alive["node_id"], alive["role"]) == (node.endpoint, 3, "leader")
-    assert set(dead) == {"endpoint", "error"}
-    assert run("node", "status", "-o", "json", "--endpoints", node.endpoint).json == [alive]
+    result = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms")
+    live_entry, dead_entry = result.json
+    assert result.code == 0
+    assert (live_entry["endpoint"], live_entry["node_id"], live_entry["role"]) == (node.endpoint, 3, "leader")
+    assert set(dead_entry) == {"endpoint", "error"}
+    assert run("node", "status", "-o", "json", "--endpoints", node.endpoint).json == [live_entry]
 
 
-@pytest.mark.parametrize("how", ["table", "simple"])
-def test_status_shows_who_answers_while_another_does_not(node, how, start):
-    """Who asks because a node is dead must not wait for that one to see the others."""
-    with FakeNode() as silent:
-        silent.script += [LOST] * 999
-        endpoints = f"{silent.endpoint},{node.endpoint}"
-        process = start("node", "status", "-o", how, "--endpoints", endpoints, "--timeout", "1h")
-        shown = b""
-        while node.endpoint.encode() not in shown:
+@pytest.mark.parametrize("output_format", ["table", "simple"])
+def test_status_shows_who_answers_while_another_does_not(node, output_format, spawn_cli):
+    """An operator who investigates a dead node must not wait for its timeout to see the other nodes."""
+    with FakeNode() as silent_node:
+        silent_node.script += [LOST] * 999
+        endpoints = f"{silent_node.endpoint},{node.endpoint}"
+        process = spawn_cli("node", "status", "-o", output_format, "--endpoints", endpoints, "--timeout", "1h")
+        output = b""
+        while node.endpoint.encode() not in output:
             readable, _, _ = select.select([process.stdout], [], [], 20)
-            assert readable, shown
-            shown += os.read(process.stdout.fileno(), 65536)
-        assert silent.endpoint.encode() not in shown
+            assert readable, output
+            output += os.read(process.stdout.fileno(), 65536)
+        assert silent_node.endpoint.encode() not in output
         assert process.poll() is None
 
 
 def test_status_gives_an_endpoint_a_second_unless_told_otherwise(run):
-    (dead,) = run("node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
-    assert "no response" in dead["error"]
-    assert "within 1000 ms" in dead["error"]
-    (dead,) = run("--timeout", "300ms", "node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
-    assert "within 300 ms" in dead["error"]
+    (dead_entry,) = run("node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
+    assert "no response" in dead_entry["error"]
+    assert "within 1000 ms" in dead_entry["error"]
+    (dead_entry,) = run("--timeout", "300ms", "node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
+    assert "within 300 ms" in dead_entry["error"]
 
 
 def test_status_is_a_table_for_people(run, node):
     header, row = run("node", "status", "--endpoints", node.endpoint).out.splitlines()
     assert header.split()[:3] == ["ENDPOINT", "NODE", "ID"]
     assert row.split()[:3] == [node.endpoint, "3", "leader"]
-    both = run("node", "status", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms").out
-    assert re.match(r"127.0.0.1:1 +no response \(NoConnection: ", both.splitlines()[2])
+    table = run("node", "status", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms").out
+    assert re.match(r"127.0.0.1:1 +no response \(NoConnection: ", table.splitlines()[2])
 
 
-def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypatch, configurations):
+def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypatch, started_configs):
     file = tmp_path / "node.yaml"
     file.write_text("data_dir: from-file\nclient_listen: 127.0.0.1:1111\nlog_level: debug\n")
     monkeypatch.setenv("DANUBE_RAFT_CLIENT_LISTEN", "127.0.0.1:2222")
     monkeypatch.setenv("DANUBE_RAFT_LOG_LEVEL", "warning")
     assert run("node", "start", "--config", str(file), "--log-level", "error").code == 7
-    (config,) = configurations
+    (config,) = started_configs
     assert (config.data_dir, config.client_listen, config.log_level) == (
         "from-file",
         "127.0.0.1:2222",
@@ -274,27 +275,27 @@ def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypa
 
 
 def test_a_node_that_expects_data_does_not_start_without(tmp_path):
-    done = shell("node", "start", "--expect-data", "--data-dir", str(tmp_path / "volume"))
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    assert "expect_data is set" in done.stderr
+    result = run_process("node", "start", "--expect-data", "--data-dir", str(tmp_path / "volume"))
+    assert (result.returncode, result.stderr.count("\n")) == (2, 1)
+    assert "expect_data is set" in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
-def test_seed_nodes_are_one_list(run, monkeypatch, configurations):
+def test_seed_nodes_are_one_list(run, monkeypatch, started_configs):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "c:1,d:1")
     run("node", "start")
     run("node", "start", "--seed-nodes", "a:1,b:2")
-    assert [config.seed_nodes for config in configurations] == [("c:1", "d:1"), ("a:1", "b:2")]
-    done = run("node", "start", "--seed-nodes", "a:1,a:1")
-    assert (done.code, len(done.err.strip().splitlines())) == (2, 1)
-    assert "seed_nodes lists 'a:1' more than once" in done.err
+    assert [config.seed_nodes for config in started_configs] == [("c:1", "d:1"), ("a:1", "b:2")]
+    result = run("node", "start", "--seed-nodes", "a:1,a:1")
+    assert (result.code, len(result.err.strip().splitlines())) == (2, 1)
+    assert "seed_nodes lists 'a:1' more than once" in result.err
 
 
-def test_a_reader_that_leaves_a_pipe_is_no_error(node, start):
+def test_a_reader_that_leaves_a_pipe_is_no_error(node, spawn_cli):
     for number in range(3):
         node.records[f"/t/{number}"] = (f"/t/{number}", b"1" * 100_000, 1, 1, 1, 0, 0)
     for arguments in (["get", "/t/", "--prefix"], ["get", "/t/1", "--raw"], ["get", "/t/1", "-o", "json"]):
-        process = start(*arguments, "--endpoints", node.endpoint)
+        process = spawn_cli(*arguments, "--endpoints", node.endpoint)
         assert process.stdout.read(1)
         process.stdout.close()
         assert (process.stderr.read(), process.wait(30)) == ("", 0)
@@ -306,26 +307,26 @@ def test_a_pipe_without_a_reader_is_no_error(arguments):
     os.close(reader)
     with os.fdopen(writer, "wb") as out:
         command = [sys.executable, "-m", "danube_raft_cli", *arguments]
-        done = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, timeout=30, check=False)
-    assert (done.stderr, done.returncode) == (b"", 0)
+        result = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, timeout=30, check=False)
+    assert (result.stderr, result.returncode) == (b"", 0)
 
 
 def test_a_closed_or_full_standard_output_is_one_clear_line(node):
     node.records["/k"] = ("/k", b"1", 1, 1, 1, 0, 0)
     command = f"{sys.executable} -m danube_raft_cli get /k --endpoints {node.endpoint}"
-    for where, said in ((">&-", "standard output is closed"), (">/dev/full", "No space left on device")):
-        done = ran("bash", "-c", f"{command} {where}")
-        assert (done.returncode, done.stderr.count("\n")) == (1, 1)
-        assert said in done.stderr
+    for redirection, message in ((">&-", "standard output is closed"), (">/dev/full", "No space left on device")):
+        result = ran("bash", "-c", f"{command} {redirection}")
+        assert (result.returncode, result.stderr.count("\n")) == (1, 1)
+        assert message in result.stderr
     assert ran("bash", "-c", f"{command} >&- 2>&-").returncode == 1
 
 
 @pytest.mark.parametrize(
     ("arguments", "op"), [(["get", "/k"], "get"), (["put", "/k", "1"], "put"), (["node", "status"], "status")]
 )
-def test_ctrl_c_ends_a_command_at_once(node, arguments, op, start):
+def test_ctrl_c_ends_a_command_at_once(node, arguments, op, spawn_cli):
     node.script += [LOST] * 999
-    process = start(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
+    process = spawn_cli(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
     node.until(lambda: node.of(op), op)
     process.send_signal(signal.SIGINT)
     assert (process.communicate(timeout=5), process.returncode) == (("", ""), 130)

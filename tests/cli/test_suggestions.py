@@ -11,19 +11,19 @@ from danube_raft_cli.suggestions import COMMAND_SUGGESTIONS
 COMMANDS = get_command(app)
 
 
-def command_of(words):
-    """The words that name a command, as far as there is one."""
-    command, found = COMMANDS, []
+def longest_command_prefix(words):
+    """The longest prefix of `words` that names a command."""
+    command, matched_words = COMMANDS, []
     for word in words:
         command = getattr(command, "commands", {}).get(word)
         if command is None:
             break
-        found.append(word)
-    return " ".join(found)
+        matched_words.append(word)
+    return " ".join(matched_words)
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"),
+    ("command_line", "suggestion"),
     [
         ("snapshot restore backup.db", "danube-raft node recover --from SNAPSHOT"),
         ("set /k v", "danube-raft put"),
@@ -36,22 +36,22 @@ def command_of(words):
         ("lease keepalive 1", "danube-raft lease keep-alive"),
     ],
 )
-def test_a_habit_is_answered_with_the_command(run, typed, meant):
-    done = run(*typed.split())
-    assert (done.code, done.out) == (2, "")
-    assert f"use `{meant}`" in done.err
+def test_a_habit_is_answered_with_the_command(run, command_line, suggestion):
+    result = run(*command_line.split())
+    assert (result.code, result.out) == (2, "")
+    assert f"use `{suggestion}`" in result.err
 
 
 def test_an_option_of_etcdctl_is_answered_with_the_one_here(run):
-    for typed in ("-w json", "--write-out=json"):
-        assert "use `--output`" in run("get", "/k", *typed.split()).err
+    for command_line in ("-w json", "--write-out=json"):
+        assert "use `--output`" in run("get", "/k", *command_line.split()).err
 
 
 def test_no_habit_hides_a_command_and_each_leads_to_one():
-    for typed, meant in COMMAND_SUGGESTIONS.items():
-        assert command_of(typed.split()) != typed
-        words = list(takewhile(lambda word: word.islower() and word[0] != "-", meant.split()))
-        assert command_of(words) == " ".join(words), meant
+    for command_line, suggestion in COMMAND_SUGGESTIONS.items():
+        assert longest_command_prefix(command_line.split()) != command_line
+        words = list(takewhile(lambda word: word.islower() and word[0] != "-", suggestion.split()))
+        assert longest_command_prefix(words) == " ".join(words), suggestion
 
 
 def test_other_words_get_the_nearest_command(run):

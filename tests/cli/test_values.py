@@ -5,14 +5,14 @@ import json
 import sys
 
 import pytest
-
 from danube_raft.client.value import JSON, are_equal
+
 from danube_raft_cli.commands.kv import encode_value_argument
 from danube_raft_cli.output import compact_json, format_value, value_to_json
 
 
 @pytest.mark.parametrize(
-    "typed",
+    "argument",
     [
         "1.10",
         "12345e6",
@@ -26,19 +26,19 @@ from danube_raft_cli.output import compact_json, format_value, value_to_json
         '{"a":[1E1]}',
     ],
 )
-def test_numbers_keep_the_digits_that_were_typed(typed):
-    data = encode_value_argument(typed)
-    assert data == typed.encode()
-    assert format_value(data) == compact_json(value_to_json(data)) == typed
-    assert JSON.decode(data) == json.loads(typed)
+def test_numbers_keep_the_digits_that_were_typed(argument):
+    data = encode_value_argument(argument)
+    assert data == argument.encode()
+    assert format_value(data) == compact_json(value_to_json(data)) == argument
+    assert JSON.decode(data) == json.loads(argument)
 
 
 @pytest.mark.parametrize(
-    "typed", ["007", "1_000", "+5", ".5", "5.", "0x10", "NaN", "Infinity", "1,5", "True", "nul", " a b "]
+    "argument", ["007", "1_000", "+5", ".5", "5.", "0x10", "NaN", "Infinity", "1,5", "True", "nul", " a b "]
 )
-def test_what_is_no_json_is_text(typed):
-    assert format_value(encode_value_argument(typed)) == f'"{typed}"'
-    assert JSON.decode(encode_value_argument(typed)) == typed
+def test_what_is_no_json_is_text(argument):
+    assert format_value(encode_value_argument(argument)) == f'"{argument}"'
+    assert JSON.decode(encode_value_argument(argument)) == argument
 
 
 @pytest.mark.parametrize(
@@ -50,30 +50,30 @@ def test_what_is_no_json_is_text(typed):
     ids=repr,
 )  # fmt: skip
 def test_what_get_prints_is_an_equal_value_on_one_line(data):
-    printed = format_value(data)
-    assert printed.isprintable()
-    if data != b"[1e999]":  # which no program could read
-        again = encode_value_argument(printed)
-        assert are_equal(JSON, again, data)
-        assert encode_value_argument(format_value(again)) == again
+    output = format_value(data)
+    assert output.isprintable()
+    if data != b"[1e999]":  # out of range, so `put` rejects it
+        stored_again = encode_value_argument(output)
+        assert are_equal(JSON, stored_again, data)
+        assert encode_value_argument(format_value(stored_again)) == stored_again
 
 
 def test_digits_are_kept_at_any_depth_that_python_reads():
-    """One value that cannot be printed would end a whole listing."""
-    deep = "[" * 700 + "1.10" + "]" * 700
-    assert compact_json(value_to_json(encode_value_argument(deep))) == deep
+    """One value that cannot be printed would abort a whole listing."""
+    nested_json = "[" * 700 + "1.10" + "]" * 700
+    assert compact_json(value_to_json(encode_value_argument(nested_json))) == nested_json
 
 
 def test_the_line_end_behind_a_json_value_is_not_printed():
-    """Scripts compare what `get` prints: `echo 5 | danube-raft put k - --raw` has stored one."""
+    """Scripts compare the output of `get`, and `echo 5 | danube-raft put k - --raw` stores a newline."""
     assert format_value(b"5\n") == "5"
     assert format_value(b'{\n  "a": 1\n}\n') == '{   "a": 1 }'
 
 
 def test_json_output_is_json_whatever_is_stored():
-    for data, shown in ((b"NaN", '"NaN"'), (b"[1e999]", "[1e999]"), (b'"\\ud800"', r'"\ud800"')):
-        assert compact_json(value_to_json(data)) == shown
-        json.loads(shown, parse_constant=pytest.fail)
+    for data, expected in ((b"NaN", '"NaN"'), (b"[1e999]", "[1e999]"), (b'"\\ud800"', r'"\ud800"')):
+        assert compact_json(value_to_json(data)) == expected
+        json.loads(expected, parse_constant=pytest.fail)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "utf-16-le", "utf-16-be"])

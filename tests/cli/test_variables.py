@@ -3,79 +3,79 @@ set by Kubernetes do not interfere.
 """
 
 import pytest
-from typer.main import get_command
-
 from danube_raft.config import unknown_variable_warnings
 from danube_raft.config.variables import PREFIX, is_service_variable
+from typer.main import get_command
+
 from danube_raft_cli.main import CONTEXT_SETTINGS, app
 from danube_raft_cli.options import parse_duration_ms
 
 
-def commands(command, words=()):
+def walk_commands(command, words=()):
     """All commands with the words that name them."""
     yield words, command
-    for name, below in getattr(command, "commands", {}).items():
-        yield from commands(below, (*words, name))
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from walk_commands(subcommand, (*words, name))
 
 
-def variables():
-    """Those that set an option, named as typer does it."""
-    found = set()
-    for words, command in commands(get_command(app)):
-        start = "_".join([CONTEXT_SETTINGS["auto_envvar_prefix"], *words]).upper().replace("-", "_")
+def option_variables():
+    """The environment variables of all options, named as typer names them."""
+    names = set()
+    for words, command in walk_commands(get_command(app)):
+        prefix = "_".join([CONTEXT_SETTINGS["auto_envvar_prefix"], *words]).upper().replace("-", "_")
         for option in command.params:
             if option.param_type_name == "option" and (option.envvar or option.allow_from_autoenv):
-                found.add(option.envvar or f"{start}_{option.name.upper()}")
-    return found
+                names.add(option.envvar or f"{prefix}_{option.name.upper()}")
+    return names
 
 
-@pytest.mark.parametrize("words", [words for words, _ in commands(get_command(app))], ids=" ".join)
+@pytest.mark.parametrize("words", [words for words, _ in walk_commands(get_command(app))], ids=" ".join)
 def test_no_help_repeats_the_variable_of_each_option(run, words):
-    shown = run(*words, "--help").out
-    assert "Usage: " in shown
-    assert "env var" not in shown
+    output = run(*words, "--help").out
+    assert "Usage: " in output
+    assert "env var" not in output
 
 
 def test_the_first_help_tells_how_variables_are_named(run):
-    shown = run("--help").out
+    output = run("--help").out
     for name in ("ENDPOINTS", "KEY_FILE", "OUTPUT", "TIMEOUT", "GET_LIMIT", "DATA_DIR"):
-        assert f"{PREFIX}{name}" in shown
+        assert f"{PREFIX}{name}" in output
 
 
 def test_a_command_names_a_misspelt_variable_and_no_other(run, monkeypatch):
-    """Without its endpoints, it would write to a node on this host."""
+    """With a misspelled DANUBE_RAFT_ENDPOINTS, the command would write to a node on this host."""
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINT", "db1:7750")
     monkeypatch.setenv("DANUBE_RAFT_IMAGE", "registry/danube-raft:1")
-    done = run("--endpoints", "127.0.0.1:1", "--timeout", "100ms", "get", "/a")
-    warnings = [line for line in done.err.splitlines() if line.startswith("warning: ")]
+    result = run("--endpoints", "127.0.0.1:1", "--timeout", "100ms", "get", "/a")
+    warnings = [line for line in result.err.splitlines() if line.startswith("warning: ")]
     assert len(warnings) == 1
     assert warnings[0].endswith("did you mean DANUBE_RAFT_ENDPOINTS?")
 
 
 def test_a_node_knows_the_variables_of_all_options():
-    """If this fails, add the new ones to OTHERS in danube_raft/config/variables.py: a node would call them misspelt."""
-    found = variables()
-    assert f"{PREFIX}GET_LIMIT" in found
-    assert unknown_variable_warnings(dict.fromkeys(found, "1")) == []
+    """If this fails, add the new variables to CLI_VARIABLES in danube_raft/config/variables.py."""
+    names = option_variables()
+    assert f"{PREFIX}GET_LIMIT" in names
+    assert unknown_variable_warnings(dict.fromkeys(names, "1")) == []
 
 
 def test_no_option_has_a_variable_that_kubernetes_sets():
-    assert [name for name in variables() if is_service_variable(name.removeprefix(PREFIX))] == []
+    assert [name for name in option_variables() if is_service_variable(name.removeprefix(PREFIX))] == []
 
 
 def test_the_configuration_file_may_be_named_by_a_variable(run, tmp_path, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_CONFIG", str(tmp_path / "none.yaml"))
-    done = run("node", "start")
-    assert done.code == 2
-    assert "none.yaml" in done.err
+    result = run("node", "start")
+    assert result.code == 2
+    assert "none.yaml" in result.err
 
 
 def test_a_check_names_the_variable_that_it_ignores(run, tmp_path, monkeypatch):
-    """Otherwise somebody would check another directory than the node's."""
+    """Without the warning, the operator could verify the wrong directory."""
     monkeypatch.setenv("DANUBE_RAFT_DATADIR", "/elsewhere")
-    done = run("node", "verify", "--data-dir", str(tmp_path))
-    assert done.err.startswith("warning: environment variable DANUBE_RAFT_DATADIR has no effect")
-    assert "did you mean DANUBE_RAFT_DATA_DIR?" in done.err
+    result = run("node", "verify", "--data-dir", str(tmp_path))
+    assert result.err.startswith("warning: environment variable DANUBE_RAFT_DATADIR has no effect")
+    assert "did you mean DANUBE_RAFT_DATA_DIR?" in result.err
 
 
 @pytest.mark.parametrize(
@@ -85,19 +85,19 @@ def test_a_time_may_be_written_with_capitals_and_blanks(text, ms):
     assert parse_duration_ms("--ttl", text) == ms
 
 
-def test_choices_may_be_written_with_capitals(ask, monkeypatch):
-    ask("put", "/k", "1")
+def test_choices_may_be_written_with_capitals(run_fake, monkeypatch):
+    run_fake("put", "/k", "1")
     monkeypatch.setenv("DANUBE_RAFT_OUTPUT", '"JSON"')
-    assert ask("get", "/k", "--consistency", "Linearizable").json["value"] == 1
-    assert "--output 'XML': expected simple, table or json" in ask("get", "/k", "-o", "XML").err
+    assert run_fake("get", "/k", "--consistency", "Linearizable").json["value"] == 1
+    assert "--output 'XML': expected simple, table or json" in run_fake("get", "/k", "-o", "XML").err
 
 
-def test_seeds_may_have_an_option_each_and_of_two_files_the_last_counts(run, tmp_path, configurations):
+def test_seeds_may_have_an_option_each_and_of_two_files_the_last_counts(run, tmp_path, started_configs):
     run("node", "start", "--seed-nodes", "a:1", "--seed-nodes", "b:1,c:1")
-    assert configurations[0].seed_nodes == ("a:1", "b:1", "c:1")
+    assert started_configs[0].seed_nodes == ("a:1", "b:1", "c:1")
     files = [tmp_path / "a.yaml", tmp_path / "b.yaml"]
     for file in files:
         file.write_text(f"data_dir: /{file.name}")
-    done = run("node", "start", "--config", str(files[0]), "--config", str(files[1]))
-    assert configurations[1].data_dir == "/b.yaml"
-    assert f"warning: --config was given more than once; only the last file is read: {files[1]}" in done.err
+    result = run("node", "start", "--config", str(files[0]), "--config", str(files[1]))
+    assert started_configs[1].data_dir == "/b.yaml"
+    assert f"warning: --config was given more than once; only the last file is read: {files[1]}" in result.err

@@ -1,4 +1,4 @@
-"""The configuration file as people save and pass it: pipes, encodings, line ends, marks of YAML, names, lines that are wrong."""
+"""Reading the configuration file: pipes, encodings, line endings, YAML features, names and syntax errors."""
 
 import logging
 import os
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from cluster_keys import ClusterKeys
-
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
@@ -16,14 +15,14 @@ from danube_raft.node.boot import read_cluster_keys
 SETTINGS = "seed_nodes: [a:1, b:1]\nlog_level: debug\n"
 
 
-def file(tmp_path, content):
+def write_config(tmp_path, content):
     path = tmp_path / "node.yaml"
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return path
 
 
 @contextmanager
-def piped(content):
+def pipe_path(content):
     """The path that a shell passes for `<(command)`, where the command prints `content`."""
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb") as out:
@@ -34,9 +33,9 @@ def piped(content):
         os.close(reader)
 
 
-def refusal(tmp_path, content):
-    """The error, without the path of the file."""
-    path = file(tmp_path, content)
+def load_error(tmp_path, content):
+    """Load `content`, and return the error message without the directory of the file."""
+    path = write_config(tmp_path, content)
     with pytest.raises(ConfigInvalid) as caught:
         load(path)
     assert "\n" not in caught.value.message
@@ -44,8 +43,8 @@ def refusal(tmp_path, content):
 
 
 def test_a_file_may_come_through_a_pipe():
-    """A node that ignored it would begin a cluster of its own."""
-    with piped(SETTINGS.encode()) as path:
+    """A node that ignored the pipe would bootstrap a cluster of its own."""
+    with pipe_path(SETTINGS.encode()) as path:
         config = load(path)
     assert (config.seed_nodes, config.log_level) == (("a:1", "b:1"), "debug")
 
@@ -53,33 +52,33 @@ def test_a_file_may_come_through_a_pipe():
 def test_a_named_pipe_is_read_to_its_end(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
-    writing = threading.Thread(target=path.write_text, args=("# " + "x" * 100_000 + "\n" + SETTINGS,))
-    writing.start()
+    writer_thread = threading.Thread(target=path.write_text, args=("# " + "x" * 100_000 + "\n" + SETTINGS,))
+    writer_thread.start()
     assert load(path).log_level == "debug"
-    writing.join(10)
+    writer_thread.join(10)
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"null\n"])
 def test_an_empty_pipe_is_refused_because_its_program_has_failed(content):
-    with piped(content) as path, pytest.raises(ConfigInvalid, match="is an empty pipe"):
+    with pipe_path(content) as path, pytest.raises(ConfigInvalid, match="is an empty pipe"):
         load(path)
     assert load("/dev/null") == Config()
 
 
 @pytest.mark.parametrize("content", ["# nothing", "---\n# nothing\n", "{}", "---\n...\n"])
 def test_a_file_without_settings_sets_nothing(tmp_path, content):
-    assert load(file(tmp_path, content)) == Config()
+    assert load(write_config(tmp_path, content)) == Config()
 
 
 def test_an_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
-    """A template that failed leaves one, and without settings the node is a cluster of its own."""
+    """A failed template leaves an empty file, and a node without settings starts a single-node cluster."""
     log = logging.getLogger("danube_raft.config")
     log.addHandler(caplog.handler)
     try:
-        assert load(file(tmp_path, "")) == Config()
+        assert load(write_config(tmp_path, "")) == Config()
         assert "node.yaml is empty" in caplog.text
         caplog.clear()
-        assert load(file(tmp_path, "# nothing yet")) == Config()
+        assert load(write_config(tmp_path, "# nothing yet")) == Config()
         assert caplog.text == ""
     finally:
         log.removeHandler(caplog.handler)
@@ -87,7 +86,7 @@ def test_an_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
 
 def test_the_key_may_come_through_a_pipe_because_only_the_start_reads_it(tmp_path):
     keys = ClusterKeys(tmp_path / "cluster.key")
-    with piped(keys.path.read_bytes()) as path:
+    with pipe_path(keys.path.read_bytes()) as path:
         config = load(flags={"cluster_key_file": path})
         assert len(read_cluster_keys(config)) == 1
 
@@ -95,38 +94,38 @@ def test_the_key_may_come_through_a_pipe_because_only_the_start_reads_it(tmp_pat
 def test_the_example_of_the_manual_is_a_configuration():
     page = Path(__file__).parents[2] / "docs" / "guides" / "configuration.md"
     example = page.read_text().split("```yaml\n")[1].split("```")[0]
-    with piped(example.encode()) as path:
+    with pipe_path(example.encode()) as path:
         config = load(path)
     assert (config.slow_request_ms, config.snapshot_log_bytes) == (2_000, 128 << 20)
     assert (len(config.seed_nodes), config.data_dir) == (3, str(Path.home() / "danube-data"))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_encodings_and_line_ends_make_no_difference(tmp_path, encoding, end):
-    content = (SETTINGS + "# größer\ndata_dir: /srv/größer\n").replace("\n", end)
-    config = load(file(tmp_path, content.encode(encoding)))
+@pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
+def test_encodings_and_line_ends_make_no_difference(tmp_path, encoding, line_ending):
+    content = (SETTINGS + "# größer\ndata_dir: /srv/größer\n").replace("\n", line_ending)
+    config = load(write_config(tmp_path, content.encode(encoding)))
     assert (config.seed_nodes, config.log_level, config.data_dir) == (("a:1", "b:1"), "debug", "/srv/größer")
 
 
 def test_names_may_have_capitals_hyphens_and_quotes(tmp_path):
-    config = load(file(tmp_path, "LOG_LEVEL: debug\nLog-Format: json\n'data-dir': /a\n"))
+    config = load(write_config(tmp_path, "LOG_LEVEL: debug\nLog-Format: json\n'data-dir': /a\n"))
     assert (config.log_level, config.log_format, config.data_dir) == ("debug", "json", "/a")
 
 
-@pytest.mark.parametrize("second", ["log_level: info", "LOG-LEVEL: debug", "'log_level': info"])
-def test_a_setting_that_stands_twice_is_refused(tmp_path, second):
-    said = refusal(tmp_path, f"# first\nlog_level: debug\n\n{second}\n")
-    assert said == "configuration file node.yaml sets log_level twice, in lines 2 and 4: remove one of them"
+@pytest.mark.parametrize("duplicate_line", ["log_level: info", "LOG-LEVEL: debug", "'log_level': info"])
+def test_a_setting_that_stands_twice_is_refused(tmp_path, duplicate_line):
+    message = load_error(tmp_path, f"# first\nlog_level: debug\n\n{duplicate_line}\n")
+    assert message == "configuration file node.yaml sets log_level twice, in lines 2 and 4: remove one of them"
 
 
 def test_a_merge_key_gives_what_the_file_does_not_set_itself(tmp_path):
-    config = load(file(tmp_path, "<<: {log_level: debug, log_format: json}\nlog_level: error\n"))
+    config = load(write_config(tmp_path, "<<: {log_level: debug, log_format: json}\nlog_level: error\n"))
     assert (config.log_level, config.log_format) == ("error", "json")
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("log_format: text\nlog_level:\tdebug\n", "line 2 contains a tab"),
         ("log_format: text\nlog_level: debug\t\n", "line 2 contains a tab"),
@@ -144,16 +143,16 @@ def test_a_merge_key_gives_what_the_file_does_not_set_itself(tmp_path):
         ("a: 1\n---\nb: 2\n", "line 2"),
         ("log_level: [debug\n", "line 1"),
         ("log_level: debug\n\0\0", "unacceptable character #x0000"),
-        ("\0" * 40, "unacceptable character #x0000"),  # a disk that was cut off from power leaves such files
+        ("\0" * 40, "unacceptable character #x0000"),  # a power failure can leave such a file
         ("log_level: debug # größer".encode("latin-1"), "save it as UTF-8 text"),
     ],
 )  # fmt: skip
-def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, said):
-    assert said in refusal(tmp_path, content)
+def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, message):
+    assert message in load_error(tmp_path, content)
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("\nheartbeat: 5", "unknown setting 'heartbeat' in line 2 of node.yaml: did you mean heartbeat_ms?"),
         ("node: {log_level: info}", "unknown setting 'node' in line 1 of node.yaml: settings cannot be nested"),
@@ -164,5 +163,5 @@ def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, 
         ("\n\nlog_level: loud", "log_level = 'loud': expected debug, info, warning or error (line 3 of node.yaml)"),
     ],
 )  # fmt: skip
-def test_a_bad_setting_is_named_with_its_line(tmp_path, content, said):
-    assert refusal(tmp_path, content) == said
+def test_a_bad_setting_is_named_with_its_line(tmp_path, content, message):
+    assert load_error(tmp_path, content) == message

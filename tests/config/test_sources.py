@@ -6,21 +6,20 @@ from pathlib import Path
 
 import pytest
 from cluster_keys import ClusterKeys
-
 from danube_raft import Node
 from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.credentials import UserKey, to_line
 
 
-def file(tmp_path, content):
+def write_config(tmp_path, content):
     path = tmp_path / "node.yaml"
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return path
 
 
 def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path, monkeypatch):
-    path = file(tmp_path, "heartbeat_ms: 11\nretry_min_ms: 12\nretry_max_ms: 13\n")
+    path = write_config(tmp_path, "heartbeat_ms: 11\nretry_min_ms: 12\nretry_max_ms: 13\n")
     monkeypatch.setenv("DANUBE_RAFT_RETRY_MAX_MS", "23")
     monkeypatch.setenv("DANUBE_RAFT_RETRY_MIN_MS", "22")
     config = load(path, {"retry_max_ms": 33, "data_dir": None})
@@ -29,7 +28,7 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path, monkeyp
 
 
 def test_an_empty_file_sets_nothing(tmp_path):
-    assert load(file(tmp_path, "# nothing\n")) == Config()
+    assert load(write_config(tmp_path, "# nothing\n")) == Config()
 
 
 def test_a_child_process_gets_the_same_settings():
@@ -44,7 +43,7 @@ def test_every_setting_is_documented_and_its_default_is_allowed():
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("5", "setting: value"),
         ("hello", "setting: value"),
@@ -58,10 +57,10 @@ def test_every_setting_is_documented_and_its_default_is_allowed():
         ("data_dir: !!python/object/apply:os.system [ls]", "not valid YAML"),
     ],
 )
-def test_a_bad_file_is_one_line(tmp_path, content, said):
+def test_a_bad_file_is_one_line(tmp_path, content, message):
     with pytest.raises(ConfigInvalid) as caught:
-        load(file(tmp_path, content))
-    assert said in caught.value.message
+        load(write_config(tmp_path, content))
+    assert message in caught.value.message
     assert "\n" not in caught.value.message
 
 
@@ -104,11 +103,11 @@ def test_a_wildcard_needs_an_address_for_others_and_no_keys_need_a_word():
     ],
 )
 def test_seed_nodes_are_a_list_or_one_string(tmp_path, content):
-    assert load(file(tmp_path, content)).seed_nodes == ("a:1", "b:2")
+    assert load(write_config(tmp_path, content)).seed_nodes == ("a:1", "b:2")
 
 
 def test_seed_nodes_come_from_every_source(tmp_path, monkeypatch):
-    path = file(tmp_path, "seed_nodes: [a:1]")
+    path = write_config(tmp_path, "seed_nodes: [a:1]")
     assert load().seed_nodes == ()
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "b:1,b:2")
     assert load(path).seed_nodes == ("b:1", "b:2")
@@ -123,7 +122,7 @@ def test_a_child_process_gets_the_seed_nodes():
 
 
 @pytest.mark.parametrize(
-    ("seeds", "said"),
+    ("seeds", "message"),
     [
         (["here"], "seed_nodes = 'here': expected host:port"),
         (["a:1", "b:0"], "seed_nodes = 'b:0': expected host:port"),
@@ -138,15 +137,15 @@ def test_a_child_process_gets_the_seed_nodes():
         (5, "seed_nodes = 5: expected a list of host:port"),
     ],
 )
-def test_bad_seed_nodes_are_one_line(seeds, said):
+def test_bad_seed_nodes_are_one_line(seeds, message):
     with pytest.raises(ConfigInvalid) as caught:
         load(None, {"seed_nodes": seeds})
-    assert caught.value.message.startswith(said)
+    assert caught.value.message.startswith(message)
     assert "\n" not in caught.value.message
 
 
 @pytest.mark.parametrize(
-    ("name", "given", "value"),
+    ("name", "flag_value", "value"),
     [
         ("heartbeat_ms", 50.0, 50),
         ("expect_data", 1, True),
@@ -155,23 +154,23 @@ def test_bad_seed_nodes_are_one_line(seeds, said):
         ("data_dir", Path("/a"), "/a"),
     ],
 )
-def test_programs_may_pass_values_of_similar_types(name, given, value):
-    found = getattr(load(flags={name: given}), name)
-    assert (found, type(found)) == (value, type(value))
+def test_programs_may_pass_values_of_similar_types(name, flag_value, value):
+    parsed = getattr(load(flags={name: flag_value}), name)
+    assert (parsed, type(parsed)) == (value, type(value))
 
 
 @pytest.mark.parametrize(
-    ("name", "given"),
+    ("name", "flag_value"),
     [("heartbeat_ms", 50.5), ("heartbeat_ms", [50]), ("heartbeat_ms", float("nan")), ("expect_data", 2), ("data_dir", 5),
      ("seed_nodes", {"a": 1}), ("seed_nodes", b"a:1")],
 )  # fmt: skip
-def test_values_of_other_types_are_refused(name, given):
+def test_values_of_other_types_are_refused(name, flag_value):
     with pytest.raises(ConfigInvalid, match=f"^{name} = .*: expected "):
-        load(flags={name: given})
+        load(flags={name: flag_value})
 
 
 def test_a_node_that_joins_needs_the_address_of_another_one():
-    """Without one it would form a cluster of its own."""
+    """Without another seed node, the node would bootstrap a cluster of its own."""
     for seeds in ((), ("127.0.0.1:7650",)):
         with pytest.raises(ConfigInvalid, match="join = True needs seed_nodes"):
             load(flags={"join": True, "seed_nodes": seeds})
@@ -179,38 +178,38 @@ def test_a_node_that_joins_needs_the_address_of_another_one():
 
 
 def test_random_settings_are_taken_or_refused_in_one_line():
-    chance = random.Random(20261123)
+    rng = random.Random(20261123)
     values = [0, -1, 1, 1 << 40, "x", "", "7", None, True, 1.5, [], {}, b"x", "\ud800"]
-    said = []
+    messages = []
     for _ in range(300):
-        flags = {chance.choice(list(setting_descriptions())): chance.choice(values) for _ in range(2)}
+        flags = {rng.choice(list(setting_descriptions())): rng.choice(values) for _ in range(2)}
         try:
             load(None, flags)
         except ConfigInvalid as error:
-            said.append(error.message)
-    assert 0 < len(said) < 300
-    assert not any("\n" in message for message in said)
+            messages.append(error.message)
+    assert 0 < len(messages) < 300
+    assert not any("\n" in message for message in messages)
 
 
 @pytest.mark.parametrize("name", ["append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"])
 def test_what_nodes_send_to_each_other_has_to_fit_into_their_frames(name):
-    """A frame that is too large ends the connection, again and again."""
+    """An oversized frame closes the connection, and so does every retry."""
     with pytest.raises(ConfigInvalid, match=f"{name} = .* does not fit into peer_frame_max_bytes"):
         load(flags={name: 4 << 20})
 
 
 @pytest.mark.parametrize("name", ["client_frame_max_bytes", "peer_frame_max_bytes"])
 def test_no_setting_makes_a_node_take_less_than_the_largest_request(name):
-    """A node that took less refused the retry of a write that another one had applied."""
-    small = {"append_max_bytes": 1_024, "batch_max_bytes": 1_024, "snapshot_chunk_bytes": 1_024}
+    """A node with a lower limit would reject the retry of a write that another node has applied."""
+    small_limits = {"append_max_bytes": 1_024, "batch_max_bytes": 1_024, "snapshot_chunk_bytes": 1_024}
     with pytest.raises(ConfigInvalid, match=f"{name} = 1000000: expected [1-2],[0-9,]+ to [0-9,]+ bytes"):
-        load(flags={**small, name: 1_000_000})
+        load(flags={**small_limits, name: 1_000_000})
 
 
 @pytest.mark.parametrize("name", ["raft_advertise", "client_advertise"])
 @pytest.mark.parametrize("address", ["0.0.0.0:7650", "tcp://host1:7650", "h\u00f6st:7650", "a,b:7650"])
 def test_what_others_are_told_to_connect_to_has_to_be_an_address(name, address):
-    """It goes into the configuration of the cluster, where a mistake would stay."""
+    """The address becomes part of the cluster configuration, where a mistake would persist."""
     with pytest.raises(ConfigInvalid, match=f"{name} = "):
         load(flags={name: address})
 
@@ -241,7 +240,7 @@ def test_log_lines_have_one_of_two_formats():
 
 def test_a_caller_may_have_defaults_of_its_own_which_every_source_beats(tmp_path, monkeypatch):
     defaults = {"health_listen": ""}
-    path = file(tmp_path, "health_listen: 127.0.0.1:1111")
+    path = write_config(tmp_path, "health_listen: 127.0.0.1:1111")
     assert load(None, None, defaults).health_listen == ""
     assert load(path, None, defaults).health_listen == "127.0.0.1:1111"
     monkeypatch.setenv("DANUBE_RAFT_HEALTH_LISTEN", "127.0.0.1:2222")
@@ -250,7 +249,7 @@ def test_a_caller_may_have_defaults_of_its_own_which_every_source_beats(tmp_path
 
 
 def test_an_embedded_node_listens_for_questions_only_if_it_is_told_to():
-    """Programs start several on one machine."""
+    """Applications may start several embedded nodes on one machine."""
     assert Node().config.health_listen == ""
     assert Node(health_listen="127.0.0.1:7850").config.health_listen == "127.0.0.1:7850"
 

@@ -1,7 +1,6 @@
 """Parsing of setting values: each is interpreted as written, or the error explains what to write instead."""
 
 import pytest
-
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 
@@ -9,7 +8,7 @@ SOURCES = ("file", "variable", "argument")
 
 
 def load_one(source, name, text, tmp_path, monkeypatch):
-    """The value of one setting that is written as `text`. In the file it stands as it is, without quotes."""
+    """Load one setting whose value is `text` from `source`. In a file, the value is not quoted."""
     if source == "variable":
         monkeypatch.setenv(f"DANUBE_RAFT_{name.upper()}", text)
         return getattr(load(), name)
@@ -67,7 +66,7 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
 
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize(
-    ("name", "text", "said"),
+    ("name", "text", "message"),
     [
         ("slow_request_ms", "1.000", "ambiguous number: use 1 or 1000"),
         ("slow_request_ms", "1.500s", "ambiguous number: use 1.5s or 1500s"),
@@ -92,17 +91,17 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
         ("raft_advertise", "<host>:7650", "expected host:port"),
     ],
 )  # fmt: skip
-def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(source, name, text, said, tmp_path, monkeypatch):
+def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(source, name, text, message, tmp_path, monkeypatch):
     with pytest.raises(ConfigInvalid) as caught:
         load_one(source, name, text, tmp_path, monkeypatch)
     assert caught.value.message.startswith(f"{name} = ")
-    assert said in caught.value.message
-    place = {"file": "line 1 of ", "variable": f"variable DANUBE_RAFT_{name.upper()}", "argument": ""}[source]
-    assert place in caught.value.message
+    assert message in caught.value.message
+    origin = {"file": "line 1 of ", "variable": f"variable DANUBE_RAFT_{name.upper()}", "argument": ""}[source]
+    assert origin in caught.value.message
 
 
 def test_an_empty_value_in_a_file_turns_off_only_what_is_harmless(tmp_path):
-    """A template may have lost the value: without its seeds, the node would begin a cluster of its own."""
+    """A template may have dropped the value. Without its seeds, the node would bootstrap a cluster of its own."""
     file = tmp_path / "node.yaml"
     file.write_text("health_listen:\nraft_advertise: ~\n")
     assert (load(file).health_listen, load(file).raft_address) == ("", Config().raft_listen)
@@ -129,7 +128,7 @@ def test_a_tilde_is_the_home_directory(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("name", ["~/data", "data ", '"data"', "$HOME/data"])
 def test_a_path_that_exists_as_it_is_written_is_that_one(tmp_path, monkeypatch, name):
-    """Release 0.1.0 made such directories. A node that looked elsewhere would be a new one."""
+    """Release 0.1.0 created such directories. A node that expanded the path would start without its data."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
     assert load(flags={"data_dir": name}).data_dir == name

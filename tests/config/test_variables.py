@@ -1,12 +1,11 @@
 """Unrecognized environment variables are reported, except those that Kubernetes sets for services."""
 
 import pytest
-
 from danube_raft.config import Config, load, setting_descriptions, unknown_variable_warnings
 from danube_raft.config.variables import CLI_VARIABLES, is_service_variable
 from danube_raft.errors import ConfigInvalid
 
-SERVICE = {
+SERVICE_VARIABLES = {
     "SERVICE_HOST": "10.0.0.11",
     "SERVICE_PORT": "7750",
     "SERVICE_PORT_CLIENT": "7750",
@@ -16,11 +15,11 @@ SERVICE = {
     "PORT_7750_TCP_PORT": "7750",
     "PORT_7750_TCP_ADDR": "10.0.0.11",
 }
-"""What Kubernetes sets for a service, after its name."""
+"""The variables that Kubernetes sets for a service, without the service name."""
 
 
 @pytest.mark.parametrize(
-    ("variable", "meant"),
+    ("variable", "suggestion"),
     [
         ("DANUBE_RAFT_SEED_NODE", "SEED_NODES"),
         ("DANUBE_RAFT_SEEDNODES", "SEED_NODES"),
@@ -29,26 +28,26 @@ SERVICE = {
         ("DANUBE_RAFT_CLUSTER_KEY", "CLUSTER_KEY_FILE"),
     ],
 )
-def test_an_unknown_variable_is_named_with_the_nearest_setting(variable, meant):
-    (said,) = unknown_variable_warnings({variable: "7650", "PATH": "/bin"})
-    assert said.startswith(f"environment variable {variable} has no effect")
-    assert said.endswith(f"did you mean DANUBE_RAFT_{meant}?")
+def test_an_unknown_variable_is_named_with_the_nearest_setting(variable, suggestion):
+    (warning,) = unknown_variable_warnings({variable: "7650", "PATH": "/bin"})
+    assert warning.startswith(f"environment variable {variable} has no effect")
+    assert warning.endswith(f"did you mean DANUBE_RAFT_{suggestion}?")
 
 
 @pytest.mark.parametrize("variable", ["DANUBE_RAFT_XYZZY", "DANUBE_RAFT_CLIENT_PORT"])
 def test_an_unknown_variable_is_named_whatever_it_resembles(variable):
-    (said,) = unknown_variable_warnings({variable: "7750"})
-    assert f"{variable} has no effect" in said
+    (warning,) = unknown_variable_warnings({variable: "7750"})
+    assert f"{variable} has no effect" in warning
 
 
 def test_variables_that_count_are_not_named():
-    known = [*setting_descriptions(), *CLI_VARIABLES, "lock_ttl", "version"]
-    assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known}) == []
+    known_names = [*setting_descriptions(), *CLI_VARIABLES, "lock_ttl", "version"]
+    assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known_names}) == []
 
 
 @pytest.mark.parametrize("service", ["DANUBE_RAFT", "DANUBE_RAFT_HEADLESS", "DANUBE_RAFT_CLIENT"])
 def test_the_variables_of_a_service_are_neither_named_nor_read(service, monkeypatch):
-    variables = {f"{service}_{name}": value for name, value in SERVICE.items()}
+    variables = {f"{service}_{name}": value for name, value in SERVICE_VARIABLES.items()}
     assert unknown_variable_warnings(variables) == []
     for name, value in variables.items():
         monkeypatch.setenv(name, value)

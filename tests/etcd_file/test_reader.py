@@ -5,10 +5,6 @@ import os
 import random
 
 import pytest
-from etcd_files import NAMES, Edited, real, written
-from kv_driver import dump
-from kv_snapshots import whole
-
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH, HASH_BYTES, META_BYTES, PAGE, BoltMeta
@@ -20,9 +16,12 @@ from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
+from etcd_files import NAMES, Edited, real, written
+from kv_driver import dump
+from kv_snapshots import whole
 
 LEASE = 2**64 - 2
-FUZZED = 300
+FUZZ_ROUNDS = 300
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -40,8 +39,8 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
         None,
     )
     # etcd 3.4.23 drops a delete at its compaction revision, and later releases keep it.
-    oldest = [] if name.startswith("3.4.") else [5]
-    assert [event[3] for event in history.events] == [*oldest, 6, 7, 8, 9, 10, *[11] * 120]
+    oldest_revisions = [] if name.startswith("3.4.") else [5]
+    assert [event[3] for event in history.events] == [*oldest_revisions, 6, 7, 8, 9, 10, *[11] * 120]
     (lease,) = machine.leases.all()
     assert (lease.id, lease.ttl_ms, lease.deadline_ms) == (LEASE, 600_000, 600_000)
     assert list(lease.keys) == [b"\xff\0"]
@@ -59,13 +58,13 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
 
 def test_a_password_that_cannot_be_verified_is_reported(tmp_path):
     file = Edited(real(tmp_path))
-    costly = b"$2a$16$" + b"." * 53
-    file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly)
+    costly_hash = b"$2a$16$" + b"." * 53
+    file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly_hash)
     loaded = load_any(file.save())
     (warning,) = [text for text in loaded.warnings if "cannot log in" in text]
     assert "slow" in warning
     assert "$2a$" not in warning
-    assert loaded.machine.users.accounts.by_name["slow"].password_hash == costly
+    assert loaded.machine.users.accounts.by_name["slow"].password_hash == costly_hash
 
 
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
@@ -76,9 +75,9 @@ def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     for number in range(LISTED_KEYS + 2):
         file.put(b"/large/%02d" % number, bytes(REQUEST_BYTES))
     loaded = load_any(file.save())
-    *named, others = [text for text in loaded.warnings if "not rewritten" in text]
-    assert [text.split("'")[1] for text in named] == [f"/large/{number:02}" for number in range(LISTED_KEYS)]
-    assert "2 more keys" in others
+    *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
+    assert [text.split("'")[1] for text in key_warnings] == [f"/large/{number:02}" for number in range(LISTED_KEYS)]
+    assert "2 more keys" in summary_warning
     assert len(loaded.machine.history.records["/large/11"][1]) == REQUEST_BYTES
 
 
@@ -101,12 +100,12 @@ def test_one_valid_meta_page_is_enough(tmp_path, page):
     assert loaded.machine.history.records["/a"][1] == b"3"
 
 
-@pytest.mark.parametrize("newer", [0, 1])
-def test_the_newer_meta_page_counts(tmp_path, newer):
+@pytest.mark.parametrize("newer_page", [0, 1])
+def test_the_newer_meta_page_counts(tmp_path, newer_page):
     path = Edited(real(tmp_path)).save()
     data = bytearray(path.read_bytes())
     meta = BoltMeta.unpack(bytes(data[PAGE.size : PAGE.size + META_BYTES]))
-    for page, fields in ((newer, {"transaction": 8}), (1 - newer, {"transaction": 7, "root": 0})):
+    for page, fields in ((newer_page, {"transaction": 8}), (1 - newer_page, {"transaction": 7, "root": 0})):
         start = page * PAGE_BYTES + PAGE.size
         data[start : start + META_BYTES] = meta._replace(**fields).pack()
     path.write_bytes(data)
@@ -197,7 +196,7 @@ def test_other_databases_and_later_versions_are_rejected(tmp_path):
 def test_a_cycle_of_pages_is_corrupt(tmp_path):
     path = Edited(real(tmp_path)).save()
     data = bytearray(path.read_bytes())
-    start = next(at for at in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, at)[1] == BRANCH)
+    start = next(offset for offset in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, offset)[1] == BRANCH)
     data[start + PAGE.size + 8 : start + PAGE.size + 16] = data[start : start + 8]
     path.write_bytes(data)
     with pytest.raises(Corrupt, match="referenced twice"):
@@ -209,10 +208,12 @@ def test_every_truncation_and_changed_byte_of_a_snapshot_is_detected(tmp_path):
     data, rng = path.read_bytes(), random.Random(1)
     # Without exactly its hash, a snapshot is an intact database.
     sizes = {*range(0, len(data), 2_048), *range(HASH_BYTES, len(data), 2_048)} - {len(data) - HASH_BYTES}
-    damaged = [data[:size] for size in sizes]
-    damaged += [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in rng.sample(range(len(data)), 100)]
-    for each in damaged:
-        path.write_bytes(each)
+    corrupt_variants = [data[:size] for size in sizes]
+    corrupt_variants += [
+        data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :] for offset in rng.sample(range(len(data)), 100)
+    ]
+    for variant in corrupt_variants:
+        path.write_bytes(variant)
         with pytest.raises(Corrupt, match=path.name):
             load_any(path)
 
@@ -222,9 +223,9 @@ def test_a_fuzzed_database_is_rejected_or_yields_a_consistent_state(tmp_path, mo
     path = real(tmp_path, "3.4.23.db")
     if origin == "danube-raft":
         path = Edited(written(tmp_path, load_any(path).machine)).save()
-    data, rng, rejected = path.read_bytes(), random.Random(41), 0
-    used = [at for at, byte in enumerate(data) if byte not in b"\0x"]
-    headers = [start + at for start in range(0, len(data), PAGE_BYTES) for at in range(64)]
+    data, rng, rejected_count = path.read_bytes(), random.Random(41), 0
+    used_offsets = [offset for offset, byte in enumerate(data) if byte not in b"\0x"]
+    headers = [start + offset for start in range(0, len(data), PAGE_BYTES) for offset in range(64)]
     pread = os.pread
 
     def bounded_pread(descriptor, size, start):
@@ -233,15 +234,15 @@ def test_a_fuzzed_database_is_rejected_or_yields_a_consistent_state(tmp_path, mo
         return pread(descriptor, size, start)
 
     monkeypatch.setattr(os, "pread", bounded_pread)
-    for _ in range(FUZZED):
+    for _ in range(FUZZ_ROUNDS):
         fuzzed = bytearray(data)
-        for at in rng.sample(rng.choice((used, headers)), rng.choice((1, 1, 4))):
-            fuzzed[at] = rng.choice((0, 0xFF, fuzzed[at] ^ 1 << rng.randrange(8)))
+        for offset in rng.sample(rng.choice((used_offsets, headers)), rng.choice((1, 1, 4))):
+            fuzzed[offset] = rng.choice((0, 0xFF, fuzzed[offset] ^ 1 << rng.randrange(8)))
         path.write_bytes(fuzzed)
         try:
             machine = load_any(path).machine
         except Corrupt:
-            rejected += 1
+            rejected_count += 1
         else:
             assert dump(restore([whole(machine)])) == dump(machine)
-    assert FUZZED // 10 < rejected < FUZZED
+    assert FUZZ_ROUNDS // 10 < rejected_count < FUZZ_ROUNDS

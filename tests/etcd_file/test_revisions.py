@@ -2,8 +2,6 @@
 
 import etcd_files
 import pytest
-from kv_driver import Driver
-
 from danube_raft.errors import Compacted
 from danube_raft.etcd_file import protobuf, revisions
 from danube_raft.etcd_file.buckets import TOMBSTONE, pack_revision
@@ -11,17 +9,18 @@ from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.saved_snapshot import load_any
+from kv_driver import Driver
 
 
-def put(key, created, revision, version, value=b"v"):
-    return pack_revision(revision), protobuf.encode(key, created, revision, version, value, 0)
+def put(key, create_revision, revision, version, value=b"v"):
+    return pack_revision(revision), protobuf.encode(key, create_revision, revision, version, value, 0)
 
 
 def delete(key, revision):
     return pack_revision(revision) + TOMBSTONE, protobuf.encode(key)
 
 
-def imported(items, compaction_revision=4, level=4):
+def imported_store(items, compaction_revision=4, level=4):
     """A store that has loaded the snapshot of an import. Release 0.3.0 wrote that snapshot at level 3."""
     store = Driver(level)
     items = [put(b"/a", 2, 2, 1), *items, put(b"/z", 6, 6, 1)]
@@ -62,7 +61,7 @@ def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, item
         lambda store, revision: store.read("read_txn", (), (range_step(revision),), ()),
         lambda store, revision: store.poll("/", revision, EventOptions(prev=True)),
     )
-    for store in (imported(items, compaction_revision, level) for level in levels):
+    for store in (imported_store(items, compaction_revision, level) for level in levels):
         for read in reads:
             with pytest.raises(Compacted) as raised:
                 read(store, 4)
@@ -72,7 +71,7 @@ def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, item
 
 
 def test_write_transaction_rejects_a_gap_from_level_4():
-    store = imported(UPDATE, level=3)
+    store = imported_store(UPDATE, level=3)
     steps = (("put", "/new", b""), range_step(4))
     assert store.do("txn", (), steps, ())[0]
     for machine in (store.machine, store.twin):
@@ -82,16 +81,16 @@ def test_write_transaction_rejects_a_gap_from_level_4():
 
 
 def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
-    assert len(imported(UPDATE).poll("/", 4)[0]) == 2
+    assert len(imported_store(UPDATE).poll("/", 4)[0]) == 2
     with pytest.raises(Compacted):
-        imported([]).poll("/", 4)
+        imported_store([]).poll("/", 4)
 
 
 @pytest.mark.parametrize("items", [UPDATE, []])
 @pytest.mark.parametrize("revision", [2, 3, 4, 5, 6])
 def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, revision):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
-    store = imported([*OVERSIZED, *items], 0, level=3)
+    store = imported_store([*OVERSIZED, *items], 0, level=3)
     store.do("compact", revision)
     restarted = restore(encode(store.machine))
     for machine in (store.machine, restarted):
@@ -100,7 +99,7 @@ def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, rev
 
 
 def test_gap_survives_a_backup_in_etcd_format(tmp_path):
-    file = etcd_files.written(tmp_path, imported(CREATION).machine)
+    file = etcd_files.written(tmp_path, imported_store(CREATION).machine)
     assert load_any(file).machine.history.oldest_revision == 5
 
 

@@ -4,11 +4,10 @@
 """
 
 import pytest
-from etcd_files import Edited, real, written
-from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
-
 from danube_raft.etcd_file import buckets, revisions, supplement
 from danube_raft.offline.saved_snapshot import load_any
+from etcd_files import Edited, real, written
+from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
 
 SEEDS = range(40)
 
@@ -17,11 +16,11 @@ SEEDS = range(40)
 def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
     store = RandomStore(seed)
     file = Edited(written(tmp_path, store.driver.machine))
-    oldest = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
-    assert oldest <= store.compacted + 1
-    found = [int.from_bytes(place[:8]) for place, data in file[buckets.KEYS].items() if data]
-    wanted = [event[3] for event in store.events_from(max(1, oldest))]
-    assert [each for each in found if each >= oldest] == wanted
+    compaction_revision = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
+    assert compaction_revision <= store.compacted + 1
+    actual = [int.from_bytes(revision_key[:8]) for revision_key, data in file[buckets.KEYS].items() if data]
+    expected = [event[3] for event in store.events_from(max(1, compaction_revision))]
+    assert [each for each in actual if each >= compaction_revision] == expected
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -43,8 +42,8 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
     assert history.revision == store.revision + skips_revision
     for revision in range(max(1, store.compacted + through_etcd), history.revision + 1):
         history.check_revision(revision)
-        found = filter(None, (history.record_at(key, revision) for key in history.retained_keys("", None)))
-        assert list(map(as_model, found)) == store.records(revision)
+        actual = filter(None, (history.record_at(key, revision) for key in history.retained_keys("", None)))
+        assert list(map(as_model, actual)) == store.records(revision)
     assert list(map(as_model, history.events)) == store.events_from(store.compacted + 1)
     leases = [[(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)]
     assert leases[0] == leases[1]
@@ -59,9 +58,9 @@ def test_delete_that_old_etcd_dropped_counts_as_compacted(tmp_path):
 
 def test_gap_of_an_import_counts_as_compacted(tmp_path, monkeypatch):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 10_000)
-    imported = Edited(real(tmp_path))
+    edited_file = Edited(real(tmp_path))
     for value in (bytes(10_001), b"small", b"last"):
-        imported.put(b"/a", value)
-    file = written(tmp_path, load_any(imported.save()).machine)
+        edited_file.put(b"/a", value)
+    file = written(tmp_path, load_any(edited_file.save()).machine)
     assert Edited(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(13)
     assert load_any(file).machine.history.oldest_revision == 13

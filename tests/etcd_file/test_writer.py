@@ -1,11 +1,6 @@
-"""A state written in etcd's format comes back exactly, or, after changes in etcd, without reviving what etcd has revoked."""
+"""A state round-trips through etcd's format, and access that was revoked in etcd stays revoked."""
 
 import pytest
-from etcd_files import CLUSTER_ID, Edited, written
-from kv_driver import Driver, dump
-from kv_replica import entries
-from kv_snapshots import whole
-
 from danube_raft.etcd_file import buckets, protobuf, writer
 from danube_raft.etcd_file.auth import convert_paths_to_roles
 from danube_raft.etcd_file.bolt_reader import BoltReader
@@ -16,6 +11,10 @@ from danube_raft.kv.results import without_records
 from danube_raft.kv.users import User, login_key
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.passwords import hash_password
+from etcd_files import CLUSTER_ID, Edited, written
+from kv_driver import Driver, dump
+from kv_replica import entries
+from kv_snapshots import whole
 
 HASH = hash_password(b"secret")
 SECRET = bytes(range(100, 132))
@@ -44,28 +43,28 @@ def machine():
     return driver.machine
 
 
-def comparable(machine):
+def comparable_state(machine):
     """The state without the parts that belong to one cluster: origins, secrets, their sessions, and lease generations.
 
     Cached results are compared without their records, which the file omits.
     """
-    found = dump(machine)
-    accounts = found["accounts"]
+    state = dump(machine)
+    accounts = state["accounts"]
     accounts[0] = {name: account._replace(secret=b"") for name, account in accounts[0].items()}
-    found["leases"] = [lease[:3] + lease[4:] for lease in found["leases"]]
-    found["sessions"] = [
+    state["leases"] = [lease[:3] + lease[4:] for lease in state["leases"]]
+    state["sessions"] = [
         (owner, used_ms, floor, [(serial, without_records(result)) for serial, result in results])
-        for owner, used_ms, floor, results in found["sessions"]
+        for owner, used_ms, floor, results in state["sessions"]
         if type(owner) is int
     ]
-    return found | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
+    return state | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
 
 
 def test_the_state_comes_back_exactly(tmp_path, machine):
     loaded = load_any(written(tmp_path, machine))
     assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
     assert loaded.warnings + loaded.unsupported == ()
-    assert comparable(loaded.machine) == comparable(machine)
+    assert comparable_state(loaded.machine) == comparable_state(machine)
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -73,7 +72,7 @@ def test_a_random_history_comes_back_exactly(tmp_path, seed):
     machine = Driver().machine
     for entry in entries(seed, 150):
         machine.apply(entry)
-    assert comparable(load_any(written(tmp_path, machine)).machine) == comparable(machine)
+    assert comparable_state(load_any(written(tmp_path, machine)).machine) == comparable_state(machine)
 
 
 def test_an_empty_store_comes_back(tmp_path):
@@ -125,7 +124,7 @@ def test_trees_of_any_shape_are_read_back(tmp_path, count, size):
         assert list(BoltReader(file.fileno()).items(b"bucket")) == items
 
 
-def after(file):
+def load_after_etcd(file):
     loaded = load_any(file.save())
     assert loaded.is_from_etcd
     assert dump(restore([whole(loaded.machine)])) == dump(loaded.machine)
@@ -133,32 +132,32 @@ def after(file):
 
 
 def test_a_file_that_etcd_only_served_keeps_users_and_leases(tmp_path, machine):
-    back = after(Edited(written(tmp_path, machine)))
-    assert (back.users.by_name, back.history.events) == (machine.users.by_name, machine.history.events)
-    leases = [(x.ttl_ms, x.deadline_ms - back.cluster_ms, x.private, x.owner) for x in back.leases.all()]
+    restored = load_after_etcd(Edited(written(tmp_path, machine)))
+    assert (restored.users.by_name, restored.history.events) == (machine.users.by_name, machine.history.events)
+    leases = [(x.ttl_ms, x.deadline_ms - restored.cluster_ms, x.private, x.owner) for x in restored.leases.all()]
     assert leases == [(1_500, 1_500, True, ""), (2_500, 2_500, False, "broker")]
 
 
 def test_a_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     del file[buckets.USERS][b"broker"]
-    back = after(file)
-    assert ACCESS_KEY not in back.users.by_key
-    assert not [key for key in back.history.records if "broker" in str(key)]
+    restored = load_after_etcd(file)
+    assert ACCESS_KEY not in restored.users.by_key
+    assert not [key for key in restored.history.records if "broker" in str(key)]
 
 
 def test_user_deleted_in_etcd_keeps_the_key_of_an_application(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/users/broker", BROKER.to_json())
     del file[buckets.USERS][b"broker"]
-    assert [key for key in after(file).history.records if "broker" in str(key)] == ["/users/broker"]
+    assert [key for key in load_after_etcd(file).history.records if "broker" in str(key)] == ["/users/broker"]
 
 
 def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file[buckets.USERS][b"operator"] = protobuf.encode(b"operator")
     file[buckets.ROLES][b"danube-raft:broker"] = protobuf.encode(b"", [protobuf.encode(0, b"/only")])
-    users = after(file).users
+    users = load_after_etcd(file).users
     assert users.by_name == {"operator": User(), "broker": User(keys=BROKER.keys)}
     assert users.can_read(ACCESS_KEY, "/only")
     assert not users.can_read(ACCESS_KEY, "/topics")
@@ -167,7 +166,7 @@ def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path
 def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/danube-raft/users/broker", BROKER._replace(admin=True).to_json())
-    assert after(file).users.by_name["broker"] == BROKER
+    assert load_after_etcd(file).users.by_name["broker"] == BROKER
     assert load_any(file.path).unsupported == ("key '/danube-raft/users/broker': its prefix is reserved",)
 
 
@@ -178,13 +177,13 @@ def test_a_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, las
     file.delete(b"/counters/ids")
     if value is not None:
         file.put(b"/counters/ids", value, lease=2)
-    back = after(file)
-    assert back.reserved.covers(back.history, "/counters/ids")
-    assert back.history.records["/counters/ids"][1::4] == (last_id, 0)
+    restored = load_after_etcd(file)
+    assert restored.reserved.covers(restored.history, "/counters/ids")
+    assert restored.history.records["/counters/ids"][1::4] == (last_id, 0)
 
 
 def test_a_private_lease_that_got_another_key_in_etcd_is_shared(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/second", b"1", lease=1)
-    lease = after(file).leases.get(1)
+    lease = load_after_etcd(file).leases.get(1)
     assert (lease.private, sorted(lease.keys)) == (False, ["/private", "/second"])

@@ -1,4 +1,4 @@
-"""`bench` reports accurate figures: what it counts, what it excludes, and that it never hangs."""
+"""`run_bench` reports accurate figures: what it counts, what it excludes, and that it never hangs."""
 
 import contextlib
 import os
@@ -8,13 +8,13 @@ import signal
 from pathlib import Path
 
 import pytest
-from fake_node import HOLD, LOST, OK, FakeNode, put_event, refuse
-
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import REQUEST_BYTES
+from fake_node import HOLD, LOST, OK, FakeNode, put_event, refuse
+
 from danube_raft_cli.bench.command import TargetNodes, _select_endpoints
 from danube_raft_cli.bench.load import LoadGenerator
 
@@ -35,20 +35,22 @@ FIGURES = {
     "nodes_cpu_us_per_op",
     "generator_cpu_us_per_op",
 }
-LEFT = r"warning: cannot delete the keys below (/danube-raft-bench/\w+/) .*; run: danube-raft delete \1 --prefix"
+CLEANUP_WARNING = (
+    r"warning: cannot delete the keys below (/danube-raft-bench/\w+/) .*; run: danube-raft delete \1 --prefix"
+)
 
 
 @pytest.fixture(autouse=True)
-def no_lookup(monkeypatch):
-    """A fake node has no processes, and its script is for the load."""
+def stub_node_lookups(monkeypatch):
+    """A fake node has no processes, and its scripted responses are meant for the load."""
     monkeypatch.setattr("danube_raft_cli.bench.cpu_time.node_processes", lambda _: None)
     monkeypatch.setattr(
         "danube_raft_cli.commands.node.query_statuses", lambda _, names: [[{"endpoint": name} for name in names]]
     )
 
 
-def bench(run, mode, *arguments):
-    """A small run."""
+def run_bench(run, mode, *arguments):
+    """Run a short benchmark with JSON output."""
     return run(
         "bench",
         mode,
@@ -66,20 +68,20 @@ def bench(run, mode, *arguments):
     )
 
 
-def test_puts_carry_sessions_and_the_workload_of_the_baseline(ask, node):
-    done = bench(ask, "put", "--value-size", "10")
-    assert (done.code, done.err) == (0, "")
-    shown = done.json
-    assert set(shown) == FIGURES
-    assert shown["measures"] == "server-capacity"
-    assert (shown["system"], shown["mode"], shown["clients"], shown["connections"]) == (
+def test_puts_carry_sessions_and_the_workload_of_the_baseline(run_fake, node):
+    result = run_bench(run_fake, "put", "--value-size", "10")
+    assert (result.code, result.err) == (0, "")
+    figures = result.json
+    assert set(figures) == FIGURES
+    assert figures["measures"] == "server-capacity"
+    assert (figures["system"], figures["mode"], figures["clients"], figures["connections"]) == (
         "danube-raft",
         "put",
         8,
         3,
     )
-    assert (shown["ops"], shown["errors"]) == (96, 0)
-    assert 0 < shown["p50_ms"] <= shown["p99_ms"] <= shown["max_ms"]
+    assert (figures["ops"], figures["errors"]) == (96, 0)
+    assert 0 < figures["p50_ms"] <= figures["p99_ms"] <= figures["max_ms"]
     puts = node.of("put")
     assert len(puts) == 96
     assert {put[wire.ARGS + 1] for put in puts} == {b'"vvvvvvvv"'}
@@ -87,57 +89,57 @@ def test_puts_carry_sessions_and_the_workload_of_the_baseline(ask, node):
     assert len(set(paths)) == 1
     assert set(names) <= {f"t{number}" for number in range(20)}
     for client in {put[wire.CLIENT_ID] for put in puts}:
-        mine = [put for put in puts if put[wire.CLIENT_ID] == client]
-        serials = [put[wire.SERIAL] for put in mine]
+        client_puts = [put for put in puts if put[wire.CLIENT_ID] == client]
+        serials = [put[wire.SERIAL] for put in client_puts]
         assert len(serials) == 12
         assert serials == sorted(set(serials))
-        assert [put[wire.LOW_WATER] for put in mine] == serials, "one request of a client is in flight at a time"
+        assert [put[wire.LOW_WATER] for put in client_puts] == serials, "one request of a client is in flight at a time"
 
 
 @pytest.mark.parametrize("mode", ["put", "get", "watch"])
 def test_it_touches_no_keys_of_others_and_leaves_none(run, mode):
-    with Telling() as node, MetadataStore(node.endpoint) as store:
+    with BroadcastingNode() as node, MetadataStore(node.endpoint) as store:
         store.put("/topics/default/t0", "a user's")
-        assert bench(run, mode, "--endpoints", node.endpoint).code == 0
+        assert run_bench(run, mode, "--endpoints", node.endpoint).code == 0
         assert {key: record[1] for key, record in node.records.items()} == {"/topics/default/t0": b'"a user\'s"'}
 
 
-def test_kept_keys_are_used_again(ask, node):
+def test_kept_keys_are_used_again(run_fake, node):
     for _ in range(2):
-        assert bench(ask, "get", "--keep").code == 0
+        assert run_bench(run_fake, "get", "--keep").code == 0
         assert sorted(node.records) == sorted(f"/danube-raft-bench/kept/t{number}" for number in range(20))
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_run_deletes_its_keys_after_the_last_put(ask, node, number):
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, signal_number):
     def interrupt(_):
-        os.kill(os.getpid(), number)
+        os.kill(os.getpid(), signal_number)
 
     node.script += [OK] * 30 + [interrupt]
-    done = bench(ask, "put", "--total", "1000000")
-    assert (done.code, done.out, done.err) == (130, "", "")
+    result = run_bench(run_fake, "put", "--total", "1000000")
+    assert (result.code, result.out, result.err) == (130, "", "")
     assert node.records == {}
     assert [request[wire.OP] for request in node.requests][-4:] == ["delete"] * 3 + ["delete_prefix"]
 
 
-def test_keys_that_cannot_be_deleted_are_named(ask, node):
+def test_keys_that_cannot_be_deleted_are_named(run_fake, node):
     node.script += [OK] * 96 + [refuse(errors.PermissionDenied("not you"))] * 9
-    done = bench(ask, "put")
-    assert done.code == 0
-    assert re.search(LEFT, done.err)
+    result = run_bench(run_fake, "put")
+    assert result.code == 0
+    assert re.search(CLEANUP_WARNING, result.err)
 
 
-def test_an_interrupted_run_does_not_wait_for_nodes_that_do_not_answer(ask, node, monkeypatch):
+def test_an_interrupted_run_does_not_wait_for_nodes_that_do_not_answer(run_fake, node, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_MS", 50)
     node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [LOST] * 999
-    done = bench(ask, "put", "--timeout", "1h")
-    assert (done.code, done.out) == (130, "")
-    assert re.search(LEFT, done.err)
+    result = run_bench(run_fake, "put", "--timeout", "1h")
+    assert (result.code, result.out) == (130, "")
+    assert re.search(CLEANUP_WARNING, result.err)
 
 
-def test_gets_write_their_keys_first_and_read_at_the_level_asked_for(ask, node):
-    shown = bench(ask, "get", "--consistency", "linearizable").json
-    assert (shown["mode"], shown["ops"], shown["errors"]) == ("get-linearizable", 96, 0)
+def test_gets_write_their_keys_first_and_read_at_the_level_asked_for(run_fake, node):
+    figures = run_bench(run_fake, "get", "--consistency", "linearizable").json
+    assert (figures["mode"], figures["ops"], figures["errors"]) == ("get-linearizable", 96, 0)
     assert len({put[wire.ARGS] for put in node.of("put")}) == 20
     gets = [get for get in node.of("get") if get[wire.CONSISTENCY]]
     assert len(gets) == 96
@@ -145,41 +147,41 @@ def test_gets_write_their_keys_first_and_read_at_the_level_asked_for(ask, node):
     assert {get[wire.MIN_REVISION] for get in gets} == {(node.cluster_id, 21)}
 
 
-def test_a_refusal_is_counted_not_repeated_and_fails_the_run(ask, node):
+def test_a_refusal_is_counted_not_repeated_and_fails_the_run(run_fake, node):
     node.script += [refuse(errors.Overloaded("full"))] * 5
-    done = bench(ask, "put")
-    assert done.code == 1
-    assert (done.json["ops"], done.json["errors"]) == (91, 5)
+    result = run_bench(run_fake, "put")
+    assert result.code == 1
+    assert (result.json["ops"], result.json["errors"]) == (91, 5)
     assert len(node.of("put")) == 96
-    assert "5 requests failed, the first with Overloaded: full" in done.err
+    assert "5 requests failed, the first with Overloaded: full" in result.err
 
 
-def test_an_answer_that_never_comes_ends_the_run(ask, node):
+def test_an_answer_that_never_comes_ends_the_run(run_fake, node):
     node.script += [LOST] * 2
-    done = bench(ask, "put", "--timeout", "300ms")
-    assert (done.code, done.out) == (1, "")
-    assert "2 requests got no response within 0.3 s" in done.err
+    result = run_bench(run_fake, "put", "--timeout", "300ms")
+    assert (result.code, result.out) == (1, "")
+    assert "2 requests got no response within 0.3 s" in result.err
 
 
-def test_an_answer_to_nothing_ends_the_run(ask, node):
-    def twice(request):
+def test_an_answer_to_nothing_ends_the_run(run_fake, node):
+    def reply_twice(request):
         return 2 * codec.pack((1, request[wire.REQUEST_ID], 0, 1, 1, 1, 2, 2, 1, None))
 
-    node.script.append(twice)
-    done = bench(ask, "put")
-    assert done.code == 1
-    assert "is waiting for request" in done.err
+    node.script.append(reply_twice)
+    result = run_bench(run_fake, "put")
+    assert result.code == 1
+    assert "is waiting for request" in result.err
 
 
-def test_rubbish_ends_the_run(ask, node):
+def test_rubbish_ends_the_run(run_fake, node):
     node.script.append(lambda _: b"\xc1")
-    done = bench(ask, "put")
-    assert done.code == 1
-    assert "not valid MessagePack" in done.err
+    result = run_bench(run_fake, "put")
+    assert result.code == 1
+    assert "not valid MessagePack" in result.err
 
 
-class Telling(FakeNode):
-    """Tells every watch of every put, but for those after `mute_after`."""
+class BroadcastingNode(FakeNode):
+    """Sends every put to every watch, up to the revision `mute_after`."""
 
     mute_after = 1_000_000
 
@@ -194,36 +196,39 @@ class Telling(FakeNode):
 
 
 def test_every_watcher_sees_every_put(run):
-    with Telling() as node:
-        done = bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
-        assert (done.code, done.err) == (0, "")
-        assert set(done.json) == FIGURES | {"events", "events_wanted", "events_per_s"}
-        assert done.json["events"] == done.json["events_wanted"] == 480
+    with BroadcastingNode() as node:
+        result = run_bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
+        assert (result.code, result.err) == (0, "")
+        assert set(result.json) == FIGURES | {"events", "events_wanted", "events_per_s"}
+        assert result.json["events"] == result.json["events_wanted"] == 480
         assert len(node.of("watch")) == 5
 
 
 def test_the_watches_of_a_connection_leave_in_one_message():
-    """A socket queues only a thousand messages, and `bench` takes a full queue for a lost connection."""
-    with Telling() as node, contextlib.closing(LoadGenerator([node.endpoint], 1, 2_000, Keyring(key_file=""))) as load:
+    """A socket queues only 1,000 messages, and `bench` treats a full queue as a lost connection."""
+    with (
+        BroadcastingNode() as node,
+        contextlib.closing(LoadGenerator([node.endpoint], 1, 2_000, Keyring(key_file=""))) as load,
+    ):
         load.watch(["/topics/"] * 50)
         assert len(node.of("watch")) == 50
-        assert len(node.bodies) == 2  # before them, a read of the revision
+        assert len(node.bodies) == 2  # the first message reads the revision
 
 
-class KeptAlive(Telling):
-    """Holds back what a test names until every watcher has given credit, as a node closes a watch without any."""
+class CreditRequiringNode(BroadcastingNode):
+    """Withholds a response or the events until every watcher has sent credit, which a real node also requires."""
 
-    def __init__(self, held):
+    def __init__(self, held_kind):
         super().__init__()
-        self._hold = held
+        self._held_kind = held_kind
         self._credited = set()
-        self._late = []
-        if held == "answer":
+        self._held_frames = []
+        if held_kind == "answer":
             self.script += [OK, OK, OK, HOLD]  # one read, two watches, the first put
 
     def _stream(self, watch, tails):
-        if self._hold == "events":
-            self._late.append((watch, tails))
+        if self._held_kind == "events":
+            self._held_frames.append((watch, tails))
         else:
             super()._stream(watch, tails)
 
@@ -232,34 +237,34 @@ class KeptAlive(Telling):
             self._credited.add(args[0])
             if self._credited == set(self.streams):
                 self._release()
-                for watch, tails in self._late:
+                for watch, tails in self._held_frames:
                     super()._stream(watch, tails)
-                self._late.clear()
+                self._held_frames.clear()
         return super()._watch(op, connection, request_id, args)
 
 
-@pytest.mark.parametrize("held", ["answer", "events"])
-def test_watchers_keep_their_watches_alive(run, monkeypatch, held):
-    """Both while puts are under way and while only events are awaited."""
+@pytest.mark.parametrize("held_kind", ["answer", "events"])
+def test_watchers_keep_their_watches_alive(run, monkeypatch, held_kind):
+    """Credit is sent while puts are in flight, and also while only events are outstanding."""
     monkeypatch.setattr("danube_raft_cli.bench.load.KEEP_ALIVE_S", 0.0)
     monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 2.0)
-    with KeptAlive(held) as node:
-        done = bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
-        assert (done.code, done.err) == (0, "")
+    with CreditRequiringNode(held_kind) as node:
+        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
+        assert (result.code, result.err) == (0, "")
 
 
 def test_missing_events_fail_the_run(run, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 0.2)
-    with Telling() as node:
+    with BroadcastingNode() as node:
         node.mute_after = 50
-        done = bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
-        assert done.code == 1
-        assert done.json["events"] == 245
-        assert "watchers received only 245 of 480 events" in done.err
+        result = run_bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
+        assert result.code == 1
+        assert result.json["events"] == 245
+        assert "watchers received only 245 of 480 events" in result.err
 
 
 def test_a_stream_that_ends_fails_the_run(run, threads):
-    with Telling() as node:
+    with BroadcastingNode() as node:
         node.mute_after = 0
 
         def fail():
@@ -267,20 +272,20 @@ def test_a_stream_that_ends_fails_the_run(run, threads):
             node.fail_stream(errors.Compacted("gone", 3))
 
         threads.submit(fail)
-        done = bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
-        assert done.code == 1
-        assert "Compacted" in done.err
+        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
+        assert result.code == 1
+        assert "Compacted" in result.err
 
 
 def test_an_event_that_comes_twice_fails_the_run(run):
-    class Stammering(Telling):
+    class DuplicatingNode(BroadcastingNode):
         def _stream(self, watch, tails):
             super()._stream(watch, tails * 2)
 
-    with Stammering() as node:
-        done = bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint)
-        assert (done.code, done.out) == (1, "")
-        assert "went back" in done.err
+    with DuplicatingNode() as node:
+        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint)
+        assert (result.code, result.out) == (1, "")
+        assert "went back" in result.err
 
 
 @pytest.mark.parametrize(
@@ -295,39 +300,39 @@ def test_an_event_that_comes_twice_fails_the_run(run):
         (("put", "--timeout", "1000h"), "--timeout"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_before_anything_is_sent(ask, node, arguments, text):
-    done = bench(ask, *arguments)
-    assert (done.code, done.out, done.err.count("\n")) == (2, "", 1)
-    assert text in done.err
+def test_what_cannot_be_meant_is_refused_before_anything_is_sent(run_fake, node, arguments, text):
+    result = run_bench(run_fake, *arguments)
+    assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
+    assert text in result.err
     assert not node.requests
 
 
-def test_the_largest_value_is_exactly_what_a_node_takes(ask, node):
-    taken, refused = REQUEST_BYTES - 200, REQUEST_BYTES
-    while refused - taken > 1:
-        size = (taken + refused) // 2
-        if ask("bench", "put", "--total", "1", "--keys", "10", "--value-size", str(size)).code == 2:
-            refused = size
+def test_the_largest_value_is_exactly_what_a_node_takes(run_fake, node):
+    accepted_size, rejected_size = REQUEST_BYTES - 200, REQUEST_BYTES
+    while rejected_size - accepted_size > 1:
+        size = (accepted_size + rejected_size) // 2
+        if run_fake("bench", "put", "--total", "1", "--keys", "10", "--value-size", str(size)).code == 2:
+            rejected_size = size
         else:
-            taken = size
+            accepted_size = size
     put = max(node.of("put"), key=lambda put: len(put[wire.ARGS + 1]))
-    assert len(put[wire.ARGS + 1]) == taken
-    # The numbers of a run take 5 bytes each, here 1; an argument that is left out takes none, here 1.
-    sent = len(codec.pack(put)) + 3 * 4 - 1
-    assert REQUEST_BYTES - 4 <= sent <= REQUEST_BYTES
+    assert len(put[wire.ARGS + 1]) == accepted_size
+    # The generator encodes each ID in 5 bytes and `pack` in 1. It omits one argument, which takes 1 byte here.
+    request_bytes = len(codec.pack(put)) + 3 * 4 - 1
+    assert REQUEST_BYTES - 4 <= request_bytes <= REQUEST_BYTES
 
 
-def test_too_many_connections_are_one_clear_line(ask):
+def test_too_many_connections_are_one_clear_line(run_fake):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # Other tests of this process may have left some open.
-    room = len(list(Path("/proc/self/fd").iterdir())) + 200
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(room, hard), hard))
+    # Other tests of this process may have left descriptors open.
+    fd_limit = len(list(Path("/proc/self/fd").iterdir())) + 200
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(fd_limit, hard), hard))
     try:
-        done = ask("bench", "put", "--connections", "2000", "--total", "2000")
+        result = run_fake("bench", "put", "--connections", "2000", "--total", "2000")
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert (done.code, done.out, done.err.count("\n")) == (1, "", 1)
-    assert "Too many open files" in done.err
+    assert (result.code, result.out, result.err.count("\n")) == (1, "", 1)
+    assert "Too many open files" in result.err
 
 
 def test_the_load_goes_where_it_is_sent(monkeypatch):
@@ -347,8 +352,8 @@ def test_the_load_goes_where_it_is_sent(monkeypatch):
         def members(self):
             return [{"client_addr": name} for name in ("a:1", "b:1")]
 
-    places = {at.value: _select_endpoints(Store(), "a:1,c:1", at) for at in TargetNodes}
-    assert places == {
+    selections = {target.value: _select_endpoints(Store(), "a:1,c:1", target) for target in TargetNodes}
+    assert selections == {
         "all": (("a:1", "c:1"), None),
         "leader": (["b:1"], "b:1"),
         "follower": (["a:1"], "b:1"),

@@ -12,8 +12,8 @@ from danube_raft_cli.bench import cpu_time
 PUTS = 500
 
 
-class Member(FakeNode):
-    """Says where clients reach it, and which processes it has."""
+class MemberNode(FakeNode):
+    """A fake node that reports a client address and process IDs."""
 
     address = ""
     pids: dict[str, int] = {}  # noqa: RUF012 -- replaced, never changed
@@ -25,8 +25,8 @@ class Member(FakeNode):
         return ({"pids": self.pids},)
 
 
-def spent_s(node):
-    """Processor time that the processes of a node have used."""
+def cpu_seconds(node):
+    """The CPU time that the processes of a node have used."""
     children = [node.child(name) for name in PROCESSES]
     times = [child.cpu_times() for child in children if child is not None]
     return sum(each.user + each.system for each in times)
@@ -36,13 +36,13 @@ def spent_s(node):
 def test_the_time_of_the_nodes_is_what_their_processes_used(run, tmp_path):
     with RealNode(tmp_path / "node") as node:
         arguments = f"bench put --total {PUTS} --clients 20 --endpoints {node.endpoint} -o".split()
-        before = spent_s(node)
-        shown = run(*arguments, "json").json
-        spent_us = (spent_s(node) - before) * 1e6
-        assert 0 < shown["nodes_cpu_us_per_op"] * PUTS <= spent_us + 1
-        assert 0 < shown["generator_cpu_us_per_op"] * PUTS < time.process_time() * 1e6
-        simple = dict(text.split(": ") for text in run(*arguments, "simple").out.splitlines())
-        assert float(simple["nodes_cpu_us_per_op"]) > 0
+        cpu_before_s = cpu_seconds(node)
+        figures = run(*arguments, "json").json
+        cpu_us = (cpu_seconds(node) - cpu_before_s) * 1e6
+        assert 0 < figures["nodes_cpu_us_per_op"] * PUTS <= cpu_us + 1
+        assert 0 < figures["generator_cpu_us_per_op"] * PUTS < time.process_time() * 1e6
+        simple_fields = dict(text.split(": ") for text in run(*arguments, "simple").out.splitlines())
+        assert float(simple_fields["nodes_cpu_us_per_op"]) > 0
         header, row = run(*arguments, "table").out.splitlines()
         assert float(dict(zip(header.split(), row.split(), strict=True))["NODES_CPU_US_PER_OP"]) > 0
 
@@ -51,14 +51,14 @@ def test_the_time_of_the_nodes_is_what_their_processes_used(run, tmp_path):
     ("address", "pids"),
     [
         ("192.0.2.1:7750", {}),  # another machine; this address is for documentation
-        ("127.0.0.1:1", {}),  # does not answer
-        ("", {"kv-server": os.getpid()}),  # as in a container: the pid is somebody else's here
+        ("127.0.0.1:1", {}),  # does not respond
+        ("", {"kv-server": os.getpid()}),  # as in a container: the pid belongs to another process here
         ("", {"kv-server": 2**22 + 1}),  # no process has it
     ],
 )
 def test_what_cannot_be_known_is_said_to_be_unknown(run, monkeypatch, address, pids):
     monkeypatch.setattr(cpu_time, "STATUS_TIMEOUT_MS", 250)
-    with Member() as node:
+    with MemberNode() as node:
         node.address, node.pids = address, pids
         arguments = ("bench", "put", "--total", "10", "--endpoints", node.endpoint)
         assert run(*arguments, "-o", "json").json["nodes_cpu_us_per_op"] is None

@@ -11,26 +11,25 @@ import tempfile
 import zipfile
 
 import pytest
-from etcd_files import real
-from saved_snapshots import saved
-
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.offline import archive
+from etcd_files import real
+from saved_snapshots import saved
 
 DUMP = b'{"kvs": [{"key": "L2FyY2hpdmU=", "value": "MQ=="}]}'
 
 
-def zipped(*contents, method=zipfile.ZIP_DEFLATED, others=()):
+def make_zip(*contents, method=zipfile.ZIP_DEFLATED, extra_names=()):
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", method) as file:
-        for name in others:
+        for name in extra_names:
             file.writestr(name, b"")
         for number, content in enumerate(contents):
             file.writestr(f"backup/{number}", content)
     return buffer.getvalue()
 
 
-def tarred(content, directories=()):
+def make_tar(content, directories=()):
     buffer, entry = io.BytesIO(), tarfile.TarInfo("backup")
     entry.size = len(content)
     with tarfile.open(fileobj=buffer, mode="w") as file:
@@ -41,8 +40,8 @@ def tarred(content, directories=()):
     return buffer.getvalue()
 
 
-def flagged_as_encrypted(content):
-    data = bytearray(zipped(content))
+def make_encrypted_zip(content):
+    data = bytearray(make_zip(content))
     data[data.rindex(b"PK\x01\x02") + 8] |= 1
     return data
 
@@ -50,21 +49,21 @@ def flagged_as_encrypted(content):
 SUPPORTED = {
     "gzip": gzip.compress,
     "gzip in two members": lambda data: gzip.compress(data[:9]) + gzip.compress(data[9:]),
-    "zip": zipped,
-    "stored zip": lambda data: zipped(data, method=zipfile.ZIP_STORED),
-    "zip of macOS": lambda data: zipped(data, others=("backup/", "__MACOSX/backup/._0")),
+    "zip": make_zip,
+    "stored zip": lambda data: make_zip(data, method=zipfile.ZIP_STORED),
+    "zip of macOS": lambda data: make_zip(data, extra_names=("backup/", "__MACOSX/backup/._0")),
 }
 UNSUPPORTED = {
     "format is xz": lambda data: lzma.compress(data, preset=0),
     "format is bzip2": bz2.compress,
     "format is zstd": lambda data: b"\x28\xb5\x2f\xfd" + data,
-    "format is tar": tarred,
-    "in the format tar": lambda data: gzip.compress(tarred(data)),
-    "in the format gzip": lambda data: zipped(gzip.compress(data)),
-    "contains 2 files": lambda data: zipped(data, data),
-    "contains 0 files": lambda _: zipped(),
-    "only deflate": lambda data: zipped(data, method=zipfile.ZIP_BZIP2),
-    "is encrypted": flagged_as_encrypted,
+    "format is tar": make_tar,
+    "in the format tar": lambda data: gzip.compress(make_tar(data)),
+    "in the format gzip": lambda data: make_zip(gzip.compress(data)),
+    "contains 2 files": lambda data: make_zip(data, data),
+    "contains 0 files": lambda _: make_zip(),
+    "only deflate": lambda data: make_zip(data, method=zipfile.ZIP_BZIP2),
+    "is encrypted": make_encrypted_zip,
     "contains JSON, not a snapshot": lambda _: gzip.compress(DUMP),
 }
 
@@ -78,7 +77,7 @@ def no_staged_file_remains(tmp_path, monkeypatch):
 
 
 @pytest.fixture(params=[saved, real], ids=["native", "etcd"])
-def plain(request, tmp_path):
+def uncompressed_file(request, tmp_path):
     return request.param(tmp_path)
 
 
@@ -94,59 +93,59 @@ def store_file(tmp_path):
 
 
 @pytest.mark.parametrize("kind", SUPPORTED)
-def test_compressed_snapshot_reads_like_the_plain_file(run, plain, store_file, tmp_path, kind):
-    file = store_file(SUPPORTED[kind](plain.read_bytes()))
+def test_compressed_snapshot_reads_like_the_plain_file(run, uncompressed_file, store_file, tmp_path, kind):
+    file = store_file(SUPPORTED[kind](uncompressed_file.read_bytes()))
     for command in (("snapshot", "status"), ("export", "--from")):
-        done = run(*command, file)
-        assert (done.code, done) == (0, run(*command, str(plain)))
+        result = run(*command, file)
+        assert (result.code, result) == (0, run(*command, str(uncompressed_file)))
     assert run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file).code == 0
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_compressed_snapshot_is_read_from_stdin(run, plain, monkeypatch, kind):
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(SUPPORTED[kind](plain.read_bytes()))))
-    assert run("snapshot", "status", "-") == run("snapshot", "status", str(plain))
+def test_compressed_snapshot_is_read_from_stdin(run, uncompressed_file, monkeypatch, kind):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(SUPPORTED[kind](uncompressed_file.read_bytes()))))
+    assert run("snapshot", "status", "-") == run("snapshot", "status", str(uncompressed_file))
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_restore_and_import_read_archives(tell, store_file, tmp_path, kind):
+def test_restore_and_import_read_archives(run_live, store_file, tmp_path, kind):
     file = store_file(SUPPORTED[kind](real(tmp_path).read_bytes()))
-    assert tell("restore", "/many/100", "--from", file, "--yes").code == 0
-    assert tell("delete", "/many/100").out.strip() != "0"
-    assert tell("import", store_file(SUPPORTED[kind](DUMP)), "-o", "json").json["imported"] == 1
+    assert run_live("restore", "/many/100", "--from", file, "--yes").code == 0
+    assert run_live("delete", "/many/100").out.strip() != "0"
+    assert run_live("import", store_file(SUPPORTED[kind](DUMP)), "-o", "json").json["imported"] == 1
 
 
 @pytest.mark.parametrize("text", UNSUPPORTED)
 def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp_path, text):
     file = store_file(UNSUPPORTED[text](saved(tmp_path).read_bytes()))
-    done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file)
-    assert (done.code, text in done.err, file in done.err) == (2, True, True)
+    result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file)
+    assert (result.code, text in result.err, file in result.err) == (2, True, True)
     assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_tar_with_etcd_snapshot_at_a_page_boundary_is_named(run, store_file, tmp_path, pack):
-    done = run("snapshot", "status", store_file(pack(tarred(real(tmp_path).read_bytes(), ["backups"]))))
-    assert (done.code, " tar" in done.err) == (2, True), done.err
+    result = run("snapshot", "status", store_file(pack(make_tar(real(tmp_path).read_bytes(), ["backups"]))))
+    assert (result.code, " tar" in result.err) == (2, True), result.err
 
 
-def test_import_of_a_snapshot_names_the_right_command(run, plain, store_file):
-    for file in (str(plain), store_file(gzip.compress(plain.read_bytes()))):
-        done = run("import", file)
-        assert (done.code, "restore --from" in done.err) == (2, True)
+def test_import_of_a_snapshot_names_the_right_command(run, uncompressed_file, store_file):
+    for file in (str(uncompressed_file), store_file(gzip.compress(uncompressed_file.read_bytes()))):
+        result = run("import", file)
+        assert (result.code, "restore --from" in result.err) == (2, True)
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_error_distinguishes_the_archive_from_its_content(run, plain, store_file, kind):
-    pack, data = SUPPORTED[kind], plain.read_bytes()
+def test_error_distinguishes_the_archive_from_its_content(run, uncompressed_file, store_file, kind):
+    pack, data = SUPPORTED[kind], uncompressed_file.read_bytes()
     for content, text in (
         (pack(data)[:-30], "the {kind} file {file} is truncated"),
         (pack(data[:-50]), "snapshot {file}"),
         (pack(bytes(100)), "the {kind} file {file} does not contain a snapshot"),
     ):
         file = store_file(content)
-        done = run("snapshot", "status", file)
-        assert (done.code, text.format(kind=kind, file=file) in done.err) == (11, True), done.err
+        result = run("snapshot", "status", file)
+        assert (result.code, text.format(kind=kind, file=file) in result.err) == (11, True), result.err
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
@@ -165,11 +164,11 @@ def test_value_that_imitates_tar_does_not_hide_a_snapshot():
 
 @pytest.mark.parametrize("kind", ["gzip", "zip", "stored zip"])
 def test_corrupt_archive_never_yields_other_content(tmp_path, kind):
-    intact, rng, rejected = SUPPORTED[kind](DUMP), random.Random(kind), 0
-    variants = [intact[:size] for size in range(4, len(intact))]
+    intact_archive, rng, rejected_count = SUPPORTED[kind](DUMP), random.Random(kind), 0
+    variants = [intact_archive[:size] for size in range(4, len(intact_archive))]
     variants += [
-        intact[:at] + bytes([byte]) + intact[at + 1 :]
-        for at in range(4, len(intact))
+        intact_archive[:offset] + bytes([byte]) + intact_archive[offset + 1 :]
+        for offset in range(4, len(intact_archive))
         for byte in (0, 0xFF, rng.randrange(256))
     ]
     for data in variants:
@@ -178,5 +177,5 @@ def test_corrupt_archive_never_yields_other_content(tmp_path, kind):
             with (tmp_path / "file").open("rb") as source:
                 assert b"".join(archive.extract(source, "file", archive.DUMP)) == DUMP
         except (Corrupt, InvalidArgument):
-            rejected += 1
-    assert rejected > len(intact)
+            rejected_count += 1
+    assert rejected_count > len(intact_archive)

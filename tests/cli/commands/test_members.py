@@ -3,63 +3,62 @@
 import sys
 
 import pytest
-from fake_node import MEMBER, FakeNode
-
 from danube_raft import errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
+from fake_node import MEMBER, FakeNode
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Requests for the same change follow each other at once."""
+def fast_change_polling(monkeypatch):
+    """Poll a membership change without a delay."""
     monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
-def test_members_are_a_table_that_names_the_address_first(ask):
-    done = ask("members")
-    header, row = done.out.splitlines()
+def test_members_are_a_table_that_names_the_address_first(run_fake):
+    result = run_fake("members")
+    header, row = result.out.splitlines()
     assert header.startswith("RAFT ADDR   NODE ID")
     assert row.split()[:2] == ["host3:7650", "3"]
-    assert done.err == ""
-    assert ask("members", "-o", "json").json == [{**MEMBER, "version": None}]
+    assert result.err == ""
+    assert run_fake("members", "-o", "json").json == [{**MEMBER, "version": None}]
 
 
-def test_each_member_is_asked_for_its_version(ask, node, monkeypatch):
-    """A node of release 0.1.0 does not tell it, and one that is down cannot."""
+def test_each_member_is_asked_for_its_version(run_fake, node, monkeypatch):
+    """The version is unknown for a node of release 0.1.0 and for a node that is down."""
     status = {"node_id": 3, "role": "leader", "version": "7.8.9"}
-    with FakeNode() as old:
-        addresses = (node.endpoint, old.endpoint, "127.0.0.1:1")
+    with FakeNode() as old_node:
+        addresses = (node.endpoint, old_node.endpoint, "127.0.0.1:1")
         rows = [{**MEMBER, "client_addr": each, "reachable": each != "127.0.0.1:1"} for each in addresses]
         monkeypatch.setattr(node, "_members", lambda: (rows, True))
         monkeypatch.setattr(node, "_status", lambda: (status,))
-        assert [row["version"] for row in ask("members", "-o", "json").json] == ["7.8.9", None, None]
-        header, *shown = ask("members").out.splitlines()
+        assert [row["version"] for row in run_fake("members", "-o", "json").json] == ["7.8.9", None, None]
+        header, *member_lines = run_fake("members").out.splitlines()
         assert header.split()[-1] == "VERSION"
-        assert [row.split()[-1] for row in shown] == ["7.8.9", "unknown", "unknown"]
-        table = ask("node", "status", "--endpoints", f"{node.endpoint},{old.endpoint}").out.splitlines()
+        assert [row.split()[-1] for row in member_lines] == ["7.8.9", "unknown", "unknown"]
+        table = run_fake("node", "status", "--endpoints", f"{node.endpoint},{old_node.endpoint}").out.splitlines()
     assert table[0].split()[-1] == "VERSION"
     assert sorted(row.split()[-1] for row in table[1:]) == ["7.8.9", "unknown"]
 
 
-def test_a_list_that_is_not_the_leaders_comes_with_a_warning(ask, node, monkeypatch):
+def test_a_list_that_is_not_the_leaders_comes_with_a_warning(run_fake, node, monkeypatch):
     monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "match_index": None}], False))
-    done = ask("members")
-    assert done.code == 0
-    assert "host3:7650" in done.out
-    assert done.err.startswith("warning: the leader did not respond")
+    result = run_fake("members")
+    assert result.code == 0
+    assert "host3:7650" in result.out
+    assert result.err.startswith("warning: the leader did not respond")
 
 
-def test_the_history_has_time_action_address_id_and_reason(ask):
-    header, row = ask("members", "--history").out.splitlines()
+def test_the_history_has_time_action_address_id_and_reason(run_fake):
+    header, row = run_fake("members", "--history").out.splitlines()
     assert header.split() == ["TIME", "ACTION", "RAFT", "ADDR", "NODE", "ID", "REASON"]
     assert row.split() == ["2023-11-14T22:13:20Z", "added", "host3:7650", "3", "members", "add"]
-    (change,) = ask("members", "--history", "-o", "json").json
+    (change,) = run_fake("members", "--history", "-o", "json").json
     assert (change["wall_ms"], change["raft_addr"]) == (1_700_000_000_000, "host3:7650")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sent", "outcome"),
+    ("arguments", "expected_request", "outcome"),
     [
         (("add", "h:1"), ("add", "h:1", False, "", False), "is a voter now"),
         (("add", "h:1", "--learner", "--replace", "7"), ("add", "h:1", True, "7", False), "is a learner now"),
@@ -70,11 +69,11 @@ def test_the_history_has_time_action_address_id_and_reason(ask):
         (("transfer", "h:1"), ("transfer", "h:1", False, "", False), "is the leader now"),
     ],
 )
-def test_a_change_ends_with_one_line(ask, node, arguments, sent, outcome):
-    done = ask("members", *arguments)
-    assert (done.code, done.out, done.err) == (0, f"host3:7650 (node 3) {outcome}\n", "")
-    assert [request[ARGS:] for request in node.of("change_members")] == [sent]
-    assert ask("members", *arguments, "-o", "json").json == {"raft_addr": "host3:7650", "node_id": 3}
+def test_a_change_ends_with_one_line(run_fake, node, arguments, expected_request, outcome):
+    result = run_fake("members", *arguments)
+    assert (result.code, result.out, result.err) == (0, f"host3:7650 (node 3) {outcome}\n", "")
+    assert [request[ARGS:] for request in node.of("change_members")] == [expected_request]
+    assert run_fake("members", *arguments, "-o", "json").json == {"raft_addr": "host3:7650", "node_id": 3}
 
 
 WAITS = [
@@ -84,30 +83,30 @@ WAITS = [
 ]
 
 
-def test_each_new_reason_to_wait_is_a_line_on_standard_error(ask, node):
+def test_each_new_reason_to_wait_is_a_line_on_standard_error(run_fake, node):
     node.waits.extend(WAITS)
-    done = ask("members", "add", "h:1")
-    assert done.out == "host3:7650 (node 3) is a voter now\n"
-    assert done.err.splitlines() == [
+    result = run_fake("members", "add", "h:1")
+    assert result.out == "host3:7650 (node 3) is a voter now\n"
+    assert result.err.splitlines() == [
         "host3:7650 (node 3): fetches a snapshot, 3.0 MiB to go",
         "host3:7650 (node 3): fetches the log, 1,500 entries to go, 2.0 MiB to go",
     ]
 
 
-def test_a_terminal_shows_progress_in_one_line_that_is_cleared(ask, node, monkeypatch):
+def test_a_terminal_shows_progress_in_one_line_that_is_cleared(run_fake, node, monkeypatch):
     node.waits.extend(WAITS)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "12")
-    done = ask("members", "add", "h:1")
+    result = run_fake("members", "add", "h:1")
     clear = "\r\x1b[K"
-    assert done.err == f"{clear}host3:7650 {clear}host3:7650 {clear}host3:7650 {clear}"
+    assert result.err == f"{clear}host3:7650 {clear}host3:7650 {clear}host3:7650 {clear}"
 
 
-def test_a_change_that_takes_too_long_says_what_it_waits_for(ask, node):
+def test_a_change_that_takes_too_long_says_what_it_waits_for(run_fake, node):
     node.waits.extend([("it does not answer", None, None)] * 10_000)
-    done = ask("members", "--timeout", "300ms", "add", "h:1")
-    assert (done.code, done.out) == (5, "")
-    assert "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. " in done.err
+    result = run_fake("members", "--timeout", "300ms", "add", "h:1")
+    assert (result.code, result.out) == (5, "")
+    assert "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. " in result.err
 
 
 @pytest.mark.parametrize(
@@ -119,21 +118,21 @@ def test_a_change_that_takes_too_long_says_what_it_waits_for(ask, node):
         (errors.InvalidArgument("h:1 is a client address"), 2),
     ],
 )
-def test_a_refusal_is_final(ask, node, error, code):
+def test_a_refusal_is_final(run_fake, node, error, code):
     node.script.append(error)
-    done = ask("members", "remove", "h:1")
-    assert (done.code, done.out) == (code, "")
-    assert done.err == f"error: {type(error).__name__}: {error.message}\n"
+    result = run_fake("members", "remove", "h:1")
+    assert (result.code, result.out) == (code, "")
+    assert result.err == f"error: {type(error).__name__}: {error.message}\n"
 
 
-def test_a_node_without_a_name_is_wrong_usage(ask, node):
+def test_a_node_without_a_name_is_wrong_usage(run_fake, node):
     """An unset variable of a script must not make the leader choose."""
     for arguments in (["transfer", ""], ["remove", ""], ["add", ""], ["add", "h:1", "--replace", ""]):
-        assert ask("members", *arguments).code == 2, arguments
+        assert run_fake("members", *arguments).code == 2, arguments
     assert node.requests == []
 
 
 def test_options_of_the_group_are_for_its_command(run, node):
-    done = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
-    assert done.json["node_id"] == 3
-    assert node.of("members") == [], "a list was not asked for"
+    result = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
+    assert result.json["node_id"] == 3
+    assert node.of("members") == [], "the member list was not requested"

@@ -7,11 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
-from disk_calls import Calls
-from saved_snapshots import CHAIN, old_machine, saved
-from snapshot_store import spoil
-
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
@@ -28,9 +23,13 @@ from danube_raft.storage.recovery import Point
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
+from data_dirs import CLUSTER, ENTRIES, NODE, history, made
+from disk_calls import Calls
+from saved_snapshots import CHAIN, old_machine, saved
+from snapshot_store import spoil
 
 RAFT, CLIENT = "10.9.9.9:7650", "10.9.9.9:7750"
-OLD = SavedIdentity(NODE, CLUSTER)
+OLD_IDENTITY = SavedIdentity(NODE, CLUSTER)
 ADDRESSES = ("--raft-advertise", RAFT, "--client-advertise", CLIENT)
 
 
@@ -39,7 +38,7 @@ def backup(tmp_path):
     return saved(tmp_path)
 
 
-def state(entries=ENTRIES):
+def build_state(entries=ENTRIES):
     """The state after the first `entries` of `history`."""
     machine = Machine()
     for entry in history(entries):
@@ -47,31 +46,31 @@ def state(entries=ENTRIES):
     return machine
 
 
-def recovered(run, path):
-    """Recover `path`; what the command prints, and the new state."""
-    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), *ADDRESSES)
-    assert (done.code, done.err) == (0, "")
-    return done.out, sound(path)
+def run_recover(run, path):
+    """Recover `path`, and return the output of the command and the new state."""
+    result = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), *ADDRESSES)
+    assert (result.code, result.err) == (0, "")
+    return result.out, load_verified_state(path)
 
 
-def sound(path):
-    """The state with which a node would start on `path`, which has to be whole."""
-    findings = verify_data_dir(path)
-    assert exit_code(findings) == 0, findings
+def load_verified_state(path):
+    """Verify the data directory `path`, and return the state that a node would load from it."""
+    reports = verify_data_dir(path)
+    assert exit_code(reports) == 0, reports
     (file,) = (path / "snapshots").iterdir()
     return load_native(file)[1]
 
 
-def identity(path):
+def read_identity(path):
     data_dir = DataDir(path)
     data_dir.acquire()
-    found = data_dir.identity()
+    saved_identity = data_dir.identity()
     data_dir.release()
-    return found
+    return saved_identity
 
 
 def assert_state(machine, expected):
-    """The same keys, moved forward."""
+    """Assert that the keys are equal and that the revision has advanced by STEP."""
     assert machine.history.records == expected.history.records
     assert machine.revision == machine.history.compaction_revision == expected.revision + RECOVERY_BUMP
     assert machine.applied_index == expected.applied_index
@@ -79,86 +78,86 @@ def assert_state(machine, expected):
 
 @pytest.mark.parametrize("killed", [False, True], ids=["stopped", "killed"])
 @pytest.mark.parametrize(
-    "kept", [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}], ids=["log", "both"]
+    "layout", [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}], ids=["log", "both"]
 )
-def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, kept, killed):
-    """With the last entry too: whether it was committed is unknown."""
-    path = made(tmp_path / "data", killed=killed, **kept)
-    out, machine = recovered(run, path)
-    assert_state(machine, state())
+def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, layout, killed):
+    """The last entry is applied too, although it may not have been committed."""
+    path = made(tmp_path / "data", killed=killed, **layout)
+    out, machine = run_recover(run, path)
+    assert_state(machine, build_state())
     assert out.startswith("last entry: 40 of term 3\ntime of that entry: 1970-01-01 00:00:00 UTC\n")
-    assert f"revision: {state().revision}\nkeys: 5\n" in out
+    assert f"revision: {build_state().revision}\nkeys: 5\n" in out
     assert "left out" not in out
-    new = identity(path)
-    assert new.node_id != NODE
-    assert new.cluster_id != CLUSTER
-    assert read_configuration(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
-    assert read_data_dir(path / "set-aside", OLD).machine.revision == state().revision
+    new_identity = read_identity(path)
+    assert new_identity.node_id != NODE
+    assert new_identity.cluster_id != CLUSTER
+    assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
+    assert read_data_dir(path / "set-aside", OLD_IDENTITY).machine.revision == build_state().revision
 
 
 def test_the_log_begins_behind_the_snapshot(run, tmp_path):
     path = made(tmp_path / "data")
-    _, machine = recovered(run, path)
+    _, machine = run_recover(run, path)
     with closing(InspectedLog(path / "log")) as log:
-        found = log.open()
-    assert found.purged == found.last == found.snapshot
-    assert (found.last.index, found.last.term) == (40, 3)
-    assert (found.hard_state.term, found.hard_state.vote) == (3, 0)
-    assert found.last_stamp_ms == machine.cluster_ms
-    index, payload = found.configurations[-1]
+        recovery = log.open()
+    assert recovery.purged == recovery.last == recovery.snapshot
+    assert (recovery.last.index, recovery.last.term) == (40, 3)
+    assert (recovery.hard_state.term, recovery.hard_state.vote) == (3, 0)
+    assert recovery.last_stamp_ms == machine.cluster_ms
+    index, payload = recovery.started_configs[-1]
     assert (index, unpack_configuration(payload)) == (40, read_configuration(machine))
 
 
 def test_a_damaged_snapshot_is_left_out(run, tmp_path):
-    """The log continues the older one."""
+    """The log is replayed from the older snapshot."""
     path = made(tmp_path / "data")
     spoil(next((path / "snapshots").glob("*30.snap")), 150)
-    out, machine = recovered(run, path)
-    assert_state(machine, state())
+    out, machine = run_recover(run, path)
+    assert_state(machine, build_state())
     assert re.search(r"left out: snapshot .*30\.snap", out)
 
 
 def test_a_log_of_another_history_is_left_out(run, tmp_path):
-    """What the snapshot holds was committed, so the log has entries that were not."""
+    """The snapshot holds committed state, so the conflicting log entries were never committed."""
     path = made(tmp_path / "data", snapshots=())
     store = SnapshotDir(path / "snapshots", CLUSTER)
     writer = store.writer(30, 3, CHAIN)
-    for chunk in encode(state(30)):
+    for chunk in encode(build_state(30)):
         writer.write(chunk)
     writer.commit()
-    out, machine = recovered(run, path)
-    assert_state(machine, state(30))
+    out, machine = run_recover(run, path)
+    assert_state(machine, build_state(30))
     assert "left out: log entry 31 does not follow entry 30 (hash chain broken)" in out
 
 
 def test_a_damaged_entry_between_snapshot_and_end_ends_the_log(run, tmp_path, monkeypatch):
     path = made(tmp_path / "data")
-    monkeypatch.setattr(inspection._DamagedDatabase, "scan", damaging(inspection._DamagedDatabase.scan, 35))
-    out, machine = recovered(run, path)
-    assert_state(machine, state(34))
+    monkeypatch.setattr(inspection._DamagedDatabase, "scan", corrupting_scan(inspection._DamagedDatabase.scan, 35))
+    out, machine = run_recover(run, path)
+    assert_state(machine, build_state(34))
     assert "last entry: 34 of term 3\n" in out
     assert "left out: log entry 35 does not match its checksum; using the log up to entry 34\n" in out
     assert "left out: entries up to 40, which this node had stored but has lost" in out
 
 
-def damaging(real, damaged):
-    """`scan`, for a log with a flipped bit in one entry."""
+def corrupting_scan(original_scan, corrupt_index):
+    """Wrap `scan` so that one log entry has a flipped bit."""
 
     def scan(database, first):
-        for key, data in real(database, first):
-            wrong = int.from_bytes(key) == damaged
-            yield key, data[:-1] + bytes([data[-1] ^ 1]) if wrong else data
+        for key, data in original_scan(database, first):
+            is_corrupt = int.from_bytes(key) == corrupt_index
+            yield key, data[:-1] + bytes([data[-1] ^ 1]) if is_corrupt else data
 
     return scan
 
 
 def test_a_damaged_log_file_is_used_up_to_the_damage(run, tmp_path):
-    """All entries are in one record of RocksDB's write-ahead log here, so none is left: but the snapshot is."""
+    """All entries share one record of RocksDB's write-ahead log, so only the snapshot survives."""
     path = made(tmp_path / "data", killed=True)
     (file,) = (path / "log").glob("*.log")
     spoil(file, file.stat().st_size // 2)
-    out, machine = recovered(run, path)
-    assert_state(machine, state(30))
+    out, machine = run_recover(run, path)
+    assert_state(machine, build_state(30))
     assert "left out: entries up to 40, which this node had stored" in out
 
 
@@ -166,64 +165,64 @@ def test_nothing_is_begun_with_nothing(run, tmp_path):
     path = made(tmp_path / "data")
     for file in (path / "snapshots").iterdir():
         spoil(file, 150)
-    before = sorted(path.rglob("*"))
-    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE))
-    assert done.code == 11
-    assert "contains no recoverable state; snapshot " in done.err
-    assert "log entry 1 is missing: the next entry is 21" in done.err
-    assert sorted(path.rglob("*")) == before
+    files_before = sorted(path.rglob("*"))
+    result = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE))
+    assert result.code == 11
+    assert "contains no recoverable state; snapshot " in result.err
+    assert "log entry 1 is missing: the next entry is 21" in result.err
+    assert sorted(path.rglob("*")) == files_before
 
 
-@pytest.mark.parametrize("typed", ["", "8", str(CLUSTER)])
-def test_without_the_right_node_id_nothing_changes(run, tmp_path, typed):
+@pytest.mark.parametrize("entered_id", ["", "8", str(CLUSTER)])
+def test_without_the_right_node_id_nothing_changes(run, tmp_path, entered_id):
     path = made(tmp_path / "data")
-    before = sorted(path.rglob("*"))
-    done = run("node", "recover", "--data-dir", str(path), "--yes", typed)
-    assert done.code == 2
-    assert "last entry: 40 of term 3" in done.out, "an operator can compare nodes"
-    assert "nothing was changed" in done.err
-    assert sorted(path.rglob("*")) == before
-    assert identity(path).node_id == NODE
+    files_before = sorted(path.rglob("*"))
+    result = run("node", "recover", "--data-dir", str(path), "--yes", entered_id)
+    assert result.code == 2
+    assert "last entry: 40 of term 3" in result.out, "an operator can compare nodes"
+    assert "nothing was changed" in result.err
+    assert sorted(path.rglob("*")) == files_before
+    assert read_identity(path).node_id == NODE
 
 
 # ---------------------------------------------------------------- from a backup
 
 
 def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
-    path, old = tmp_path / "deep" / "data", old_machine()
-    done = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
-    assert (done.code, done.err) == (0, "")
-    assert "set-aside" not in done.out
-    machine = sound(path)
+    path, old_state = tmp_path / "deep" / "data", old_machine()
+    result = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
+    assert (result.code, result.err) == (0, "")
+    assert "set-aside" not in result.out
+    machine = load_verified_state(path)
     # The rise from level 1 takes one revision, because it writes the store's own records.
-    assert (old.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
-    assert machine.revision == old.revision + RECOVERY_BUMP + 1
-    new = identity(path)
-    assert read_configuration(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
+    assert (old_state.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
+    assert machine.revision == old_state.revision + RECOVERY_BUMP + 1
+    new_identity = read_identity(path)
+    assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
     with closing(InspectedLog(path / "log")) as log:
-        assert log.open().last == Point(old.applied_index, 2, CHAIN)
-    again = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
-    assert again.code == 2
-    assert "is not empty" in again.err
+        assert log.open().last == Point(old_state.applied_index, 2, CHAIN)
+    second_result = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
+    assert second_result.code == 2
+    assert "is not empty" in second_result.err
 
 
 def test_a_backup_replaces_nothing(run, backup, tmp_path):
-    other = tmp_path / "other"
-    other.mkdir()
-    (other / "letter").write_text("dear")
-    for path in (made(tmp_path / "node"), other):
-        before = sorted(path.rglob("*"))
+    other_dir = tmp_path / "other"
+    other_dir.mkdir()
+    (other_dir / "letter").write_text("dear")
+    for path in (made(tmp_path / "node"), other_dir):
+        files_before = sorted(path.rglob("*"))
         assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 2
-        assert sorted(path.rglob("*")) == before
-    assert run("node", "recover", "--data-dir", str(other)).code == 2, "no node was there"
-    assert [file.name for file in other.iterdir()] == ["letter"]
+        assert sorted(path.rglob("*")) == files_before
+    assert run("node", "recover", "--data-dir", str(other_dir)).code == 2, "the directory belongs to no node"
+    assert [file.name for file in other_dir.iterdir()] == ["letter"]
 
 
 def test_an_empty_volume_is_empty(run, backup, tmp_path):
     path = tmp_path / "volume"
     (path / "lost+found").mkdir(parents=True)
     assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 0
-    sound(path)
+    load_verified_state(path)
     assert (path / "lost+found").is_dir()
 
 
@@ -254,32 +253,32 @@ def test_a_cluster_with_a_leader_is_joined_instead(run, tmp_path, monkeypatch, i
         lambda config, _cluster, _wait_ms: dict.fromkeys(config.seed_nodes, info),
     )
     path = made(tmp_path / "data")
-    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), "--seed-nodes", "h:1")
-    assert done.code == code
-    assert ("which logs the command that adds it" in done.err) == bool(code)
-    assert (identity(path).node_id == NODE) == bool(code)
+    result = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), "--seed-nodes", "h:1")
+    assert result.code == code
+    assert ("which logs the command that adds it" in result.err) == bool(code)
+    assert (read_identity(path).node_id == NODE) == bool(code)
 
 
 # ---------------------------------------------------------------- interrupted
 
 
 class Interrupted(Exception):
-    """As far as the disk can tell, the process has ended here."""
+    """Simulates a crash at a system call."""
 
 
-def begin(path):
-    """`node recover` without its questions."""
+def recover_unprompted(path):
+    """Run the steps of `node recover` without the prompt."""
     directory = RecoveredDir(path)
     directory.hold(empty=False)
     try:
-        create_cluster(directory, read_data_dir(path, OLD), RAFT, CLIENT, lambda _: 100)
+        create_cluster(directory, read_data_dir(path, OLD_IDENTITY), RAFT, CLIENT, lambda _: 100)
     finally:
         directory.release()
 
 
 def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(run, tmp_path, monkeypatch):
-    """At a sample of its system calls, and before each one that moves a file."""
-    monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and syncs took most of the time.
+    """Crashes at a sample of the system calls, and before each call that moves a file."""
+    monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and fsyncs would take most of the time.
     original = made(tmp_path / "data")
 
     def copy(name):
@@ -287,43 +286,47 @@ def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(run, tmp_path
 
     with pytest.MonkeyPatch.context() as patch:
         calls = Calls(patch)
-        begin(copy("whole"))
-    moving = len(calls.made) - 1 - calls.made[::-1].index("unlink")
-    refused = 0
-    moves = [at for at, name in enumerate(calls.made) if at >= moving and name in ("unlink", "replace")]
-    for number in (*range(0, moving, 30), *moves):
+        recover_unprompted(copy("whole"))
+    last_unlink = len(calls.made) - 1 - calls.made[::-1].index("unlink")
+    rejected_starts = 0
+    moves = [
+        call_index
+        for call_index, name in enumerate(calls.made)
+        if call_index >= last_unlink and name in ("unlink", "replace")
+    ]
+    for number in (*range(0, last_unlink, 30), *moves):
         path = copy(str(number))
         with pytest.MonkeyPatch.context() as patch:
             Calls(patch, number, Interrupted(), for_good=True)
             with pytest.raises(Interrupted):
-                begin(path)
+                recover_unprompted(path)
         if (path / "recovered").exists() or (path / "recovered.tmp").exists():
             with pytest.raises(Corrupt, match="run it again"):
                 DataDir(path).acquire()
-            refused += 1
-        if identity_of_a_start(path) != 101:
-            assert "now holds node" in recovered(run, path)[0]
-        assert_state(sound(path), state())
-        assert read_data_dir(path / "set-aside", OLD).machine.revision == state().revision
-    assert refused > 10
+            rejected_starts += 1
+        if startup_node_id(path) != 101:
+            assert "now holds node" in run_recover(run, path)[0]
+        assert_state(load_verified_state(path), build_state())
+        assert read_data_dir(path / "set-aside", OLD_IDENTITY).machine.revision == build_state().revision
+    assert rejected_starts > 10
 
 
-def identity_of_a_start(path):
-    """The id of the node that would start on `path`; 0 if none would."""
+def startup_node_id(path):
+    """The ID of the node that would start on `path`, or 0 if the start would fail."""
     try:
-        return identity(path).node_id
+        return read_identity(path).node_id
     except Corrupt:
         return 0
 
 
 def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
-    done = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
-    assert (f"`chown -R USER {tmp_path / 'data'}`" in done.out) == (os.geteuid() == 0)
+    result = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
+    assert (f"`chown -R USER {tmp_path / 'data'}`" in result.out) == (os.geteuid() == 0)
 
 
 def test_recover_warns_of_a_diverged_state_and_drops_its_marker(run, tmp_path):
     path = made(tmp_path / "data")
     SnapshotDir(path / "snapshots", CLUSTER).mark_diverged(35)
-    out, _ = recovered(run, path)
+    out, _ = run_recover(run, path)
     assert "warning: the digest at entry 35 found that this state differs" in out
     assert SnapshotDir(path / "snapshots", CLUSTER).diverged_index() == 0

@@ -1,11 +1,10 @@
 """`node recover --from` and `snapshot status` with files in etcd's format."""
 
 import pytest
-from etcd_files import Edited, real, written
-from kv_driver import Driver
-
 from danube_raft.kv.relocation import RECOVERY_BUMP
 from danube_raft.offline.saved_snapshot import load_native
+from etcd_files import Edited, real, written
+from kv_driver import Driver
 
 
 @pytest.fixture
@@ -16,15 +15,15 @@ def recover(run, tmp_path):
     return call
 
 
-def state(tmp_path):
+def load_recovered_state(tmp_path):
     (file,) = (tmp_path / "data" / "snapshots").iterdir()
     return load_native(file)[1]
 
 
 def test_status_summarizes_the_file(run, tmp_path):
-    found = run("snapshot", "status", str(real(tmp_path)), "--output", "json").json
-    wanted = {"format": "etcd", "revision": 11, "keys": 123, "users": 3, "roles": 1, "auth_enabled": True}
-    assert found.items() >= wanted.items()
+    status = run("snapshot", "status", str(real(tmp_path)), "--output", "json").json
+    expected = {"format": "etcd", "revision": 11, "keys": 123, "users": 3, "roles": 1, "auth_enabled": True}
+    assert status.items() >= expected.items()
 
 
 @pytest.mark.parametrize(
@@ -32,26 +31,26 @@ def test_status_summarizes_the_file(run, tmp_path):
 )
 def test_the_revisions_of_etcd_continue_unless_they_are_bumped(recover, tmp_path, options, revisions):
     assert recover(real(tmp_path), *options).code == 0
-    history = state(tmp_path).history
+    history = load_recovered_state(tmp_path).history
     assert (history.compaction_revision, history.revision) == revisions
 
 
 def test_a_truncated_file_changes_nothing(recover, tmp_path):
     file = real(tmp_path)
     file.write_bytes(file.read_bytes()[:20_000])
-    done = recover(file)
-    assert (done.code, "truncated" in done.err, (tmp_path / "data").exists()) == (11, True, False)
+    result = recover(file)
+    assert (result.code, "truncated" in result.err, (tmp_path / "data").exists()) == (11, True, False)
 
 
 def test_unsupported_keys_are_skipped_only_on_request(recover, tmp_path):
     file = Edited(real(tmp_path))
     file.put(b"/danube-raft/users/eve", b"1")
-    done = recover(file.save())
-    assert done.code != 0
-    assert "'/danube-raft/users/eve'" in done.err
+    result = recover(file.save())
+    assert result.code != 0
+    assert "'/danube-raft/users/eve'" in result.err
     assert not (tmp_path / "data").exists()
-    done = recover(file.path, "--skip-unsupported")
-    assert (done.code, "left out: key '/danube-raft/users/eve'" in done.out) == (0, True)
+    result = recover(file.path, "--skip-unsupported")
+    assert (result.code, "left out: key '/danube-raft/users/eve'" in result.out) == (0, True)
 
 
 @pytest.mark.parametrize("through_etcd", [False, True])
@@ -61,7 +60,7 @@ def test_an_old_backup_reissues_no_id(recover, tmp_path, through_etcd):
     driver.do("lease_grant", 5_000)
     file = written(tmp_path, driver.machine)
     assert recover(Edited(file).save() if through_etcd else file).code == 0
-    machine = state(tmp_path)
+    machine = load_recovered_state(tmp_path)
     assert int(machine.history.records["/counters/ids"][1]) == 50 + RECOVERY_BUMP
     assert machine.leases.next_id == 2 + RECOVERY_BUMP
     assert machine.revision == (3 if through_etcd else 2 + RECOVERY_BUMP)

@@ -1,4 +1,4 @@
-"""What `node recover` and `snapshot status` report about a state: its time, and the credentials that become valid again."""
+"""What `node recover` and `snapshot status` report about a state: its time and its credentials."""
 
 import os
 import time
@@ -6,31 +6,30 @@ from pathlib import Path
 
 import data_dirs
 import pytest
-from etcd_files import Edited, real, written
-from kv_driver import Driver
-from saved_snapshots import saved
-
 from danube_raft.kv.record import CREATED_AT_MS
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
 from danube_raft.wire.passwords import hash_password
+from etcd_files import Edited, real, written
+from kv_driver import Driver
+from saved_snapshots import saved
 
 RELEASES = Path(__file__).parents[2] / "data"
-CREATED, UPDATED = "2023-11-14T22:13:21Z", "2023-11-14T22:14:21Z"
+CREATED_AT, UPDATED_AT = "2023-11-14T22:13:21Z", "2023-11-14T22:14:21Z"
 
 
 @pytest.fixture
 def recover(run, tmp_path):
     def call(file):
-        done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(file))
-        assert done.code == 0, done.err
-        return done.out.splitlines()
+        result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(file))
+        assert result.code == 0, result.err
+        return result.out.splitlines()
 
     return call
 
 
-def updated(level=3):
-    """A state whose keys were created at CREATED, and whose last entry is an update at UPDATED."""
+def state_with_update(level=3):
+    """A state whose keys were created at CREATED_AT, and whose last entry is an update at UPDATED_AT."""
     driver = Driver(level)
     driver.do("put", "/a", b"1")
     driver.do("put", b"/\xff" if level > 1 else "/b", b"1")
@@ -40,24 +39,24 @@ def updated(level=3):
     return driver.machine
 
 
-def after_election():
-    machine = updated()
+def state_after_election():
+    machine = state_with_update()
     machine.apply(Entry(machine.applied_index + 1, 2, KIND_NOOP, machine.cluster_ms, 0, NO_ORIGIN, b""))
     return machine
 
 
-EXACT = {"time": UPDATED}, "2023-11-14 22:14:21 UTC"
-BOUNDED = {"time": None, "not_before": CREATED}, "unknown, but not before 2023-11-14 22:13:21 UTC"
-UNKNOWN = {"time": None}, "unknown"
+EXACT_TIME = {"time": UPDATED_AT}, "2023-11-14 22:14:21 UTC"
+BOUNDED_TIME = {"time": None, "not_before": CREATED_AT}, "unknown, but not before 2023-11-14 22:13:21 UTC"
+UNKNOWN_TIME = {"time": None}, "unknown"
 FILES = {
-    "level 3": (lambda directory: saved(directory, updated()), *EXACT),
-    "level 2": (lambda directory: saved(directory, updated(2)), *BOUNDED),
-    "level 1": (lambda directory: saved(directory, updated(1)), *BOUNDED),
-    "after an election": (lambda directory: saved(directory, after_election()), *BOUNDED),
-    "etcd port": (lambda directory: written(directory, updated()), *BOUNDED),
-    "etcd port, level 1": (lambda directory: written(directory, updated(1)), *BOUNDED),
-    "etcd port, then etcd": (lambda directory: Edited(written(directory, updated())).save(), *UNKNOWN),
-    "etcd": (real, *UNKNOWN),
+    "level 3": (lambda directory: saved(directory, state_with_update()), *EXACT_TIME),
+    "level 2": (lambda directory: saved(directory, state_with_update(2)), *BOUNDED_TIME),
+    "level 1": (lambda directory: saved(directory, state_with_update(1)), *BOUNDED_TIME),
+    "after an election": (lambda directory: saved(directory, state_after_election()), *BOUNDED_TIME),
+    "etcd port": (lambda directory: written(directory, state_with_update()), *BOUNDED_TIME),
+    "etcd port, level 1": (lambda directory: written(directory, state_with_update(1)), *BOUNDED_TIME),
+    "etcd port, then etcd": (lambda directory: Edited(written(directory, state_with_update())).save(), *UNKNOWN_TIME),
+    "etcd": (real, *UNKNOWN_TIME),
 }
 
 
@@ -86,8 +85,8 @@ def test_a_log_that_ends_with_an_election_is_not_dated_1970(run, tmp_path, monke
     log = [*entries, write._replace(wall_ms=1_700_000_001_000), noop]
     monkeypatch.setattr(data_dirs, "history", lambda *_, **__: log)
     path = data_dirs.made(tmp_path / "data")
-    done = run("node", "recover", "--data-dir", str(path), "--yes", str(data_dirs.NODE))
-    assert f"time of that entry: {BOUNDED[1]}\n" in done.out
+    result = run("node", "recover", "--data-dir", str(path), "--yes", str(data_dirs.NODE))
+    assert f"time of that entry: {BOUNDED_TIME[1]}\n" in result.out
 
 
 @pytest.mark.parametrize("write", [saved, written])
@@ -125,11 +124,11 @@ def test_recover_lists_the_users_of_etcd(recover, tmp_path):
 
 
 def test_a_state_without_users_gets_no_warning(recover, tmp_path):
-    lines = recover(saved(tmp_path, updated()))
+    lines = recover(saved(tmp_path, state_with_update()))
     assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
     assert not any(line.startswith("warning") for line in lines)
 
 
 def test_a_missing_backup_is_a_usage_error(run, tmp_path):
-    done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(tmp_path / "none"))
-    assert (done.code, "does not exist" in done.err, (tmp_path / "data").exists()) == (2, True, False)
+    result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(tmp_path / "none"))
+    assert (result.code, "does not exist" in result.err, (tmp_path / "data").exists()) == (2, True, False)

@@ -1,47 +1,47 @@
 """`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
-from saved_snapshots import saved
-
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
 from danube_raft.storage.snapshot_file import glance
+from saved_snapshots import saved
+
 from danube_raft_cli.commands import snapshot_download
 
 
-class Store:
-    """A node that makes a snapshot when it was asked `after` times, and then has it."""
+class FakeStore:
+    """A node whose snapshot is ready after `polls_until_ready` requests."""
 
-    def __init__(self, file, after=1):
+    def __init__(self, file, polls_until_ready=1):
         meta = glance(file)
         self.data = file.read_bytes()
-        self.found = SnapshotInfo(meta.index, meta.term, meta.size, meta.sha256)
-        self.asked = []
-        self.left = after
-        self.replaced = 0
-        """So many times, the first chunks are there and the rest is not."""
+        self.meta = SnapshotInfo(meta.index, meta.term, meta.size, meta.sha256)
+        self.requests = []
+        self.polls_until_ready = polls_until_ready
+        self.replacement_count = 0
+        """The number of downloads during which the snapshot disappears after the first chunk."""
         self.chunk_bytes = 1_000
         self.admin = True
 
     def whoami(self):
-        """An admin, unless a test says otherwise."""
+        """Report an admin, unless a test overrides `admin`."""
         return {"admin": self.admin}
 
     def get(self, key, consistency):
-        """The read that comes first."""
-        self.asked.append(("get", consistency))
+        """Record the read that precedes the snapshot."""
+        self.requests.append(("get", consistency))
 
     def snapshot_take(self, index=0):
-        """Not yet, or this one."""
-        self.asked.append(("take", index))
-        self.left -= 1
-        return self.found.index, self.found if self.left < 0 else None
+        """Return the index, and the metadata once the snapshot is ready."""
+        self.requests.append(("take", index))
+        self.polls_until_ready -= 1
+        return self.meta.index, self.meta if self.polls_until_ready < 0 else None
 
     def snapshot_chunk(self, meta, offset):
-        """From the middle on it may be gone."""
-        assert meta == self.found
-        if offset and self.replaced:
-            self.replaced -= 1
+        """Return a chunk, or None to simulate a replaced snapshot."""
+        assert meta == self.meta
+        if offset and self.replacement_count:
+            self.replacement_count -= 1
             return None
         return self.data[offset : offset + self.chunk_bytes]
 
@@ -49,29 +49,29 @@ class Store:
 @pytest.fixture
 def store(tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_download, "POLL_INTERVAL_S", 0)
-    return Store(saved(tmp_path))
+    return FakeStore(saved(tmp_path))
 
 
 @pytest.fixture
 def failures(store, monkeypatch):
-    """What the next nodes answer that are asked for a snapshot, the last one first; after that one has it."""
-    found = []
+    """The errors that successive downloads raise, last item first. Downloads succeed once the list is empty."""
+    errors = []
 
-    def save(opened, file, wait_ms, progress):
-        if found:
-            raise found.pop()
+    def save(client, file, wait_ms, progress):
+        if errors:
+            raise errors.pop()
         file.write_bytes(store.data)
         return glance(file)
 
     monkeypatch.setattr(snapshot_download, "save", save)
-    return found
+    return errors
 
 
 def test_only_an_admin_saves(store, tmp_path):
     store.admin = False
     with pytest.raises(PermissionDenied, match="only admins may save a snapshot"):
         snapshot_download.save(store, tmp_path / "out.snap", 1_000)
-    assert not store.asked
+    assert not store.requests
 
 
 def test_what_arrives_is_saved_under_its_name_only(store, tmp_path):
@@ -80,28 +80,28 @@ def test_what_arrives_is_saved_under_its_name_only(store, tmp_path):
     assert file.read_bytes() == store.data
     assert meta == glance(file)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap", "out.snap"]
-    assert file.stat().st_mode & 0o077 == 0, "it is all that the store knows"
+    assert file.stat().st_mode & 0o077 == 0, "a backup contains all data of the store"
 
 
 def test_all_that_was_acknowledged_before_is_in_it(store, tmp_path):
-    """A linearizable read comes first, and what is asked for again is the index that was named after it."""
-    store.left = 2
+    """The read precedes the snapshot, and each later poll names the index that the first poll returned."""
+    store.polls_until_ready = 2
     snapshot_download.save(store, tmp_path / "out", 1_000)
-    index = store.found.index
-    assert store.asked == [("get", "linearizable"), ("take", 0), ("take", index), ("take", index)]
+    index = store.meta.index
+    assert store.requests == [("get", "linearizable"), ("take", 0), ("take", index), ("take", index)]
 
 
-@pytest.mark.parametrize("damage", ["flip", "short", "other"])
-def test_what_is_not_what_was_announced_is_refused_and_the_old_file_stays(store, tmp_path, damage):
+@pytest.mark.parametrize("corruption", ["flip", "short", "other"])
+def test_what_is_not_what_was_announced_is_refused_and_the_old_file_stays(store, tmp_path, corruption):
     file = tmp_path / "out"
     file.write_bytes(b"last week's")
-    if damage == "flip":
+    if corruption == "flip":
         store.data = store.data[:300] + bytes((store.data[300] ^ 1,)) + store.data[301:]
-    elif damage == "short":
-        store.found = store.found._replace(size_bytes=store.found.size_bytes - 1)
+    elif corruption == "short":
+        store.meta = store.meta._replace(size_bytes=store.meta.size_bytes - 1)
         store.data = store.data[:-1]
     else:
-        store.found = store.found._replace(sha256=b"x" * 32)
+        store.meta = store.meta._replace(sha256=b"x" * 32)
     with pytest.raises(Corrupt):
         snapshot_download.save(store, file, 1_000)
     assert file.read_bytes() == b"last week's"
@@ -109,17 +109,17 @@ def test_what_is_not_what_was_announced_is_refused_and_the_old_file_stays(store,
 
 
 def test_a_snapshot_that_is_replaced_meanwhile_is_fetched_anew(store, tmp_path):
-    store.replaced = 2
+    store.replacement_count = 2
     snapshot_download.save(store, tmp_path / "out", 1_000)
     assert (tmp_path / "out").read_bytes() == store.data
-    store.replaced = 99
+    store.replacement_count = 99
     with pytest.raises(Timeout, match="replaced"):
         snapshot_download.save(store, tmp_path / "other", 1_000)
     assert not (tmp_path / "other").exists()
 
 
 def test_a_node_that_makes_none_is_not_waited_for_for_ever(store, tmp_path):
-    store.left = 1 << 60
+    store.polls_until_ready = 1 << 60
     with pytest.raises(Timeout, match="did not take a snapshot within 20 ms"):
         snapshot_download.save(store, tmp_path / "out", 20)
 
@@ -131,39 +131,41 @@ def test_a_place_that_cannot_be_written_is_said(store, tmp_path):
 
 def test_no_node_is_asked_for_what_cannot_be_written_here(run, tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_download, "save", lambda *_: pytest.fail("asked"))
-    done = run("snapshot", "save", str(tmp_path / "none" / "out"), "--endpoints", "127.0.0.1:1,127.0.0.1:2")
-    assert done.code == DiskFailed.exit_code
-    assert "cannot write" in done.err
+    result = run("snapshot", "save", str(tmp_path / "none" / "out"), "--endpoints", "127.0.0.1:1,127.0.0.1:2")
+    assert result.code == DiskFailed.exit_code
+    assert "cannot write" in result.err
     snapshot_download.check_writable(tmp_path / "out")
     assert list(tmp_path.iterdir()) == []
 
 
 def test_the_command_goes_to_the_next_endpoint_and_says_what_it_has(run, node, store, tmp_path, monkeypatch):
     monkeypatch.setattr(
-        snapshot_download, "save", lambda opened, file, *_: (opened.status(), saving_of(store, file))[1]
+        snapshot_download, "save", lambda client, file, *_: (client.status(), write_snapshot(store, file))[1]
     )
 
-    def saving_of(store, file):
+    def write_snapshot(store, file):
         file.write_bytes(store.data)
         return glance(file)
 
     endpoints = ("--endpoints", f"127.0.0.1:1,{node.endpoint}", "--timeout", "300ms")
-    done = run("snapshot", "save", str(tmp_path / "out"), *endpoints, "-o", "json")
-    assert (done.code, done.err) == (0, "")
-    assert done.json["endpoint"] == node.endpoint
-    assert done.json["sha256"] == store.found.sha256.hex()
-    nowhere = run("snapshot", "save", str(tmp_path / "out"), "--endpoints", "127.0.0.1:1", "--timeout", "300ms")
-    assert nowhere.code == 4
+    result = run("snapshot", "save", str(tmp_path / "out"), *endpoints, "-o", "json")
+    assert (result.code, result.err) == (0, "")
+    assert result.json["endpoint"] == node.endpoint
+    assert result.json["sha256"] == store.meta.sha256.hex()
+    unreachable_result = run(
+        "snapshot", "save", str(tmp_path / "out"), "--endpoints", "127.0.0.1:1", "--timeout", "300ms"
+    )
+    assert unreachable_result.code == 4
 
 
 @pytest.mark.parametrize("error", [NoLeader("not caught up"), NoSpace("the disk is full"), Timeout("made none")])
 def test_a_node_that_can_make_none_is_passed_over(run, tmp_path, failures, error):
-    """Another one may have room, and a leader; the last one's answer is the command's."""
+    """Another node may have disk space and a leader. The command fails with the error of the last node."""
     failures.append(error)
     command = ("snapshot", "save", str(tmp_path / "out"), "-o", "json", "--endpoints")
-    done = run(*command, "127.0.0.1:1,127.0.0.1:2")
-    assert (done.code, done.err) == (0, "")
-    assert done.json["endpoint"] == "127.0.0.1:2"
+    result = run(*command, "127.0.0.1:1,127.0.0.1:2")
+    assert (result.code, result.err) == (0, "")
+    assert result.json["endpoint"] == "127.0.0.1:2"
     failures += [error, error]
     assert run(*command, "127.0.0.1:1,127.0.0.1:2").code != 0
     assert failures == []
@@ -171,13 +173,13 @@ def test_a_node_that_can_make_none_is_passed_over(run, tmp_path, failures, error
 
 @pytest.mark.parametrize("error", [Corrupt("a checksum is wrong"), DiskFailed("cannot read it")])
 def test_a_node_whose_snapshot_is_bad_is_named_and_passed_over(run, tmp_path, failures, error):
-    """The others have one of their own. Its operator has to hear of it all the same."""
+    """The other nodes have their own snapshots, but the operator must still learn about the bad one."""
     failures.append(error)
     command = ("snapshot", "save", str(tmp_path / "out"), "-o", "json", "--endpoints")
-    done = run(*command, "127.0.0.1:1,127.0.0.1:2")
-    assert (done.code, done.json["endpoint"]) == (0, "127.0.0.1:2")
-    said = f"warning: cannot save the snapshot of 127.0.0.1:1: {error.message}; trying 127.0.0.1:2\n"
-    assert done.err == said
+    result = run(*command, "127.0.0.1:1,127.0.0.1:2")
+    assert (result.code, result.json["endpoint"]) == (0, "127.0.0.1:2")
+    expected_warning = f"warning: cannot save the snapshot of 127.0.0.1:1: {error.message}; trying 127.0.0.1:2\n"
+    assert result.err == expected_warning
     failures += [error, error]
     assert run(*command, "127.0.0.1:1,127.0.0.1:2").code == error.exit_code
     assert failures == []

@@ -6,19 +6,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from saved_snapshots import saved
-
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.snapshot_file import glance
+from saved_snapshots import saved
+
 from danube_raft_cli.commands import snapshot_download, stream
 
 
-def write(file, data):
-    """Write as a command does; returns the path that it was given."""
-    place: Path
-    with stream.staged_output(file) as place:
-        place.write_bytes(data)
-    return place
+def write_staged(file, data):
+    """Write `data` through `staged_output`, and return the path that it yielded."""
+    staged_path: Path
+    with stream.staged_output(file) as staged_path:
+        staged_path.write_bytes(data)
+    return staged_path
 
 
 def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
@@ -26,7 +26,7 @@ def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
         (tmp_path / name).symlink_to(target)
     (tmp_path / "there").write_bytes(b"old")
     for name, target in (("new", "later"), ("old", "there")):
-        assert write(tmp_path / name, b"snapshot") == tmp_path / target
+        assert write_staged(tmp_path / name, b"snapshot") == tmp_path / target
         assert (tmp_path / name).is_symlink()
         assert (tmp_path / target).read_bytes() == b"snapshot"
 
@@ -34,46 +34,46 @@ def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
 def test_a_named_pipe_gets_all_of_it_and_stays_a_pipe(tmp_path, threads):
     pipe, data = tmp_path / "pipe", bytes(range(256)) * 1_000
     os.mkfifo(pipe)
-    got = threads.submit(pipe.read_bytes)
-    place = write(pipe, data)
-    assert got.result(10) == data
+    pipe_content = threads.submit(pipe.read_bytes)
+    staged_path = write_staged(pipe, data)
+    assert pipe_content.result(10) == data
     assert stat.S_ISFIFO(pipe.stat().st_mode)
-    assert not place.exists()
+    assert not staged_path.exists()
 
 
 def test_a_pipe_gets_nothing_of_a_snapshot_that_fails_but_its_end(tmp_path, threads):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    got = threads.submit(pipe.read_bytes)
-    with pytest.raises(DiskFailed), stream.staged_output(pipe) as place:
-        place.write_bytes(b"half")
+    pipe_content = threads.submit(pipe.read_bytes)
+    with pytest.raises(DiskFailed), stream.staged_output(pipe) as staged_path:
+        staged_path.write_bytes(b"half")
         raise DiskFailed
-    assert got.result(10) == b""
+    assert pipe_content.result(10) == b""
 
 
 def test_a_pipe_whose_reader_has_gone_is_an_error():
-    """A backup that nobody has got is none."""
-    reading, writing = os.pipe()
-    os.close(reading)
+    """A backup that was not delivered must not be reported as saved."""
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
     with pytest.raises(DiskFailed, match="Broken pipe"):
-        write(Path(f"/dev/fd/{writing}"), b"snapshot")
-    os.close(writing)
+        write_staged(Path(f"/dev/fd/{write_fd}"), b"snapshot")
+    os.close(write_fd)
 
 
 def test_a_device_is_written_to_and_not_replaced():
-    write(Path("/dev/null"), b"snapshot")
+    write_staged(Path("/dev/null"), b"snapshot")
     assert stat.S_ISCHR(Path("/dev/null").stat().st_mode)
 
 
 def test_a_terminal_gets_no_snapshot(run):
     controller, terminal = os.openpty()
     try:
-        done = run("snapshot", "save", os.ttyname(terminal), "--endpoints", "127.0.0.1:1")
+        result = run("snapshot", "save", os.ttyname(terminal), "--endpoints", "127.0.0.1:1")
     finally:
         os.close(controller)
         os.close(terminal)
-    assert (done.code, done.out) == (2, "")
-    assert "cannot write a snapshot to a terminal" in done.err
+    assert (result.code, result.out) == (2, "")
+    assert "cannot write a snapshot to a terminal" in result.err
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])
@@ -86,19 +86,19 @@ def test_standard_output_gets_the_snapshot_and_nothing_else(run, tmp_path, monke
 
     monkeypatch.setattr(snapshot_download, "save", save)
     monkeypatch.chdir(tmp_path)
-    done = run("snapshot", "save", name, "--endpoints", "127.0.0.1:1", "-o", "json")
-    assert (done.code, done.out) == (0, "snapshot")
-    assert f'"sha256":"{meta.sha256.hex()}"' in done.err
+    result = run("snapshot", "save", name, "--endpoints", "127.0.0.1:1", "-o", "json")
+    assert (result.code, result.out) == (0, "snapshot")
+    assert f'"sha256":"{meta.sha256.hex()}"' in result.err
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap"]
 
 
 def test_a_snapshot_is_read_from_a_pipe_and_from_standard_input(run, tmp_path, monkeypatch, threads):
     file, pipe = saved(tmp_path), tmp_path / "pipe"
-    shown = run("snapshot", "status", str(file))
-    assert shown.code == 0
+    expected = run("snapshot", "status", str(file))
+    assert expected.code == 0
     os.mkfifo(pipe)
     threads.submit(pipe.write_bytes, file.read_bytes())
-    assert run("snapshot", "status", str(pipe)) == shown
+    assert run("snapshot", "status", str(pipe)) == expected
     with file.open() as stdin:
         monkeypatch.setattr(sys, "stdin", stdin)
-        assert run("snapshot", "status", "-") == shown
+        assert run("snapshot", "status", "-") == expected

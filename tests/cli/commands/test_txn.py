@@ -5,24 +5,23 @@ import json
 import sys
 
 import pytest
-
 from danube_raft import MetadataStore
 
 
 @pytest.fixture
-def txn(tell, live, monkeypatch):
+def txn(run_live, live_node, monkeypatch):
     """Runs a transaction."""
 
-    def call(what, *options):
-        text = what if isinstance(what, str) else json.dumps(what)
+    def call(transaction, *options):
+        text = transaction if isinstance(transaction, str) else json.dumps(transaction)
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
-        return tell("txn", *options)
+        return run_live("txn", *options)
 
     return call
 
 
 def test_a_transaction_does_one_branch_and_prints_every_result(txn):
-    what = {
+    transaction = {
         "compare": [{"key": "/txn/a", "exists": False}, {"prefix": "/txn/b/", "empty": True}],
         "then": [
             {"put": "/txn/a", "value": {"n": 1}},
@@ -34,8 +33,8 @@ def test_a_transaction_does_one_branch_and_prints_every_result(txn):
         ],
         "else": [{"get": "/txn/a"}, {"get": "/txn/c"}],
     }
-    done = txn(what)
-    assert (done.code, done.out.splitlines()) == (
+    result = txn(transaction)
+    assert (result.code, result.out.splitlines()) == (
         0,
         [
             "the conditions held",
@@ -47,16 +46,16 @@ def test_a_transaction_does_one_branch_and_prints_every_result(txn):
             "delete_prefix\t/txn/b/\t0 removed",
         ],
     )
-    done = txn(what, "--output", "json")
-    assert (done.code, done.json["held"]) == (1, False)
-    first, second = done.json["results"]
+    result = txn(transaction, "--output", "json")
+    assert (result.code, result.json["held"]) == (1, False)
+    first, second = result.json["results"]
     assert (first["get"], first["record"]["value"], second["record"]) == ("/txn/a", {"n": 1}, None)
     swap = {"compare": [{"key": "/txn/a", "value": {"n": 1}, "version": 1}], "then": [{"delete": "/txn/a"}]}
     assert txn(swap, "-o", "table").out.splitlines()[1].split() == ["delete", "/txn/a", "1", "removed"]
 
 
-def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live):
-    with MetadataStore(live.endpoint, raw=True) as store:
+def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live_node):
+    with MetadataStore(live_node.endpoint, raw=True) as store:
         store.put("/txn/json", b'{ "n": 1.0 }')
         swap = """{"compare": [{"key": "/txn/json", "value": {"n": 1}}],
                    "then": [{"put": "/txn/json", "value": 1.10}, {"get": "/txn/json"}],
@@ -66,7 +65,7 @@ def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live):
 
 
 @pytest.mark.parametrize(
-    ("what", "said"),
+    ("transaction", "message"),
     [
         ("[", "not valid JSON"),
         ({"them": []}, 'with "compare", "then" and "else"'),
@@ -88,39 +87,38 @@ def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live):
         ({"compare": [{"key": "/a", "version": "1"}]}, "compare[0]: the expected version must be an integer"),
     ],
 )
-def test_an_error_names_the_item_that_is_wrong(txn, what, said):
-    done = txn(what)
-    assert (done.code, done.out, done.err.count("\n")) == (2, "", 1)
-    assert said in done.err
+def test_an_error_names_the_item_that_is_wrong(txn, transaction, message):
+    result = txn(transaction)
+    assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
+    assert message in result.err
 
 
-def test_a_lease_takes_its_keys_with_it(tell):
-    def ask(*arguments):
-        return tell(*arguments)
-
-    lease = ask("lease", "grant", "50s").out.strip()
-    assert ask("put", "/leased", "1", "--lease", lease).out == "OK\n"
-    assert ask("lease", "keep-alive", lease, "--once", "-o", "json").json == [{"lease": int(lease), "ttl_ms": 50_000}]
-    shown = ask("lease", "show", lease, "-o", "json").json
-    assert (shown["ttl_ms"], shown["keys"]) == (50_000, 1)
-    assert shown["lease"] in [each["lease"] for each in ask("lease", "list", "-o", "json").json]
-    assert ask("lease", "revoke", lease).out == "1\n"
-    assert ask("get", "/leased").code == 3
-    done = ask("lease", "keep-alive", lease)
-    assert (done.code, done.err[:22]) == (1, "error: LeaseNotFound: ")
-    assert ask("put", "/leased", "1", "--lease", lease, "--ttl", "3s").code == 2
+def test_a_lease_takes_its_keys_with_it(run_live):
+    lease = run_live("lease", "grant", "50s").out.strip()
+    assert run_live("put", "/leased", "1", "--lease", lease).out == "OK\n"
+    assert run_live("lease", "keep-alive", lease, "--once", "-o", "json").json == [
+        {"lease": int(lease), "ttl_ms": 50_000}
+    ]
+    info = run_live("lease", "show", lease, "-o", "json").json
+    assert (info["ttl_ms"], info["keys"]) == (50_000, 1)
+    assert info["lease"] in [each["lease"] for each in run_live("lease", "list", "-o", "json").json]
+    assert run_live("lease", "revoke", lease).out == "1\n"
+    assert run_live("get", "/leased").code == 3
+    result = run_live("lease", "keep-alive", lease)
+    assert (result.code, result.err[:22]) == (1, "error: LeaseNotFound: ")
+    assert run_live("put", "/leased", "1", "--lease", lease, "--ttl", "3s").code == 2
 
 
 def test_keys_that_are_no_utf_8_are_written_as_json_output_shows_them(txn):
     key, prefix = {"base64": "/ng="}, {"base64": "/g=="}
-    what = {
+    transaction = {
         "compare": [{"key": key, "exists": False}, {"prefix": prefix, "version": 0, "empty": True}],
         "then": [{"put": key, "value": 1}, {"range": "", "start": prefix}],
         "else": [{"delete": key}],
     }
-    put, found = json.loads(txn(what, "--output", "json").out)["results"]
-    assert put["put"] == found["records"][0]["key"] == key
-    assert txn(what).out.splitlines()[1:] == ["delete\t\\xfex\t1 removed"]
+    put, range_result = json.loads(txn(transaction, "--output", "json").out)["results"]
+    assert put["put"] == range_result["records"][0]["key"] == key
+    assert txn(transaction).out.splitlines()[1:] == ["delete\t\\xfex\t1 removed"]
     assert txn({"then": [{"get": {"base64": "?"}}]}).code == 2
 
 
@@ -131,7 +129,7 @@ def test_a_span_whose_end_is_null_has_no_bound(txn):
 
 def test_values_are_compared_in_every_way_as_bytes(txn):
     assert txn({"then": [{"put": "/compared/a", "value": "b"}]}).code == 0
-    inner = {"compare": [{"prefix": "/compared/", "value": "b"}]}
-    what = {"compare": [{"key": "/compared/a", "value": "a", "relation": ">"}], "then": [{"txn": inner}]}
-    assert "--compare-bytes" in txn(what).err
-    assert txn(what, "--compare-bytes").out.splitlines() == ["the conditions held", "txn\theld"]
+    nested = {"compare": [{"prefix": "/compared/", "value": "b"}]}
+    transaction = {"compare": [{"key": "/compared/a", "value": "a", "relation": ">"}], "then": [{"txn": nested}]}
+    assert "--compare-bytes" in txn(transaction).err
+    assert txn(transaction, "--compare-bytes").out.splitlines() == ["the conditions held", "txn\theld"]

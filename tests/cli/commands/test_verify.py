@@ -5,8 +5,6 @@ import shutil
 import tempfile
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
-
 from danube_raft.errors import DiskFailed
 from danube_raft.offline import verify
 from danube_raft.storage import inspection
@@ -15,22 +13,23 @@ from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_file import MAGIC, SnapshotMeta, SnapshotWriter, read
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
+from data_dirs import CLUSTER, ENTRIES, NODE, history, made
 
 
 @pytest.fixture(scope="module")
-def sound(tmp_path_factory):
+def intact_dir(tmp_path_factory):
     return made(tmp_path_factory.mktemp("sound") / "data")
 
 
 @pytest.fixture
-def data(sound, tmp_path):
-    """A directory of its own for each test."""
-    shutil.copytree(sound, tmp_path / "data")
+def data(intact_dir, tmp_path):
+    """A private copy of the intact data directory."""
+    shutil.copytree(intact_dir, tmp_path / "data")
     return tmp_path / "data"
 
 
-def files(path):
-    """Every file: time of its last change, size, digest."""
+def fingerprint_files(path):
+    """The modification time, size and SHA-256 of every file."""
     return {
         str(file.relative_to(path)): (
             file.stat().st_mtime_ns,
@@ -42,41 +41,41 @@ def files(path):
     }
 
 
-def shown(run, path, code):
-    """State and text of each part, after a look that has changed nothing."""
-    before = files(path)
-    done = run("node", "verify", "--data-dir", str(path), "-o", "json")
-    assert files(path) == before
-    assert (done.code, done.err) == (code, "")
-    assert done.json["sound"] is (code == 0)
-    return {part["part"]: (part["state"], part["said"]) for part in done.json["parts"]}
+def verify_parts(run, path, code):
+    """Run `node verify`, assert that no file changed, and return the state and detail of each part."""
+    files_before = fingerprint_files(path)
+    result = run("node", "verify", "--data-dir", str(path), "-o", "json")
+    assert fingerprint_files(path) == files_before
+    assert (result.code, result.err) == (code, "")
+    assert result.json["sound"] is (code == 0)
+    return {part["part"]: (part["state"], part["said"]) for part in result.json["parts"]}
 
 
-def snapshot(path, index):
+def snapshot_path(path, index):
     return next((path / "snapshots").glob(f"*-{index:020d}.snap"))
 
 
-def flip(path, place):
+def flip_bit(path, offset):
     data = bytearray(path.read_bytes())
-    data[place] ^= 0x10
+    data[offset] ^= 0x10
     path.write_bytes(data)
 
 
 def test_a_log_is_checked_though_temporary_files_have_no_place(run, data, monkeypatch):
-    """As in a container whose file system is read-only. Memory serves as well; without it, the way out is named."""
-    nowhere = str(data / "not-there")
+    """A container may have a read-only file system. If memory is unavailable too, the error names the remedy."""
+    missing_dir = str(data / "not-there")
     with monkeypatch.context() as patch:
-        patch.setattr(tempfile, "tempdir", nowhere)
-        assert shown(run, data, 0)["log"][0] == "ok"
-        patch.setattr(inspection, "_MEMORY", nowhere)
-        state, said = shown(run, data, DiskFailed.exit_code)["log"]
+        patch.setattr(tempfile, "tempdir", missing_dir)
+        assert verify_parts(run, data, 0)["log"][0] == "ok"
+        patch.setattr(inspection, "_MEMORY", missing_dir)
+        state, detail = verify_parts(run, data, DiskFailed.exit_code)["log"]
     assert state != "ok"
-    assert "cannot create temporary files" in said
-    assert "Set TMPDIR" in said
+    assert "cannot create temporary files" in detail
+    assert "Set TMPDIR" in detail
 
 
 def test_a_sound_directory_is_shown_and_not_touched(run, data):
-    parts = shown(run, data, 0)
+    parts = verify_parts(run, data, 0)
     assert {state for state, _ in parts.values()} == {"ok"}
     assert parts["identity"][1] == f"node {NODE} of cluster {CLUSTER}"
     assert parts["boot epoch"][1] == "starts so far: 1"
@@ -84,81 +83,81 @@ def test_a_sound_directory_is_shown_and_not_touched(run, data):
     assert parts["mark"][1] == f"covers entries up to {ENTRIES} of term 3; records term 3 and vote {NODE}"
     assert parts["start"][1] == "from the snapshot at entry 30, replaying 10 log entries"
     assert sum(part.startswith("snapshots/") for part in parts) == 2
-    done = run("node", "verify", "--data-dir", str(data))
-    assert done.out.endswith("\nsound\n")
+    result = run("node", "verify", "--data-dir", str(data))
+    assert result.out.endswith("\nsound\n")
 
 
 def test_a_log_whose_end_lies_in_the_write_ahead_log_is_replayed_and_not_written(run, tmp_path):
-    """A killed node leaves it so; and opening it in the ordinary way would move it into a table."""
+    """A killed node leaves entries in the write-ahead log, and a normal open would flush them to a table."""
     path = made(tmp_path / "data", (), 0, killed=True)
     assert any(file.stat().st_size > 4_000 for file in (path / "log").glob("*.log"))
-    assert shown(run, path, 0)["start"][1] == f"from an empty store, replaying {ENTRIES} log entries"
+    assert verify_parts(run, path, 0)["start"][1] == f"from an empty store, replaying {ENTRIES} log entries"
 
 
 def test_a_damaged_snapshot_is_named_and_the_one_before_it_is_found(run, data):
-    flip(snapshot(data, 30), 150)
-    parts = shown(run, data, 11)
-    state, said = parts[f"snapshots/{snapshot(data, 30).name}"]
+    flip_bit(snapshot_path(data, 30), 150)
+    parts = verify_parts(run, data, 11)
+    state, detail = parts[f"snapshots/{snapshot_path(data, 30).name}"]
     assert state == "Corrupt"
-    assert "checksum" in said
+    assert "checksum" in detail
     assert parts["start"] == ("ok", "from the snapshot at entry 20, replaying 20 log entries")
-    done = run("node", "verify", "--data-dir", str(data))
-    assert f"snapshots/{snapshot(data, 30).name}: CORRUPT: " in done.out
-    assert done.out.endswith("\ndamaged: see above\n")
+    result = run("node", "verify", "--data-dir", str(data))
+    assert f"snapshots/{snapshot_path(data, 30).name}: CORRUPT: " in result.out
+    assert result.out.endswith("\ndamaged: see above\n")
 
 
 def test_no_whole_snapshot_and_a_purged_log_is_no_beginning(run, data):
-    """The report names the way out, so that nobody has to start the node to find it."""
-    flip(snapshot(data, 30), 150)
-    snapshot(data, 20).unlink()
-    state, said = shown(run, data, 11)["start"]
+    """The report names the remedy, so that the operator need not start the node to find it."""
+    flip_bit(snapshot_path(data, 30), 150)
+    snapshot_path(data, 20).unlink()
+    state, detail = verify_parts(run, data, 11)["start"]
     assert state == "Corrupt"
-    assert "is purged up to entry 20" in said
-    assert "start the node, and it will load the leader's snapshot" in said
+    assert "is purged up to entry 20" in detail
+    assert "start the node, and it will load the leader's snapshot" in detail
 
 
 def test_what_only_a_later_version_can_begin_with_is_no_damage(run, data):
-    """The operator should start that version, and move nothing away."""
-    newest = snapshot(data, 30)
+    """The operator should start the newer version instead of moving files away."""
+    newest = snapshot_path(data, 30)
     content = bytearray(newest.read_bytes())
     content[len(MAGIC)] += 1
     newest.write_bytes(content)
-    parts = shown(run, data, 14)
+    parts = verify_parts(run, data, 14)
     assert parts[f"snapshots/{newest.name}"][0] == "NewerFormat"
     assert parts["start"] == ("ok", "from the snapshot at entry 20, replaying 20 log entries")
-    snapshot(data, 20).unlink()
-    state, said = shown(run, data, 14)["start"]
+    snapshot_path(data, 20).unlink()
+    state, detail = verify_parts(run, data, 14)["start"]
     assert state == "NewerFormat"
-    assert f"a newer version wrote {newest.name}: use the danube-raft version that wrote it" in said
-    done = run("node", "verify", "--data-dir", str(data))
-    assert done.out.endswith("\nwritten by a newer version: see above\n")
+    assert f"a newer version wrote {newest.name}: use the danube-raft version that wrote it" in detail
+    result = run("node", "verify", "--data-dir", str(data))
+    assert result.out.endswith("\nwritten by a newer version: see above\n")
 
 
 def test_what_the_disk_could_not_read_is_no_damage(run, data, monkeypatch):
-    """Whoever moves the log away for it loses what the next try may read."""
-    newest = snapshot(data, 30).name
-    snapshot(data, 20).unlink()
+    """An operator who moved the log away would lose data that a retry may be able to read."""
+    newest = snapshot_path(data, 30).name
+    snapshot_path(data, 20).unlink()
 
     def load(path, cluster_id):
         raise DiskFailed(f"cannot read {path.name}")
 
     monkeypatch.setattr(verify, "load_native", load)
-    state, said = shown(run, data, 12)["start"]
+    state, detail = verify_parts(run, data, 12)["start"]
     assert state == "DiskFailed"
-    assert f"reading {newest} failed" in said
-    done = run("node", "verify", "--data-dir", str(data))
-    assert done.out.endswith("\nthe disk could not be read: see above\n")
+    assert f"reading {newest} failed" in detail
+    result = run("node", "verify", "--data-dir", str(data))
+    assert result.out.endswith("\nthe disk could not be read: see above\n")
 
 
 @pytest.mark.parametrize("killed", [True, False])
-@pytest.mark.parametrize("place", [0.1, 0.5, 0.9])
-def test_a_damaged_log_is_found_wherever_the_damage_is(run, tmp_path, place, killed):
-    """In the write-ahead log and in a table."""
+@pytest.mark.parametrize("fraction", [0.1, 0.5, 0.9])
+def test_a_damaged_log_is_found_wherever_the_damage_is(run, tmp_path, fraction, killed):
+    """Covers the write-ahead log and a table file."""
     data = made(tmp_path / "data", killed=killed)
-    found = (data / "log").glob("*.log" if killed else "*.sst")
-    file = max(found, key=lambda file: file.stat().st_size)
-    flip(file, int(file.stat().st_size * place))
-    parts = shown(run, data, 11)
+    log_files = (data / "log").glob("*.log" if killed else "*.sst")
+    file = max(log_files, key=lambda file: file.stat().st_size)
+    flip_bit(file, int(file.stat().st_size * fraction))
+    parts = verify_parts(run, data, 11)
     assert parts["log"][0] == "Corrupt"
     assert "/danube-raft-" not in parts["log"][1]
     assert "start" not in parts
@@ -168,38 +167,38 @@ def test_a_damaged_log_is_found_wherever_the_damage_is(run, tmp_path, place, kil
 def test_a_log_database_that_has_lost_files_is_damaged(run, data):
     (manifest,) = (data / "log").glob("MANIFEST-*")
     manifest.unlink()
-    assert shown(run, data, 11)["log"][0] == "Corrupt"
+    assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
     (data / "log" / "CURRENT").unlink()
-    assert shown(run, data, 11)["log"][0] == "Corrupt"
+    assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
 
 
 def test_snapshots_without_a_log_are_damage(run, data):
     shutil.rmtree(data / "log")
-    assert shown(run, data, 11)["log"][0] == "Corrupt"
+    assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
     shutil.rmtree(data / "snapshots")
-    assert "the durable mark shows that it held entries" in shown(run, data, 11)["log"][1]
+    assert "the durable mark shows that it held entries" in verify_parts(run, data, 11)["log"][1]
 
 
 def test_a_log_that_is_gone_with_its_mark_is_not_taken_for_one_that_never_was(run, data):
     for name in ("log", "snapshots"):
         shutil.rmtree(data / name)
     (data / "mark").unlink()
-    state, said = shown(run, data, 11)["mark"]
+    state, detail = verify_parts(run, data, 11)["mark"]
     assert state == "Corrupt"
-    assert "is missing" in said
-    assert "it will rejoin its cluster under a new node ID" in said
+    assert "is missing" in detail
+    assert "it will rejoin its cluster under a new node ID" in detail
 
 
 def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
-    """RocksDB opens what is left without a word; only the mark can tell."""
-    shorter = tmp_path / "shorter"
-    log = RocksLogStore(shorter)
+    """RocksDB opens a truncated log without an error, so only the durable mark reveals the loss."""
+    truncated_log = tmp_path / "shorter"
+    log = RocksLogStore(truncated_log)
     log.open()
     log.write([local.Write(1, 0, tuple(history()[:35]), HardState(3, NODE))])
     log.close()
     shutil.rmtree(data / "log")
-    shorter.rename(data / "log")
-    parts = shown(run, data, 11)
+    truncated_log.rename(data / "log")
+    parts = verify_parts(run, data, 11)
     assert parts["log"][0] == "ok"
     assert parts["mark"][0] == "Corrupt"
     assert f"the log ends at entry 35, but previously held entry {ENTRIES}" in parts["mark"][1]
@@ -208,44 +207,44 @@ def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
 
 def test_a_mark_that_is_missing_or_unreadable_is_told(run, data):
     (data / "mark").write_bytes(b"\0" * 8_192)
-    assert "both copies" in shown(run, data, 11)["mark"][1]
+    assert "both copies" in verify_parts(run, data, 11)["mark"][1]
     (data / "mark").unlink()
-    assert "is missing" in shown(run, data, 11)["mark"][1]
+    assert "is missing" in verify_parts(run, data, 11)["mark"][1]
 
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "format.json"])
-@pytest.mark.parametrize("gone", [True, False])
-def test_each_small_file_is_proven(run, data, name, gone):
-    if gone:
+@pytest.mark.parametrize("is_missing", [True, False])
+def test_each_small_file_is_proven(run, data, name, is_missing):
+    if is_missing:
         (data / name).unlink()
     else:
-        flip(data / name, 12)
-    parts = shown(run, data, 11)
-    damaged = [part for part, (state, _) in parts.items() if state == "Corrupt"]
-    assert damaged == [name.removesuffix(".json").replace("_", " ")]
+        flip_bit(data / name, 12)
+    parts = verify_parts(run, data, 11)
+    corrupt_parts = [part for part, (state, _) in parts.items() if state == "Corrupt"]
+    assert corrupt_parts == [name.removesuffix(".json").replace("_", " ")]
     assert parts["log"][0] == "ok"
 
 
 @pytest.mark.parametrize("purged", [0, 20])
 def test_an_old_copy_of_the_boot_epoch_is_found(run, tmp_path, purged):
-    """By what a later start has written, be it in the log or in a snapshot only."""
+    """The log or a snapshot contains entries of a later boot epoch."""
     data = made(tmp_path / "data", (20, 30) if purged else (), purged, boot_epoch=2)
-    state, said = shown(run, data, 11)["boot epoch"]
+    state, detail = verify_parts(run, data, 11)["boot epoch"]
     assert state == "Corrupt"
-    assert "boot_epoch.json is stale: it has boot epoch 1, but the log was written in boot epoch 2" in said
+    assert "boot_epoch.json is stale: it has boot epoch 1, but the log was written in boot epoch 2" in detail
 
 
 def test_a_snapshot_of_another_history_is_found(run, data):
-    """An old copy that was put back: whole by itself, and not of this log."""
-    old = snapshot(data, 30)
-    frames = list(read(old))
+    """A restored old snapshot is intact, but does not belong to this log."""
+    old_snapshot = snapshot_path(data, 30)
+    frames = list(read(old_snapshot))
     writer = SnapshotWriter(data / "snapshots", SnapshotMeta(30, 3, CLUSTER, b"x" * 16))
     for frame in frames:
         writer.write(frame)
     writer.commit()
-    parts = shown(run, data, 11)
+    parts = verify_parts(run, data, 11)
     assert parts["start"][1].startswith("from the snapshot at entry 20")
-    assert any("does not match the log" in said for _, said in parts.values())
+    assert any("does not match the log" in detail for _, detail in parts.values())
 
 
 def test_a_snapshot_of_another_cluster_is_damage(run, data):
@@ -257,46 +256,46 @@ def test_a_snapshot_of_another_cluster_is_damage(run, data):
     directory.load_or_create_identity(lambda _: NODE - 1)
     directory.join_cluster(CLUSTER + 1)
     directory.release()
-    parts = shown(run, data, 11)
+    parts = verify_parts(run, data, 11)
     assert [state for part, (state, _) in parts.items() if part.startswith("snapshots/")] == ["Corrupt"] * 2
 
 
 def test_leftovers_are_told_and_are_no_damage(run, data):
     (data / "snapshots" / "x.snap.tmp").write_bytes(b"")
     (data / "snapshots" / "notes").write_bytes(b"")
-    parts = shown(run, data, 0)
+    parts = verify_parts(run, data, 0)
     assert parts["snapshots/x.snap.tmp"][1].startswith("incomplete")
     assert parts["snapshots/notes"][1].startswith("not a snapshot file name")
 
 
 def test_a_directory_in_use_is_left_alone(run, data):
-    held = DataDir(data)
-    held.acquire()
+    locked_dir = DataDir(data)
+    locked_dir.acquire()
     try:
-        done = run("node", "verify", "--data-dir", str(data))
+        result = run("node", "verify", "--data-dir", str(data))
     finally:
-        held.release()
-    assert (done.code, done.out) == (10, "")
-    assert "is in use by process" in done.err
+        locked_dir.release()
+    assert (result.code, result.out) == (10, "")
+    assert "is in use by process" in result.err
 
 
 def test_what_is_no_data_directory_is_wrong_usage(run, tmp_path):
     (tmp_path / "file").write_bytes(b"")
     (tmp_path / "empty").mkdir()
     for name in ("none", "empty", "file"):
-        done = run("node", "verify", "--data-dir", str(tmp_path / name))
-        assert (done.code, done.out) == (2, "")
+        result = run("node", "verify", "--data-dir", str(tmp_path / name))
+        assert (result.code, result.out) == (2, "")
     assert list((tmp_path / "empty").iterdir()) == []
 
 
 def test_a_newer_format_is_not_called_damage(run, data):
-    path = snapshot(data, 30)
-    changed = bytearray(path.read_bytes())
-    changed[8] = 9
-    path.write_bytes(changed)
-    assert shown(run, data, 14)[f"snapshots/{path.name}"][0] == "NewerFormat"
+    path = snapshot_path(data, 30)
+    content = bytearray(path.read_bytes())
+    content[8] = 9
+    path.write_bytes(content)
+    assert verify_parts(run, data, 14)[f"snapshots/{path.name}"][0] == "NewerFormat"
 
 
 def test_verify_reports_a_diverged_state(run, data):
     (data / "snapshots" / "diverged-35").touch()
-    assert "has diverged" in shown(run, data, 11)["snapshots/diverged-35"][1]
+    assert "has diverged" in verify_parts(run, data, 11)["snapshots/diverged-35"][1]

@@ -6,29 +6,28 @@ import select
 import signal
 
 import pytest
-from fake_node import delete_event, put_event
-
 from danube_raft import errors
 from danube_raft.wire import client as wire
+from fake_node import delete_event, put_event
 
-LIMIT_S = 20
+TIMEOUT_S = 20
 
 
 @pytest.fixture
-def watch(start, node):
-    """The command as a process, subscribed."""
+def watch(spawn_cli, node):
+    """Starts `watch` as a subprocess, and waits until its watch is open."""
 
     def call(*arguments):
-        process = start("watch", *arguments, "--endpoints", node.endpoint)
+        process = spawn_cli("watch", *arguments, "--endpoints", node.endpoint)
         node.until(lambda: node.of("watch"), "the subscription")
         return process
 
     return call
 
 
-def line(process):
-    """Its next line, which must come while the process lives."""
-    ready, _, _ = select.select([process.stdout], [], [], LIMIT_S)
+def read_line(process):
+    """Read the next line, which the process must flush while it is still running."""
+    ready, _, _ = select.select([process.stdout], [], [], TIMEOUT_S)
     assert ready
     return os.read(process.stdout.fileno(), 65536).decode()
 
@@ -36,9 +35,9 @@ def line(process):
 def test_each_event_is_a_line_at_once_and_count_ends_it(node, watch):
     process = watch("/a", "--prefix", "--count", "3")
     node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
-    assert line(process) == 'put\t2\t/a/1\t{"x":1}\n'
+    assert read_line(process) == 'put\t2\t/a/1\t{"x":1}\n'
     node.frame(wire.FRAME_EVENTS, (delete_event("/a/1", 3), put_event("/ab", b"1", 3)), 3, False)
-    out, err = process.communicate(timeout=LIMIT_S)
+    out, err = process.communicate(timeout=TIMEOUT_S)
     assert (out, err, process.returncode) == ("delete\t3\t/a/1\nput\t3\t/ab\t1\n", "", 0)
 
 
@@ -46,9 +45,9 @@ def test_json_is_one_object_per_line(node, watch):
     process = watch("/a", "--prefix", "--count", "1", "-o", "json", "--from-revision", "2")
     assert node.of("watch")[0][wire.ARGS + 1] == 2
     node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
-    out, _ = process.communicate(timeout=LIMIT_S)
-    shown = json.loads(out)
-    assert (shown["event"], shown["key"], shown["value"], shown["mod_revision"]) == (
+    out, _ = process.communicate(timeout=TIMEOUT_S)
+    event = json.loads(out)
+    assert (event["event"], event["key"], event["value"], event["mod_revision"]) == (
         "put",
         "/a/1",
         {"x": 1},
@@ -57,13 +56,13 @@ def test_json_is_one_object_per_line(node, watch):
 
 
 def test_a_command_runs_for_each_change_until_one_fails(node, watch):
-    """Then the user learns how to continue, so that no change is left out."""
+    """The error names the revision to resume from, so that no change is missed."""
     command = 'echo "$DANUBE_RAFT_EVENT $DANUBE_RAFT_EVENT_KEY $(cat)"; test $DANUBE_RAFT_EVENT_REVISION != 3'
     process = watch("/a", "--prefix", "--latest", "--exec", command)
     assert node.of("watch")[0][-1] is True
     events = (put_event("/a/$(false)", b"1", 2), put_event("/a/2", b"2", 3), put_event("/a/3", b"3", 4))
     node.frame(wire.FRAME_EVENTS, events, 4, False)
-    out, err = process.communicate(timeout=LIMIT_S)
+    out, err = process.communicate(timeout=TIMEOUT_S)
     first, second = out.splitlines()
     assert first.startswith('put /a/$(false) {"event":"put","key":"/a/$(false)","value":1,')
     assert second.startswith("put /a/2 ")
@@ -74,33 +73,33 @@ def test_a_command_runs_for_each_change_until_one_fails(node, watch):
 def test_without_prefix_it_is_that_key_alone(node, watch):
     process = watch("/a", "--count", "1")
     node.frame(wire.FRAME_EVENTS, (put_event("/ab", b"1", 2), put_event("/a", b"2", 2)), 2, False)
-    out, _ = process.communicate(timeout=LIMIT_S)
+    out, _ = process.communicate(timeout=TIMEOUT_S)
     assert out == "put\t2\t/a\t2\n"
 
 
 def test_ctrl_c_ends_it_in_peace(node, watch):
     process = watch("/a")
     node.frame(wire.FRAME_EVENTS, (put_event("/a", b"2", 2),), 2, False)
-    line(process)
+    read_line(process)
     process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=LIMIT_S)
+    out, err = process.communicate(timeout=TIMEOUT_S)
     assert (out, err, process.returncode) == ("", "", 0)
 
 
 def test_compacted_is_an_error(node, watch):
     process = watch("/a", "--from-revision", "1")
     node.fail_stream(errors.Compacted("events up to revision 30 are compacted", 30))
-    _, err = process.communicate(timeout=LIMIT_S)
+    _, err = process.communicate(timeout=TIMEOUT_S)
     assert (err, process.returncode) == ("error: Compacted: events up to revision 30 are compacted\n", 1)
 
 
 def test_a_line_stays_a_line_and_a_table_has_columns(node, watch):
-    for how, shown in (("simple", "put\t2\t/a\\n\tx\\ty\n"), ("table", None)):
-        process = watch("/a", "--prefix", "--count", "1", "-o", how)
+    for output_format, expected in (("simple", "put\t2\t/a\\n\tx\\ty\n"), ("table", None)):
+        process = watch("/a", "--prefix", "--count", "1", "-o", output_format)
         node.frame(wire.FRAME_EVENTS, (put_event("/a\n", b"x\ty", 2),), 2, False)
-        out, _ = process.communicate(timeout=LIMIT_S)
-        if shown is not None:
-            assert out == shown
+        out, _ = process.communicate(timeout=TIMEOUT_S)
+        if expected is not None:
+            assert out == expected
         else:
             header, row = out.splitlines()
             assert header.split() == ["EVENT", "REVISION", "KEY", "VALUE"]

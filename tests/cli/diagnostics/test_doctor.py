@@ -7,26 +7,26 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from danube_raft import MetadataStore
+from danube_raft.errors import NoConnection
 from ports import free_ports
 from real_node import own_node, until
 
-from danube_raft import MetadataStore
-from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
 from danube_raft_cli.diagnostics.survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, Surveyor
 
 
 @pytest.fixture(scope="module")
-def seen(live):
+def surveyed_node(live_node):
     """The survey result of a real node."""
-    with MetadataStore(live.endpoint) as store:
-        return Surveyor(store, live.endpoint).collect().nodes[0]
+    with MetadataStore(live_node.endpoint) as store:
+        return Surveyor(store, live_node.endpoint).collect().nodes[0]
 
 
 @pytest.fixture
-def three(seen):
+def healthy_survey(surveyed_node):
     """A survey of three healthy nodes, with host1 as the leader."""
-    nodes = [copy.deepcopy(seen) for _ in range(3)]
+    nodes = [copy.deepcopy(surveyed_node) for _ in range(3)]
     for number, node in enumerate(nodes, 1):
         node.member |= {
             "node_id": number,
@@ -45,19 +45,19 @@ def three(seen):
     return Survey(nodes)
 
 
-def troubles(survey):
+def problems_and_warnings(survey):
     return [each for each in checks.run_checks(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
 
 
-def test_a_sound_cluster_has_no_trouble(three):
-    assert not troubles(three)
+def test_a_sound_cluster_has_no_trouble(healthy_survey):
+    assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_checks(three)
+        each.text for each in checks.run_checks(healthy_survey)
     ]
 
 
 @pytest.mark.parametrize(
-    ("part", "fault", "check", "level", "words"),
+    ("part", "fault", "check", "level", "expected_text"),
     [
         ("diagnostics", {"syncs": [(0, 10, 1_500, 400)]}, "disk", "problem", "takes 150 ms"),
         (
@@ -116,115 +116,125 @@ def test_a_sound_cluster_has_no_trouble(three):
         ("__dict__", {"clock_offset_ms": 90_001}, "clocks", "warning", "90 s ahead"),
     ],
 )
-def test_one_fault_is_one_line_with_its_node_and_a_step(three, part, fault, check, level, words):
-    getattr(three.nodes[1], part).update(fault)
-    (found,) = troubles(three)
-    assert (found.check, found.level) == (check, level)
-    assert words in found.text
-    assert "host2:7750" in found.text
-    assert found.step
+def test_one_fault_is_one_line_with_its_node_and_a_step(healthy_survey, part, fault, check, level, expected_text):
+    getattr(healthy_survey.nodes[1], part).update(fault)
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.check, finding.level) == (check, level)
+    assert expected_text in finding.text
+    assert "host2:7750" in finding.text
+    assert finding.step
 
 
-def test_how_many_may_fail(three):
-    told = []
-    for node in three.nodes[1:]:
+def test_how_many_may_fail(healthy_survey):
+    findings = []
+    for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics, node.client_port_probe, node.member["reachable"] = (
             {},
             {},
             CONNECTION_REFUSED,
             False,
         )
-        told += [(each.level, each.text) for each in troubles(three) if each.check == "majority"]
-    assert told == [
+        findings += [
+            (each.level, each.text) for each in problems_and_warnings(healthy_survey) if each.check == "majority"
+        ]
+    assert findings == [
         ("warning", "2 of 3 voters are healthy (quorum is 2): one more failure stops writes"),
         ("problem", "1 of 3 voters are healthy (quorum is 2): the cluster cannot accept writes"),
     ]
 
 
 @pytest.mark.parametrize(("age_s", "count"), [(60, 0), (7_200, 1)])
-def test_a_learner_is_forgotten_after_an_hour(three, age_s, count):
-    three.nodes[2].member["kind"] = "learner"
-    three.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
-    assert ["members promote host3:7650" in each.step for each in troubles(three)] == [True] * count
+def test_a_learner_is_forgotten_after_an_hour(healthy_survey, age_s, count):
+    healthy_survey.nodes[2].member["kind"] = "learner"
+    healthy_survey.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
+    assert ["members promote host3:7650" in each.step for each in problems_and_warnings(healthy_survey)] == [
+        True
+    ] * count
 
 
-def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(three):
-    three.nodes[0].diagnostics["elections"] = [
+def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["elections"] = [
         (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
     ]
-    assert "host1:7750 was elected: host2:7750 was silent" in troubles(three)[0].text
-    three.nodes[1].diagnostics["elections"] = [(5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")]
-    assert "host2:7750 lost the leadership: a sync took 1.4 s" in troubles(three)[0].text
+    assert "host1:7750 was elected: host2:7750 was silent" in problems_and_warnings(healthy_survey)[0].text
+    healthy_survey.nodes[1].diagnostics["elections"] = [
+        (5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")
+    ]
+    assert "host2:7750 lost the leadership: a sync took 1.4 s" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_a_node_of_the_first_release_tells_less(three):
-    for node in three.nodes:
+def test_a_node_of_the_first_release_tells_less(healthy_survey):
+    for node in healthy_survey.nodes:
         node.diagnostics = {}
         del node.status["version"], node.status["feature_level"]
-    assert not troubles(three)
-    assert "rights" in [each.check for each in checks.run_checks(three)]
+    assert not problems_and_warnings(healthy_survey)
+    assert "rights" in [each.check for each in checks.run_checks(healthy_survey)]
 
 
-def test_doctor_asks_a_real_node(tell):
-    found = {each["check"]: each for each in tell("doctor", "--output", "json").json}
-    assert found["nodes"]["level"] == "ok"
-    assert found["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
-    assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= found.keys()
+def test_doctor_asks_a_real_node(run_live):
+    results_by_check = {each["check"]: each for each in run_live("doctor", "--output", "json").json}
+    assert results_by_check["nodes"]["level"] == "ok"
+    assert results_by_check["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
+    assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= results_by_check.keys()
 
 
 def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
-    with socket.create_server(("127.0.0.1", 0)) as hanging:
-        endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hanging.getsockname()[1])]
-        done = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
-    assert done.code == 4
-    for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (CONNECTION_REFUSED, PORT_OPEN), strict=True):
+    with socket.create_server(("127.0.0.1", 0)) as hung_server:
+        endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hung_server.getsockname()[1])]
+        result = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
+    assert result.code == 4
+    for line, endpoint, probe_result in zip(
+        result.out.splitlines(), endpoints, (CONNECTION_REFUSED, PORT_OPEN), strict=True
+    ):
         assert line.startswith("PROBLEM")
-        assert f"{endpoint} is not responding: {availability._PROBE_DIAGNOSES[silence][0]}" in line
+        assert f"{endpoint} is not responding: {availability._PROBE_DIAGNOSES[probe_result][0]}" in line
 
 
-def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkeypatch):
-    with MetadataStore(live.endpoint) as store, store.watch("/top/watched/") as watch:
+def test_top_names_the_busiest_prefix_and_prints_keys_as_text(run_live, live_node, monkeypatch):
+    with MetadataStore(live_node.endpoint) as store, store.watch("/top/watched/") as watch:
         until(lambda: watch.changes(10) or watch.connected, "the watch")
         monkeypatch.setattr(
             top,
             "time",
             SimpleNamespace(sleep=lambda _: [store.put(f"/top/\x1b[2J/{n}", n) for n in range(30)]),
         )
-        found = tell("top", "--output", "json", "--sort", "writes").json
-        shown = tell("top").out
-    assert found["prefixes"][0]["prefix"] == "/top/\x1b[2J/"
-    assert found["prefixes"][0]["writes_per_s"] == found["clients"][0]["writes_per_s"] > 0
-    assert found["clients"][0]["host"] == "127.0.0.1"
-    assert [each["prefix"] for each in found["prefixes"] if each["watches"]] == ["/top/watched/"]
-    assert "/top/" in shown
-    assert "\x1b" not in shown
+        load = run_live("top", "--output", "json", "--sort", "writes").json
+        output = run_live("top").out
+    assert load["prefixes"][0]["prefix"] == "/top/\x1b[2J/"
+    assert load["prefixes"][0]["writes_per_s"] == load["clients"][0]["writes_per_s"] > 0
+    assert load["clients"][0]["host"] == "127.0.0.1"
+    assert [each["prefix"] for each in load["prefixes"] if each["watches"]] == ["/top/watched/"]
+    assert "/top/" in output
+    assert "\x1b" not in output
 
 
-def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(three):
-    three.nodes[0].diagnostics["elections"] = [(9_000, 2, "lost", "this node lost the leadership: it handed over")]
-    three.nodes[2].diagnostics["elections"] = [
+def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["elections"] = [
+        (9_000, 2, "lost", "this node lost the leadership: it handed over")
+    ]
+    healthy_survey.nodes[2].diagnostics["elections"] = [
         (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
         (1_000, 4, "elected", "this node was elected: the connection was closed"),
     ]
-    assert "the connection was closed (2 elections" in troubles(three)[0].text
+    assert "the connection was closed (2 elections" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
-    with own_node(tmp_path / "data") as other:
-        done = run("doctor", "--endpoints", f"{live.endpoint},{other.endpoint}")
-    assert done.code == 1
-    assert f"{other.endpoint} is not serving: it belongs to cluster" in done.out.splitlines()[0]
+def test_an_endpoint_of_another_cluster_is_named(run, live_node, tmp_path):
+    with own_node(tmp_path / "data") as other_node:
+        result = run("doctor", "--endpoints", f"{live_node.endpoint},{other_node.endpoint}")
+    assert result.code == 1
+    assert f"{other_node.endpoint} is not serving: it belongs to cluster" in result.out.splitlines()[0]
 
 
-def test_a_voter_whose_disk_hangs_does_not_count(three):
-    three.nodes[1].diagnostics["sync_waits_ms"] = 10_000
+def test_a_voter_whose_disk_hangs_does_not_count(healthy_survey):
+    healthy_survey.nodes[1].diagnostics["sync_waits_ms"] = 10_000
     assert "2 of 3 voters are healthy (quorum is 2): one more failure stops writes" in [
-        each.text for each in troubles(three)
+        each.text for each in problems_and_warnings(healthy_survey)
     ]
 
 
-def silence(node, how=CONNECTION_REFUSED, raft_port="", reachable=None):
-    node.status, node.diagnostics, node.client_port_probe, node.raft_port_probe = {}, {}, how, raft_port
+def make_unresponsive(node, probe_result=CONNECTION_REFUSED, raft_port="", reachable=None):
+    node.status, node.diagnostics, node.client_port_probe, node.raft_port_probe = {}, {}, probe_result, raft_port
     node.member["reachable"] = reachable
 
 
@@ -233,112 +243,123 @@ def assert_no_destructive_advice(survey):
         assert not re.search(r"recover|remove|delete|move the data|compact", f"{each.text} {each.step}"), each
 
 
-@pytest.mark.parametrize("how", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
-@pytest.mark.parametrize("silent", [(1, 2), (0, 1)], ids=["followers", "leader"])
-def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(three, how, silent):
-    for at in silent:
-        silence(three.nodes[at], how, reachable=True)
-    assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [("nodes", True)] * 2
+@pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
+@pytest.mark.parametrize("silent_indexes", [(1, 2), (0, 1)], ids=["followers", "leader"])
+def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(
+    healthy_survey, probe_result, silent_indexes
+):
+    for index in silent_indexes:
+        make_unresponsive(healthy_survey.nodes[index], probe_result, reachable=True)
+    assert [(each.check, "client_advertise" in each.step) for each in problems_and_warnings(healthy_survey)] == [
+        ("nodes", True)
+    ] * 2
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_checks(three)
+        each.text for each in checks.run_checks(healthy_survey)
     ]
-    assert_no_destructive_advice(three)
+    assert_no_destructive_advice(healthy_survey)
 
 
 @pytest.mark.parametrize(
-    ("how", "raft_port", "ending"),
+    ("probe_result", "raft_port", "expected_suffix"),
     [
         (CONNECTION_REFUSED, CONNECTION_REFUSED, "the cluster cannot accept writes"),
         (CONNECTION_REFUSED, PORT_OPEN, "writes from this host fail; the state of 2 more is unknown"),
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
-def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(three, how, raft_port, ending):
-    three.nodes[0].status |= {"role": "candidate", "leader_id": 0}
-    for node in three.nodes[1:]:
-        silence(node, how, raft_port)
-    first = troubles(three)[0]
-    assert (first.check, first.level) == ("majority", "problem")
-    assert first.text.endswith(ending)
-    assert_no_destructive_advice(three)
+def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(
+    healthy_survey, probe_result, raft_port, expected_suffix
+):
+    healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
+    for node in healthy_survey.nodes[1:]:
+        make_unresponsive(node, probe_result, raft_port)
+    first_finding = problems_and_warnings(healthy_survey)[0]
+    assert (first_finding.check, first_finding.level) == ("majority", "problem")
+    assert first_finding.text.endswith(expected_suffix)
+    assert_no_destructive_advice(healthy_survey)
 
 
-def test_a_follower_with_a_leader_rules_out_quorum_loss(three):
-    for node in three.nodes[:2]:
-        silence(node, UNREACHABLE)
-    (found,) = [each for each in troubles(three) if each.check == "majority"]
-    assert found.level == "warning"
-    assert found.text.endswith("host1:7750 is the leader")
+def test_a_follower_with_a_leader_rules_out_quorum_loss(healthy_survey):
+    for node in healthy_survey.nodes[:2]:
+        make_unresponsive(node, UNREACHABLE)
+    (finding,) = [each for each in problems_and_warnings(healthy_survey) if each.check == "majority"]
+    assert finding.level == "warning"
+    assert finding.text.endswith("host1:7750 is the leader")
 
 
-def test_voters_that_respond_without_a_leader_are_no_quorum(three):
-    for node in three.nodes:
+def test_voters_that_respond_without_a_leader_are_no_quorum(healthy_survey):
+    for node in healthy_survey.nodes:
         node.status |= {"role": "candidate", "leader_id": 0}
-    assert troubles(three)[0].text == "3 of 3 voters respond but have no leader: the cluster cannot accept writes"
+    assert (
+        problems_and_warnings(healthy_survey)[0].text
+        == "3 of 3 voters respond but have no leader: the cluster cannot accept writes"
+    )
 
 
-def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):
-    silence(three.nodes[1], raft_port=PORT_OPEN, reachable=False)
-    found = troubles(three)[0]
-    assert "its Raft port is open" in found.text
-    assert "waiting for its seed nodes" in found.step
+def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(healthy_survey):
+    make_unresponsive(healthy_survey.nodes[1], raft_port=PORT_OPEN, reachable=False)
+    finding = problems_and_warnings(healthy_survey)[0]
+    assert "its Raft port is open" in finding.text
+    assert "waiting for its seed nodes" in finding.step
 
 
-def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destructive_advice(three):
-    three.nodes[1].status |= {
+def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destructive_advice(healthy_survey):
+    healthy_survey.nodes[1].status |= {
         "leader_id": 0,
         "missing": "host3:7650 (node 3)",
         "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, run `node recover`",
         "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move the data directories",
     }
-    three.nodes[2].member["kind"] = "learner"
-    for node in three.nodes:
+    healthy_survey.nodes[2].member["kind"] = "learner"
+    for node in healthy_survey.nodes:
         node.status["feature_level"] = 1
-    steps = " ".join(each.step for each in checks.run_checks(three))
-    assert all(words in steps for words in ("is mounted", "seed_nodes", "promote", "hold-feature-level"))
-    assert_no_destructive_advice(three)
+    advice = " ".join(each.step for each in checks.run_checks(healthy_survey))
+    assert all(
+        expected_text in advice for expected_text in ("is mounted", "seed_nodes", "promote", "hold-feature-level")
+    )
+    assert_no_destructive_advice(healthy_survey)
 
 
-def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(three):
-    leader, dead = three.nodes[:2]
-    dead.member["client_addr"], dead.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
+def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(healthy_survey):
+    leader, exited_node = healthy_survey.nodes[:2]
+    exited_node.member["client_addr"], exited_node.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
     leader.member["client_addr"] = leader.endpoint
-    contact = iter([True, False])
+    reachability = iter([True, False])
 
     def status(endpoint):
         if endpoint != leader.endpoint:
             raise NoConnection("refused")
-        return leader.status | {"members": [leader.member, dead.member | {"reachable": next(contact)}]}
+        return leader.status | {"members": [leader.member, exited_node.member | {"reachable": next(reachability)}]}
 
     store = SimpleNamespace(status=status, diagnostics=lambda _: leader.diagnostics)
-    (found,) = availability.check_nodes(Surveyor(store, leader.endpoint).collect())
-    assert found.text.endswith("its client port and its Raft port refuse connections")
+    (finding,) = availability.check_nodes(Surveyor(store, leader.endpoint).collect())
+    assert finding.text.endswith("its client port and its Raft port refuse connections")
 
 
-def test_doctor_warns_of_lost_acknowledged_entries_for_a_day(three):
-    three.nodes[0].diagnostics["lost_acks"] = [(90_000_000, 2, 5), (9_000, 3, 7), (2_000, 3, 9)]
-    (found,) = troubles(three)
-    assert (found.check, found.level) == ("data loss", "warning")
-    assert found.text.startswith("host3:7750 lost log entries that it had acknowledged (up to index 9)")
+def test_doctor_warns_of_lost_acknowledged_entries_for_a_day(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["lost_acks"] = [(90_000_000, 2, 5), (9_000, 3, 7), (2_000, 3, 9)]
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.check, finding.level) == ("data loss", "warning")
+    assert finding.text.startswith("host3:7750 lost log entries that it had acknowledged (up to index 9)")
 
 
-def test_doctor_reports_a_conflict_until_the_member_serves_again(three):
-    three.nodes[1].diagnostics["history_conflicts"] = [(1_000, 3, 7)]
-    assert not troubles(three)
-    three.nodes[2].status, three.nodes[2].diagnostics = {}, {}
-    (found,) = [each for each in troubles(three) if each.check == "data loss"]
-    assert found.level == "problem"
-    assert "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in found.text
-    assert "start the node with an empty directory" in found.step
-    assert [each.step for each in troubles(three) if each.check == "nodes"] == [
+def test_doctor_reports_a_conflict_until_the_member_serves_again(healthy_survey):
+    healthy_survey.nodes[1].diagnostics["history_conflicts"] = [(1_000, 3, 7)]
+    assert not problems_and_warnings(healthy_survey)
+    healthy_survey.nodes[2].status, healthy_survey.nodes[2].diagnostics = {}, {}
+    (finding,) = [each for each in problems_and_warnings(healthy_survey) if each.check == "data loss"]
+    assert finding.level == "problem"
+    assert "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in finding.text
+    assert "start the node with an empty directory" in finding.step
+    assert [each.step for each in problems_and_warnings(healthy_survey) if each.check == "nodes"] == [
         "leave it stopped until you have chosen a history"
     ]
 
 
-def test_doctor_advises_no_empty_directory_if_a_majority_has_a_conflict(three):
-    three.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
-    for node in three.nodes[1:]:
+def test_doctor_advises_no_empty_directory_if_a_majority_has_a_conflict(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
+    for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics = {}, {}
-    steps = [each.step for each in troubles(three) if each.check == "data loss"]
-    assert len(steps) == 2
-    assert all("start the exited nodes" in step and "empty directory" not in step for step in steps)
+    advice = [each.step for each in problems_and_warnings(healthy_survey) if each.check == "data loss"]
+    assert len(advice) == 2
+    assert all("start the exited nodes" in step and "empty directory" not in step for step in advice)

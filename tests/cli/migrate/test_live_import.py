@@ -6,10 +6,10 @@ import threading
 from contextlib import closing
 
 import pytest
+from danube_raft import MetadataStore
 from ports import free_ports
 from real_node import own_node, until
 
-from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import
 from danube_raft_cli.migrate.etcd_server import EtcdFailed
 from danube_raft_cli.migrate.etcd_source import EtcdSource
@@ -28,96 +28,99 @@ def etcd(tmp_path_factory):
     ):
         source = EtcdSource(f"127.0.0.1:{port}", 5_000)
 
-        def answers():
+        def probe_revision():
             try:
                 return source.revision()
             except EtcdFailed:
                 return 0
 
-        until(answers, "the port for etcd's clients")
+        until(probe_revision, "the port for etcd's clients")
         yield f"127.0.0.1:{port}", store, node.endpoint
         source.close()
 
 
 @pytest.fixture
-def parts(live, etcd):
+def import_parts(live_node, etcd):
     """The source, the target store and the copy of an import that has not started."""
     with (
         closing(EtcdSource(etcd[0], 5_000)) as source,
-        MetadataStore(live.endpoint, raw=True) as here,
-        LeaseCopy(source, here) as leases,
+        MetadataStore(live_node.endpoint, raw=True) as target_store,
+        LeaseCopy(source, target_store) as leases,
     ):
-        yield source, here, etcd_copy.KeyCopy(source, here, leases, ProgressBar(""))
+        yield source, target_store, etcd_copy.KeyCopy(source, target_store, leases, ProgressBar(""))
 
 
-def test_keys_and_leases_are_copied(tell, live, etcd):
-    address, there, _ = etcd
-    lease, empty = there.lease_grant(60_000, lease=1 << 60), there.lease_grant(50_000, lease=1 << 61)
-    there.put("/ie/ü", b"1")
-    there.put(b"/ie/\xff", b"\x00")
-    there.put("/ie/leased", b"", lease=lease)
+def test_keys_and_leases_are_copied(run_live, live_node, etcd):
+    address, source_store, _ = etcd
+    lease, empty_lease = (
+        source_store.lease_grant(60_000, lease=1 << 60),
+        source_store.lease_grant(50_000, lease=1 << 61),
+    )
+    source_store.put("/ie/ü", b"1")
+    source_store.put(b"/ie/\xff", b"\x00")
+    source_store.put("/ie/leased", b"", lease=lease)
     for number in range(300):
-        there.put(f"/ie/many/{number}", b"x")
-    done = tell("import", "--from-etcd", f"http://{address}", "-o", "json")
-    assert (done.code, done.json["keys"], done.json["leases"]) == (0, there.count(""), 2)
-    assert done.json["revision"] == there.revision()
-    with MetadataStore(live.endpoint, raw=True) as here:
-        assert [(each.key, each.raw, each.lease) for each in here.get_prefix("/ie/")] == [
-            (each.key, each.raw, each.lease) for each in there.get_prefix("/ie/")
+        source_store.put(f"/ie/many/{number}", b"x")
+    result = run_live("import", "--from-etcd", f"http://{address}", "-o", "json")
+    assert (result.code, result.json["keys"], result.json["leases"]) == (0, source_store.count(""), 2)
+    assert result.json["revision"] == source_store.revision()
+    with MetadataStore(live_node.endpoint, raw=True) as target_store:
+        assert [(each.key, each.raw, each.lease) for each in target_store.get_prefix("/ie/")] == [
+            (each.key, each.raw, each.lease) for each in source_store.get_prefix("/ie/")
         ]
-        assert here.lease_keys(lease) == ["/ie/leased"]
-        assert [here.lease_time_to_live(each).ttl_ms for each in (lease, empty)] == [60_000, 50_000]
+        assert target_store.lease_keys(lease) == ["/ie/leased"]
+        assert [target_store.lease_time_to_live(each).ttl_ms for each in (lease, empty_lease)] == [60_000, 50_000]
 
 
-def test_changes_follow_until_ctrl_c(start, live, etcd):
-    address, there, _ = etcd
-    there.put("/if/a", b"1")
-    there.put("/if/b", b"1")
-    process = start("import", "--from-etcd", address, "--follow", "--endpoints", live.endpoint, "-o", "json")
+def test_changes_follow_until_ctrl_c(spawn_cli, live_node, etcd):
+    address, source_store, _ = etcd
+    source_store.put("/if/a", b"1")
+    source_store.put("/if/b", b"1")
+    process = spawn_cli("import", "--from-etcd", address, "--follow", "--endpoints", live_node.endpoint, "-o", "json")
     assert json.loads(process.stdout.readline())["state"] == "in step with etcd"
-    there.put("/if/a", b"2")
-    there.delete("/if/b")
+    source_store.put("/if/a", b"2")
+    source_store.delete("/if/b")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=30)
-    last = json.loads(out.splitlines()[-1])
-    assert (process.returncode, err, last["revision"]) == (0, "", there.revision())
-    with MetadataStore(live.endpoint, raw=True) as here:
-        assert [(each.key, each.raw) for each in here.get_prefix("/if/")] == [("/if/a", b"2")]
+    last_status = json.loads(out.splitlines()[-1])
+    assert (process.returncode, err, last_status["revision"]) == (0, "", source_store.revision())
+    with MetadataStore(live_node.endpoint, raw=True) as target_store:
+        assert [(each.key, each.raw) for each in target_store.get_prefix("/if/")] == [("/if/a", b"2")]
 
 
 def test_a_cluster_is_not_copied_into_itself(run, etcd):
     address, _, endpoint = etcd
-    done = run("import", "--from-etcd", address, "--follow", "--endpoints", endpoint)
-    assert (done.code, "this cluster itself" in done.err) == (1, True)
+    result = run("import", "--from-etcd", address, "--follow", "--endpoints", endpoint)
+    assert (result.code, "this cluster itself" in result.err) == (1, True)
 
 
-def test_a_lease_that_is_lost_here_is_copied_again_before_success(parts, etcd):
-    source, here, copy = parts
-    there = etcd[1]
-    lease = there.lease_grant(60_000, lease=1 << 59)
-    there.put("/ih/leased", b"etcd", lease=lease)
+def test_a_lease_that_is_lost_here_is_copied_again_before_success(import_parts, etcd):
+    source, target_store, copy = import_parts
+    source_store = etcd[1]
+    lease = source_store.lease_grant(60_000, lease=1 << 59)
+    source_store.put("/ih/leased", b"etcd", lease=lease)
     with closing(live_import.EtcdFollower(source, copy)) as follower:
         follower.complete_copy()
-        here.lease_revoke(lease)
+        target_store.lease_revoke(lease)
         follower.complete_copy()
-    assert (here.get("/ih/leased").raw, here.get("/ih/leased").lease) == (b"etcd", lease)
-    there.lease_revoke(lease)
+    assert (target_store.get("/ih/leased").raw, target_store.get("/ih/leased").lease) == (b"etcd", lease)
+    source_store.lease_revoke(lease)
 
 
-def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(parts, etcd):
-    source, here, copy = parts
+def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(import_parts, etcd):
+    source, target_store, copy = import_parts
     etcd[1].put("/ih/deleted", b"etcd")
     with closing(live_import.EtcdFollower(source, copy)) as follower:
         follower.complete_copy()
-        here.delete("/ih/deleted")
+        target_store.delete("/ih/deleted")
         with pytest.raises(EtcdFailed, match="another client changed copied keys"):
             follower.complete_copy()
-    assert here.get("/ih/deleted") is None
+    assert target_store.get("/ih/deleted") is None
     etcd[1].delete("/ih/deleted")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "what"),
+    ("arguments", "message"),
     [
         (["--from-etcd", "a b:1"], "expected HOST:PORT"),
         (["--from-etcd", "host:port"], "expected HOST:PORT"),
@@ -126,41 +129,41 @@ def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(par
         ([], "specify a file or --from-etcd HOST:PORT"),
     ],
 )
-def test_wrong_usage_is_explained(tell, arguments, what):
-    done = tell("import", *arguments)
-    assert (done.code, what in done.err) == (2, True), done.err
+def test_wrong_usage_is_explained(run_live, arguments, message):
+    result = run_live("import", *arguments)
+    assert (result.code, message in result.err) == (2, True), result.err
 
 
-def test_what_is_no_etcd_is_named(tell, live):
+def test_what_is_no_etcd_is_named(run_live, live_node):
     (port,) = free_ports(1)
-    done = tell("import", "--from-etcd", f"127.0.0.1:{port}")
-    assert (done.code, done.err) == (
+    result = run_live("import", "--from-etcd", f"127.0.0.1:{port}")
+    assert (result.code, result.err) == (
         1,
         f"error: etcd: no response from 127.0.0.1:{port}: Connection refused\n",
     )
 
 
-@pytest.mark.parametrize("who", ["program", "cluster"])
-def test_a_refused_update_removes_the_old_value(parts, monkeypatch, who):
-    _, here, copy = parts
-    if who == "cluster":
+@pytest.mark.parametrize("rejected_by", ["program", "cluster"])
+def test_a_refused_update_removes_the_old_value(import_parts, monkeypatch, rejected_by):
+    _, target_store, copy = import_parts
+    if rejected_by == "cluster":
         monkeypatch.setattr(etcd_copy, "rejection_reason", lambda *_: None)
     copy.apply([KeyChange(b"/ir/a", b"old")])
     copy.apply([KeyChange(b"/ir/a", bytes(3 << 20))])
-    assert (here.count("/ir/"), list(copy.rejected), copy.keys) == (0, ["/ir/a"], set())
+    assert (target_store.count("/ir/"), list(copy.rejected), copy.keys) == (0, ["/ir/a"], set())
     copy.apply([KeyChange(b"/ir/a", None)])
     assert copy.rejected == {}
 
 
-def test_a_watch_that_is_given_up_ends_its_thread(parts, etcd, monkeypatch):
-    source, _, copy = parts
+def test_a_watch_that_is_given_up_ends_its_thread(import_parts, etcd, monkeypatch):
+    source, _, copy = import_parts
     follower = live_import.EtcdFollower(source, copy)
     follower.complete_copy()
     follower.close()
     monkeypatch.setattr(live_import, "POLL_S", 0.01)
     monkeypatch.setattr(live_import, "STALLED_S", 0.05)
     monkeypatch.setattr(source, "revision", lambda: etcd[1].revision() + 1)
-    before = set(threading.enumerate())
+    threads_before = set(threading.enumerate())
     with pytest.raises(EtcdFailed, match="stalled"):
         follower.catch_up(0)
-    until(lambda: set(threading.enumerate()) <= before, "the thread to end", 5)
+    until(lambda: set(threading.enumerate()) <= threads_before, "the thread to end", 5)

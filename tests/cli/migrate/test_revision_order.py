@@ -4,9 +4,10 @@ import base64
 import json
 
 from danube_raft import MetadataStore
+
 from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order, split_into_batches
 
-ITEM = b"/order/queue/17000000000000000%02d"
+QUEUE_ITEM = b"/order/queue/17000000000000000%02d"
 
 
 def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
@@ -15,12 +16,12 @@ def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
 
 
 def test_waiters_and_recreated_keys_start_a_new_transaction():
-    holder, waiter, gone = (
+    holder, waiter, deletion = (
         KeyChange(b"job/20", b"", 0x20),
         KeyChange(b"job/10", b"", 0x10),
         KeyChange(b"job/20", None),
     )
-    assert list(split_into_batches([holder, waiter, gone, holder])) == [[holder], [waiter, gone], [holder]]
+    assert list(split_into_batches([holder, waiter, deletion, holder])) == [[holder], [waiter, deletion], [holder]]
 
 
 def test_waiters_are_deleted_before_the_holder():
@@ -28,21 +29,21 @@ def test_waiters_are_deleted_before_the_holder():
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 
-def test_a_file_keeps_both_orders_also_over_an_earlier_import(tell, live, tmp_path):
-    def imported(*rows):
+def test_a_file_keeps_both_orders_also_over_an_earlier_import(run_live, live_node, tmp_path):
+    def import_and_rank(*rows):
         kvs = [
             {"key": base64.b64encode(key).decode(), "value": "MQ==", "lease": lease}
-            | {"create_revision": created, "mod_revision": modified}
-            for key, lease, created, modified in rows
+            | {"create_revision": create_revision, "mod_revision": mod_revision}
+            for key, lease, create_revision, mod_revision in rows
         ]
         (tmp_path / "keys.json").write_text(json.dumps({"kvs": kvs}))
-        assert tell("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code == 0
-        with MetadataStore(live.endpoint, raw=True) as store:
+        assert run_live("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code == 0
+        with MetadataStore(live_node.endpoint, raw=True) as store:
             records = store.get_prefix("/order/")
         orders = [each.create_revision for each in records], [each.mod_revision for each in records]
         return [[sorted(order).index(revision) for revision in order] for order in orders]
 
     first, second = (b"/order/job/10", 0x10), (b"/order/job/20", 0x20)
-    queue = (ITEM % 1, 0, 5, 5), (ITEM % 2, 0, 4, 4)
-    assert imported((*first, 3, 3), (*second, 2, 9), *queue) == [[1, 0, 3, 2], [0, 3, 2, 1]]
-    assert imported((*first, 3, 3), (*second, 10, 10), *queue) == [[0, 3, 2, 1], [0, 3, 2, 1]]
+    queue = (QUEUE_ITEM % 1, 0, 5, 5), (QUEUE_ITEM % 2, 0, 4, 4)
+    assert import_and_rank((*first, 3, 3), (*second, 2, 9), *queue) == [[1, 0, 3, 2], [0, 3, 2, 1]]
+    assert import_and_rank((*first, 3, 3), (*second, 10, 10), *queue) == [[0, 3, 2, 1], [0, 3, 2, 1]]

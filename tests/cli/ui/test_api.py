@@ -9,14 +9,14 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
+
 from danube_raft_cli.diagnostics.checks import CheckResult
-from danube_raft_cli.ui import api as module
+from danube_raft_cli.ui import api as api_module
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.server import UiServer
@@ -25,32 +25,32 @@ JSON = {"Content-Type": "application/json"}
 
 
 @pytest.fixture
-def store(live):
-    with MetadataStore(live.endpoint, raw=True) as store:
+def store(live_node):
+    with MetadataStore(live_node.endpoint, raw=True) as store:
         yield store
         store.delete_prefix("/ui")
 
 
 @pytest.fixture
-def answers(store, live):
-    return UiApi(store, live.endpoint)
+def api(store, live_node):
+    return UiApi(store, live_node.endpoint)
 
 
 @pytest.fixture
-def server(answers):
-    with UiServer(0, answers) as server:
+def server(api):
+    with UiServer(0, api) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
         server.shutdown()
 
 
 def fetch(address, body=None, **headers):
-    """Status, headers and body."""
+    """Send an HTTP request, and return the status, headers and body of the response."""
     url = urlsplit(address)
     with closing(http.client.HTTPConnection(url.netloc, timeout=10)) as connection:
         connection.request("GET" if body is None else "POST", f"{url.path}?{url.query}", body, headers)
-        answer = connection.getresponse()
-        return answer.status, answer.headers, answer.read()
+        response = connection.getresponse()
+        return response.status, response.headers, response.read()
 
 
 def test_only_the_right_address_gets_in(server):
@@ -69,13 +69,13 @@ def test_only_the_right_address_gets_in(server):
     assert fetch(server.address, Host="attacker.example:80")[0] == 404
 
 
-def test_the_browser_gets_a_private_file_instead_of_the_token(tell, start, tmp_path):
+def test_the_browser_gets_a_private_file_instead_of_the_token(run_live, spawn_cli, tmp_path):
     browser = tmp_path / "browser"
     browser.write_text('#!/bin/sh\necho "$1"\n')
     browser.chmod(0o700)
-    ui = start("ui", BROWSER=str(browser), HOME=str(tmp_path))
-    address, given = (ui.stdout.readline().strip() for _ in range(2))
-    file = Path(urlsplit(given).path)
+    ui = spawn_cli("ui", BROWSER=str(browser), HOME=str(tmp_path))
+    address, browser_url = (ui.stdout.readline().strip() for _ in range(2))
+    file = Path(urlsplit(browser_url).path)
     assert address in file.read_text()
     assert (file.parent, file.stat().st_mode & 0o077) == (tmp_path, 0)
     assert fetch(address)[0] == 200
@@ -85,20 +85,20 @@ def test_the_browser_gets_a_private_file_instead_of_the_token(tell, start, tmp_p
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(answers, capsys, is_closed):
-    with UiServer(0, answers) as server:
+def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(api, capsys, is_closed):
+    with UiServer(0, api) as server:
 
         def fail(_):
             if is_closed:
                 server.server_close()
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-        answers.read_handlers["cluster"] = fail
-        accepting = threading.Thread(target=server.handle_request)
-        accepting.start()
+        api.read_handlers["cluster"] = fail
+        server_thread = threading.Thread(target=server.handle_request)
+        server_thread.start()
         with pytest.raises(http.client.RemoteDisconnected):
             fetch(f"{server.address}cluster")
-        accepting.join()
+        server_thread.join()
     assert ("RuntimeError" in capsys.readouterr().err) is not is_closed
 
 
@@ -107,81 +107,81 @@ def test_a_change_is_a_post_of_json(server, store):
     assert fetch(server.address + "put?key=/ui/a&value=1")[0] == 404
     assert fetch(server.address + "put", change, **{"Content-Type": "text/plain"})[0] == 400
     assert fetch(server.address + "put", "", **JSON, **{"Content-Length": str(1 << 40)})[0] == 413
-    for wrong in (
+    for invalid_body in (
         "[" * 100_000,
         '{"key": 1}',
         '{"key_id": "x"}',
         '{"key": "\\ud800"}',
         '{"key": "/ui/a", "value": "\\ud800"}',
     ):
-        assert fetch(server.address + "put", wrong, **JSON)[0] == 409
+        assert fetch(server.address + "put", invalid_body, **JSON)[0] == 409
     assert store.get("/ui/a") is None
     assert fetch(server.address + "put", change, **JSON)[0] == 200
     assert store.get("/ui/a").raw == b"1"
 
 
-def test_a_port_that_is_taken_is_named(tell, server):
-    done = tell("ui", "--no-browser", "--port", str(server.server_address[1]))
-    assert done.code
-    assert "choose another --port" in done.err
+def test_a_port_that_is_taken_is_named(run_live, server):
+    result = run_live("ui", "--no-browser", "--port", str(server.server_address[1]))
+    assert result.code
+    assert "choose another --port" in result.err
 
 
-@pytest.mark.parametrize("entries", [1, 3, 100])
-def test_the_pages_of_a_folder_have_every_entry_once_with_its_count(answers, store, monkeypatch, entries):
-    monkeypatch.setattr(module, "PAGE_ENTRIES", entries)
-    chance = random.Random(entries)
-    keys = {bytes(chance.choices(b"a./0\xff", k=chance.randint(1, 4))) for _ in range(60)}
+@pytest.mark.parametrize("page_entries", [1, 3, 100])
+def test_the_pages_of_a_folder_have_every_entry_once_with_its_count(api, store, monkeypatch, page_entries):
+    monkeypatch.setattr(api_module, "PAGE_ENTRIES", page_entries)
+    rng = random.Random(page_entries)
+    keys = {bytes(rng.choices(b"a./0\xff", k=rng.randint(1, 4))) for _ in range(60)}
     for key in keys:
         store.put(b"/ui/" + key, b"1")
-    wanted = {}
+    expected = {}
     for key in sorted(keys):
         name, slash, _ = key.partition(b"/")
-        wanted[name + slash] = wanted.get(name + slash, 0) + 1 if slash else None
-    found, start = [], ""
-    while start is not None:
-        page = answers.folder({"prefix": "/ui/", "start_id": start})
-        assert len(page["entries"]) <= entries
-        found += [(bytes.fromhex(entry["id"])[4:], entry["keys"]) for entry in page["entries"]]
-        start = page["next"]
-    assert found == list(wanted.items())
+        expected[name + slash] = expected.get(name + slash, 0) + 1 if slash else None
+    results, cursor = [], ""
+    while cursor is not None:
+        page = api.folder({"prefix": "/ui/", "start_id": cursor})
+        assert len(page["entries"]) <= page_entries
+        results += [(bytes.fromhex(entry["id"])[4:], entry["keys"]) for entry in page["entries"]]
+        cursor = page["next"]
+    assert results == list(expected.items())
 
 
 @pytest.mark.parametrize("raw", [b'{"n": 1.10}', b"a\r\nb", b"\xff\x00", "\ufeffä".encode(), b""])
-def test_a_value_that_is_saved_as_it_was_shown_stays_the_same_with_its_lease(answers, store, raw):
+def test_a_value_that_is_saved_as_it_was_shown_stays_the_same_with_its_lease(api, store, raw):
     lease = store.lease_grant(60_000)
     store.put("/ui/a", raw, lease=lease)
-    shown = answers.key({"key": "/ui/a"})["record"]
-    change = {"key": "/ui/a", "revision": str(shown["mod_revision"]), "value": shown["value"]["text"]}
-    assert answers.put(change | {"encoding": shown["value"]["encoding"]}) == {}
+    displayed = api.key({"key": "/ui/a"})["record"]
+    change = {"key": "/ui/a", "revision": str(displayed["mod_revision"]), "value": displayed["value"]["text"]}
+    assert api.put(change | {"encoding": displayed["value"]["encoding"]}) == {}
     record = store.get("/ui/a")
     assert (record.raw, record.lease, record.version) == (raw, lease, 2)
 
 
-def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(answers, store):
+def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(api, store):
     store.put("/ui/a", b"1")
     change = {"key": "/ui/a", "revision": str(store.get("/ui/a").mod_revision), "value": "3"}
-    assert answers.put(change | {"value": "{oops"}) == {"is_no_json": True}
+    assert api.put(change | {"value": "{oops"}) == {"is_no_json": True}
     store.put("/ui/a", b"2")
-    for write, given in (
-        (answers.put, change),
-        (answers.delete, change),
-        (answers.put, change | {"revision": "0"}),
+    for write, fields in (
+        (api.put, change),
+        (api.delete, change),
+        (api.put, change | {"revision": "0"}),
     ):
         with pytest.raises(DanubeRaftError, match=r"in the meantime|already exists"):
-            write(given)
-    assert [store.get("/ui/a").raw, answers.history({"key": "/ui/a"})["versions"][1]["value"]["text"]] == [
+            write(fields)
+    assert [store.get("/ui/a").raw, api.history({"key": "/ui/a"})["versions"][1]["value"]["text"]] == [
         b"2",
         "1",
     ]
 
 
-def test_the_changes_go_on_where_a_lost_connection_has_ended(answers, store):
+def test_the_changes_go_on_where_a_lost_connection_has_ended(api, store):
     store.put("/ui/a", b"1")
-    last = store.get("/ui/a").mod_revision
+    last_revision = store.get("/ui/a").mod_revision
     store.put("/ui/b", b"2")
     store.delete("/ui/a")
     events = []
-    with closing(answers.changes({"prefix": "/ui/"}, str(last))) as stream:
+    with closing(api.changes({"prefix": "/ui/"}, str(last_revision))) as stream:
         while len(events) < 2:
             events += next(stream)[1]["events"]
     assert [(event["kind"], event["key"]["text"]) for event in events] == [
@@ -190,29 +190,29 @@ def test_the_changes_go_on_where_a_lost_connection_has_ended(answers, store):
     ]
 
 
-def search_all(answers, **query):
+def search_all(api, **query):
     """The keys that a search finds, and its pages."""
-    pages = [answers.search(query)]
+    pages = [api.search(query)]
     while pages[-1]["next"] is not None:
-        pages.append(answers.search(query | {"start_id": pages[-1]["next"]}))
+        pages.append(api.search(query | {"start_id": pages[-1]["next"]}))
     return [bytes.fromhex(entry["id"]) for page in pages for entry in page["entries"]], pages
 
 
-@pytest.mark.parametrize(("scan", "matches"), [(1, 1), (7, 2), (7, 100), (5_000, 3)])
-def test_a_search_finds_every_match_once_in_bounded_requests(answers, store, monkeypatch, scan, matches):
-    monkeypatch.setattr(search, "SCAN_KEYS", scan)
-    monkeypatch.setattr(search, "MAX_MATCHES", matches)
-    chance = random.Random(scan)
-    keys = sorted({b"/ui/" + bytes(chance.choices(b"aAb/\0\xff", k=4)) for _ in range(40)} | {b"/ui/ab"})
+@pytest.mark.parametrize(("scan_keys", "max_matches"), [(1, 1), (7, 2), (7, 100), (5_000, 3)])
+def test_a_search_finds_every_match_once_in_bounded_requests(api, store, monkeypatch, scan_keys, max_matches):
+    monkeypatch.setattr(search, "SCAN_KEYS", scan_keys)
+    monkeypatch.setattr(search, "MAX_MATCHES", max_matches)
+    rng = random.Random(scan_keys)
+    keys = sorted({b"/ui/" + bytes(rng.choices(b"aAb/\0\xff", k=4)) for _ in range(40)} | {b"/ui/ab"})
     for key in keys:
         store.put(key, b"1")
-    found, pages = search_all(answers, prefix="/ui/", text="Ab")
-    assert found == [key for key in keys if b"ab" in key.lower()]
+    results, pages = search_all(api, prefix="/ui/", text="Ab")
+    assert results == [key for key in keys if b"ab" in key.lower()]
     assert sum(page["scanned"] for page in pages) == len(keys)
-    assert all(page["scanned"] <= scan and len(page["entries"]) <= matches for page in pages)
+    assert all(page["scanned"] <= scan_keys and len(page["entries"]) <= max_matches for page in pages)
 
 
-def test_a_search_scans_overlapping_permissions_once_and_nothing_else(answers, store, monkeypatch):
+def test_a_search_scans_overlapping_permissions_once_and_nothing_else(api, store, monkeypatch):
     for name in ("a", "b", "c", "c/1", "d", "e", "f", "g"):
         store.put(f"/ui/{name}", b"1")
     role = [
@@ -221,98 +221,98 @@ def test_a_search_scans_overlapping_permissions_once_and_nothing_else(answers, s
         Permission(b"/ui/g", b"", READ_ACCESS),
     ]
     monkeypatch.setattr(
-        answers, "_load_permissions", lambda: ({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
+        api, "_load_permissions", lambda: ({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
     )
-    found, pages = search_all(answers, text="ui")
-    assert found == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
-    assert sum(page["scanned"] for page in pages) == len(found)
+    results, pages = search_all(api, text="ui")
+    assert results == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
+    assert sum(page["scanned"] for page in pages) == len(results)
 
 
-def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(answers, store):
+def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(api, store):
     key = b"/ui/\xffgone"
     name = {"key_id": key.hex()}
-    long = b"x" * 100_000
-    for raw in (long, b"2"):
+    long_value = b"x" * 100_000
+    for raw in (long_value, b"2"):
         store.put(key, raw)
     store.put(key + b"-sibling", b"3")
     store.delete(key)
-    versions = answers.history(name)["versions"]
+    versions = api.history(name)["versions"]
     assert [(each["kind"], each["value"]["bytes"]) for each in versions] == [
-        ("delete", 0), ("put", 1), ("put", len(long)),
+        ("delete", 0), ("put", 1), ("put", len(long_value)),
     ]  # fmt: skip
-    assert [each["id"] for each in answers.deleted({"prefix": "/ui/", "text": "GONE"})["entries"]] == [key.hex()]
+    assert [each["id"] for each in api.deleted({"prefix": "/ui/", "text": "GONE"})["entries"]] == [key.hex()]
     change = name | {"at": str(versions[2]["at"]), "revision": "0"}
-    assert answers.version(change)["value"]["text"] == long.decode()
-    answers.restore(change)
-    assert store.get(key).raw == long
-    assert answers.deleted({"prefix": "/ui/", "text": "GONE"})["total"] == 0
-    shown = store.get(key).mod_revision
+    assert api.version(change)["value"]["text"] == long_value.decode()
+    api.restore(change)
+    assert store.get(key).raw == long_value
+    assert api.deleted({"prefix": "/ui/", "text": "GONE"})["total"] == 0
+    displayed = store.get(key).mod_revision
     store.put(key, b"4")
-    for revision in (0, shown):
+    for revision in (0, displayed):
         with pytest.raises(DanubeRaftError, match=r"in the meantime|already exists"):
-            answers.restore(change | {"revision": str(revision)})
+            api.restore(change | {"revision": str(revision)})
     assert store.get(key).raw == b"4"
 
 
-def test_a_value_whose_write_was_compacted_can_be_restored(answers, store):
+def test_a_value_whose_write_was_compacted_can_be_restored(api, store):
     store.put("/ui/old", b"1")
     store.put("/ui/old", b"2")
     store.compact(store.put("/ui/other", b"1").revision)
     store.delete("/ui/old")
-    history = answers.history({"key": "/ui/old"})
+    history = api.history({"key": "/ui/old"})
     assert ([each["kind"] for each in history["versions"]], history["ends"]) == (
         ["delete", "put"],
         "compacted",
     )
-    answers.restore({"key": "/ui/old", "at": str(history["versions"][1]["at"])})
+    api.restore({"key": "/ui/old", "at": str(history["versions"][1]["at"])})
     assert store.get("/ui/old").raw == b"2"
 
 
-def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(answers, store):
+def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(api, store):
     lease = store.lease_grant(60_000)
     change = {"key": "/ui/leased", "at": str(store.put("/ui/leased", b"1", lease=lease).revision)}
-    answers.restore(change | {"revision": str(store.put("/ui/leased", b"2", lease=lease).revision)})
+    api.restore(change | {"revision": str(store.put("/ui/leased", b"2", lease=lease).revision)})
     assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", lease)
     store.delete("/ui/leased")
-    answers.restore(change)
+    api.restore(change)
     assert store.get("/ui/leased").lease == lease
     store.lease_revoke(lease)
     with pytest.raises(DanubeRaftError, match="has expired or was revoked"):
-        answers.restore(change)
+        api.restore(change)
     assert store.get("/ui/leased") is None
-    answers.restore(change | {"revision": str(store.put("/ui/leased", b"3").revision)})
+    api.restore(change | {"revision": str(store.put("/ui/leased", b"3").revision)})
     assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", 0)
 
 
-def test_restore_rejects_a_key_of_another_live_lease(answers, store):
+def test_restore_rejects_a_key_of_another_live_lease(api, store):
     old_leader, new_leader = store.lease_grant(60_000), store.lease_grant(60_000)
-    at = store.put("/ui/leader", b"a", lease=old_leader).revision
+    old_revision = store.put("/ui/leader", b"a", lease=old_leader).revision
     revision = store.put("/ui/leader", b"b", lease=new_leader).revision
     with pytest.raises(DanubeRaftError, match="another live lease"):
-        answers.restore({"key": "/ui/leader", "at": str(at), "revision": str(revision)})
+        api.restore({"key": "/ui/leader", "at": str(old_revision), "revision": str(revision)})
     assert store.get("/ui/leader").raw == b"b"
 
 
-def test_a_restore_does_not_queue_a_released_lock_again(answers, store):
+def test_a_restore_does_not_queue_a_released_lock_again(api, store):
     lease = store.lease_grant(60_000)
     key = f"/ui/lock/{lease}"
-    at = store.put(key, b"1", lease=lease).revision
+    old_revision = store.put(key, b"1", lease=lease).revision
     store.delete(key)
     with pytest.raises(DanubeRaftError, match="belongs to a lock"):
-        answers.restore({"key": key, "at": str(at)})
+        api.restore({"key": key, "at": str(old_revision)})
     assert store.get(key) is None
 
 
-def test_a_restore_does_not_move_a_counter_back(answers, store):
+def test_a_restore_does_not_move_a_counter_back(api, store):
     store.allocate_monotonic_id("ui")
-    last = store.allocate_monotonic_id("ui")
-    newest, older = answers.history({"key": "/counters/ui"})["versions"][:2]
+    last_id = store.allocate_monotonic_id("ui")
+    newest, older = api.history({"key": "/counters/ui"})["versions"][:2]
     with pytest.raises(DanubeRaftError, match="counter"):
-        answers.restore({"key": "/counters/ui", "at": str(older["at"]), "revision": str(newest["mod_revision"])})
-    assert store.allocate_monotonic_id("ui") == last + 1
+        api.restore({"key": "/counters/ui", "at": str(older["at"]), "revision": str(newest["mod_revision"])})
+    assert store.allocate_monotonic_id("ui") == last_id + 1
 
 
-def test_quorum_loss_is_the_first_finding(answers, monkeypatch):
-    found = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
-    monkeypatch.setattr(module, "run_checks", lambda _: [CheckResult(*each, "", "") for each in found])
-    assert [each["check"] for each in answers.cluster({})["checks"]] == ["majority", "nodes", "disk", "space"]
+def test_quorum_loss_is_the_first_finding(api, monkeypatch):
+    results = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
+    monkeypatch.setattr(api_module, "run_checks", lambda _: [CheckResult(*each, "", "") for each in results])
+    assert [each["check"] for each in api.migration_count({})["checks"]] == ["majority", "nodes", "disk", "space"]
