@@ -31,7 +31,7 @@ def run_process(node, settings, *arguments):
     return result.stdout, result.stderr, result.returncode
 
 
-def test_programs_and_files_get_utf_8_in_every_locale(node):
+def test_piped_output_is_utf_8_in_every_locale(node):
     output = f'"{TEXT}"\n'.encode()
     assert run_process(node, ASCII_LOCALE, "put", "/é", TEXT) == (b"OK\n", b"", 0)
     assert list(node.records) == ["/é"]
@@ -42,7 +42,7 @@ def test_programs_and_files_get_utf_8_in_every_locale(node):
     assert (error, code) == (b"error: key '/\\u20ac' does not exist\n", 3)
 
 
-def test_the_help_can_be_read_in_every_locale(node):
+def test_help_prints_in_every_locale(node):
     for settings in (ASCII_LOCALE, {"PYTHONIOENCODING": "latin-1"}):
         output, error, code = run_process(node, settings, "cluster", "start", "--help")
         assert (error, code) == (b"", 0)
@@ -57,7 +57,7 @@ def test_the_help_can_be_read_in_every_locale(node):
         ("ascii", r"5 \u20ac, \u00e9, \ud83d\ude00"),
     ],
 )
-def test_a_terminal_shows_what_it_lacks_as_json_does(encoding, output, monkeypatch):
+def test_terminal_gets_json_escapes_for_unencodable_characters(encoding, output, monkeypatch):
     buffer = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", Terminal(buffer, encoding=encoding))
     configure_stdout_encoding()
@@ -65,13 +65,13 @@ def test_a_terminal_shows_what_it_lacks_as_json_does(encoding, output, monkeypat
     assert buffer.getvalue() == f"{output}\n".encode(encoding)
 
 
-def test_other_programs_get_keys_in_utf_8():
+def test_keys_in_environment_variables_are_utf_8():
     assert os.fsencode(key_to_env_value("/é€")) == "/é€".encode()
     assert parse_text_argument(key_to_env_value("/é€")) == "/é€"
     assert parse_text_argument("no \udcff text") == "no \udcff text"
 
 
-def test_ls_takes_a_path_that_is_no_text(run_live, live_node):
+def test_ls_accepts_non_utf_8_path(run_live, live_node):
     with MetadataStore(live_node.endpoint) as store:
         store.put(b"/listed\xff/a", 1)
         assert len(run_live("ls", os.fsdecode(b"/listed\xff")).out.splitlines()) == 1

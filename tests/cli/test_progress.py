@@ -34,7 +34,7 @@ def capture_stderr(monkeypatch):
     return make
 
 
-def test_a_terminal_gets_a_bar_that_is_gone_at_the_end(capture_stderr):
+def test_terminal_progress_bar_is_cleared_on_exit(capture_stderr):
     stderr = capture_stderr(True)
     with ProgressBar("deleting", 2_000, "keys") as bar:
         bar.set_done(500)
@@ -46,7 +46,7 @@ def test_a_terminal_gets_a_bar_that_is_gone_at_the_end(capture_stderr):
     assert "\n" not in stderr.getvalue()
 
 
-def test_a_log_gets_lines_also_when_the_store_cannot_count(capture_stderr):
+def test_progress_lines_continue_after_count_error(capture_stderr):
     stderr, results = capture_stderr(False), iter([NoLeader("none"), 7])
 
     def count():
@@ -60,7 +60,7 @@ def test_a_log_gets_lines_also_when_the_store_cannot_count(capture_stderr):
     assert stderr.getvalue().endswith(" s\n")
 
 
-def test_short_work_shows_nothing(capture_stderr, monkeypatch):
+def test_short_work_shows_no_progress(capture_stderr, monkeypatch):
     stderr = capture_stderr(True)
     monkeypatch.setattr(progress, "INITIAL_DELAY_S", 60)
     with ProgressBar("deleting"):
@@ -69,6 +69,6 @@ def test_short_work_shows_nothing(capture_stderr, monkeypatch):
 
 
 @pytest.mark.parametrize(("value", "is_enabled"), [("", True), ("off", False), ('"Off"', False), ("0", False)])
-def test_it_can_be_switched_off(monkeypatch, value, is_enabled):
+def test_environment_variable_disables_progress(monkeypatch, value, is_enabled):
     monkeypatch.setenv("DANUBE_RAFT_PROGRESS", value)
     assert progress.is_progress_enabled() == is_enabled

@@ -43,7 +43,7 @@ def test_values_are_parsed_like_environment_variables(run, started_configs):
     ]
 
 
-def test_it_overrides_the_environment_and_the_file(run, started_configs, tmp_path, monkeypatch):
+def test_set_overrides_environment_and_file(run, started_configs, tmp_path, monkeypatch):
     file = tmp_path / "node.yaml"
     file.write_text("backup_keep: 1\ndigest_ms: 1\nexpect_data: true\nslow_request_ms: 1\n")
     monkeypatch.setenv("DANUBE_RAFT_DIGEST_MS", "2")
@@ -67,7 +67,7 @@ def test_it_overrides_the_environment_and_the_file(run, started_configs, tmp_pat
     ],
 )
 @pytest.mark.usefixtures("started_configs", "local_nodes")
-def test_a_mistake_is_a_one_line_usage_error(run, tmp_path, command, assignments, message):
+def test_invalid_assignment_is_one_line_usage_error(run, tmp_path, command, assignments, message):
     result = run(*command.split(), "--data-dir", str(tmp_path), *(f"--set={each}" for each in assignments))
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert message in result.err
@@ -84,7 +84,7 @@ def test_a_mistake_is_a_one_line_usage_error(run, tmp_path, command, assignments
     ],
 )
 @pytest.mark.usefixtures("started_configs", "local_nodes")
-def test_a_conflict_with_a_dedicated_flag_is_rejected(run, tmp_path, monkeypatch, arguments, message):
+def test_conflict_with_dedicated_flag_is_rejected(run, tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
     result = run(*arguments.split())
     assert result.code == 2
@@ -96,7 +96,7 @@ def test_a_conflict_with_a_dedicated_flag_is_rejected(run, tmp_path, monkeypatch
     "template", ["{key}", "cluster_key_file={key}", "digest_ms={key}", "password={word}", "{word}"]
 )
 @pytest.mark.usefixtures("started_configs")
-def test_a_secret_is_not_echoed(run, tmp_path, template):
+def test_secret_is_not_echoed_in_errors(run, tmp_path, template):
     key = ClusterKeys(tmp_path / "cluster.key").path.read_text().strip()
     result = run("node", "start", "--set", template.format(key=key, word="opensesame"))
     assert result.code == 2
@@ -104,12 +104,12 @@ def test_a_secret_is_not_echoed(run, tmp_path, template):
     assert "opensesame" not in result.err
 
 
-def test_verify_checks_the_directory_that_is_set(run, tmp_path):
+def test_verify_uses_data_dir_from_set_option(run, tmp_path):
     directory = str(tmp_path / "data")
     assert run("node", "verify", "--set", f"data_dir={directory}") == run("node", "verify", "--data-dir", directory)
 
 
-def test_a_local_cluster_passes_the_settings_to_every_node_and_its_file(run, tmp_path, local_nodes):
+def test_cluster_start_passes_settings_to_every_node(run, tmp_path, local_nodes):
     key_file = str(ClusterKeys(tmp_path / "cluster.key").path)
     assignments = ("--set", "slow_request_ms=2s", "--set", f"cluster_key_file={key_file}")
     assert run("cluster", "start", "--data-dir", str(tmp_path / "cluster"), *assignments).code == 7

@@ -26,7 +26,7 @@ def run_process(*arguments, **settings):
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, **settings)
 
 
-def test_help_names_every_command_and_comes_at_once():
+def test_help_lists_every_command_quickly():
     times = []
     for _ in range(3):
         started_at = time.perf_counter()
@@ -38,7 +38,7 @@ def test_help_names_every_command_and_comes_at_once():
     assert min(times) < 0.5 * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)), times
 
 
-def test_help_loads_neither_sockets_nor_storage():
+def test_help_imports_no_heavy_modules():
     code = "import sys, danube_raft_cli.main; print([m for m in ('zmq', 'socket', 'logging', 'rocksdict', 'pydantic', 'rich') if m in sys.modules])"
     assert ran(sys.executable, "-c", code).stdout.strip() == "[]"
 
@@ -58,7 +58,7 @@ def test_help_loads_neither_sockets_nor_storage():
         ["key", "show"],
     ],
 )
-def test_every_command_has_help_under_both_names(run, command):
+def test_every_command_accepts_short_and_long_help_flag(run, command):
     for flag in ("-h", "--help"):
         result = run(*command, flag)
         assert (result.code, result.err) == (0, "")
@@ -80,26 +80,26 @@ def test_every_command_has_help_under_both_names(run, command):
         ("auth",),
     ],
 )
-def test_the_line_of_a_command_in_the_list_is_whole(run, group):
+def test_command_summaries_in_help_are_not_truncated(run, group):
     """A longer first sentence is cut where the list of commands shows it."""
     command_list = run(*group, "--help").out.split("Commands:\n")[1]
     assert "..." not in command_list
 
 
-def test_a_shell_can_ask_for_completions():
+def test_shell_completion_suggests_subcommand():
     completion_env = {"_DANUBE_RAFT_COMPLETE": "complete_bash", "COMP_WORDS": "danube-raft lease g", "COMP_CWORD": "2"}
     result = run_process(env={**os.environ, **completion_env})
     assert (result.stdout, result.returncode) == ("grant\n", 0)
 
 
-def test_version(run, monkeypatch):
+def test_version_is_printed_for_flag_but_not_for_variable(run, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_VERSION", "1")
     assert run("--version").out == f"danube-raft {__version__}\n"
     assert "danube-raft" not in run("get", "/k", *UNREACHABLE_OPTIONS).out
 
 
 @pytest.mark.parametrize(("arguments", "command"), [((), "get"), (("node",), "start"), (("-o", "json"), "get")])
-def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
+def test_missing_command_prints_help_and_exits_2(run, arguments, command):
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
     assert "error:" not in result.err
@@ -123,15 +123,15 @@ def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
         ),
     ],
 )
-def test_usage_errors_name_the_help(run, arguments, message):
+def test_usage_errors_point_to_help(run, arguments, message):
     assert run(*arguments) == (2, "", message)
 
 
-def test_json_that_lost_its_quotes_in_the_shell_is_explained(run):
+def test_unquoted_json_error_suggests_single_quotes(run):
     assert "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
 
 
-def test_options_may_stand_on_both_sides_and_the_later_one_wins(run_fake, monkeypatch):
+def test_option_after_command_overrides_option_before_it(run_fake, monkeypatch):
     run_fake("put", "/k", "1")
     assert run_fake("--output", "json", "get", "/k").json["value"] == 1
     assert run_fake("get", "/k", "--output", "json").json["value"] == 1
@@ -141,7 +141,7 @@ def test_options_may_stand_on_both_sides_and_the_later_one_wins(run_fake, monkey
     assert run_fake("--output", "simple", "get", "/k").out == "1\n"
 
 
-def test_options_of_a_command_are_variables_too(run_fake, monkeypatch):
+def test_command_options_are_read_from_environment(run_fake, monkeypatch):
     run_fake("put", "/k", "1")
     monkeypatch.setenv("DANUBE_RAFT_GET_KEYS_ONLY", "1")
     assert run_fake("get", "/k").out == "/k\n"
@@ -172,14 +172,14 @@ def test_options_of_a_command_are_variables_too(run_fake, monkeypatch):
         ("node", "start", "--config", "/does/not/exist.yaml"),
     ],
 )
-def test_wrong_usage_is_exit_code_2_and_one_line(run, arguments):
+def test_usage_error_prints_one_line_and_exits_2(run, arguments):
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
     assert result.err.startswith("error: ")
     assert result.err.count("\n") == 1
 
 
-def test_no_connection_is_exit_code_4(run):
+def test_no_connection_exits_with_code_4(run):
     for command in (["get", "/k"], ["put", "/k", "1"], ["watch", "/k"], ["bench", "put"], ["node", "status"]):
         result = run(*command, *UNREACHABLE_OPTIONS)
         assert result.code == 4, command
@@ -200,26 +200,26 @@ def test_no_connection_is_exit_code_4(run):
         (errors.InvalidArgument("not so"), 2),
     ],
 )
-def test_refusals_have_their_exit_codes(run_fake, node, error, code):
+def test_node_errors_map_to_exit_codes(run_fake, node, error, code):
     node.script += [error] * 99
     result = run_fake("get", "/k", "--timeout", "300ms")
     assert (result.code, result.out) == (code, "")
     assert result.err == f"error: {type(error).__name__}: {error.message}\n"
 
 
-def test_a_write_without_an_answer_is_exit_code_5(run_fake, node):
+def test_write_without_response_exits_with_code_5(run_fake, node):
     node.script += [LOST] * 9
     result = run_fake("put", "/k", "1", "--timeout", "200ms")
     assert result.code == 5
     assert result.err.startswith("error: Uncertain: ")
 
 
-def test_a_message_of_several_lines_stays_one(run_fake, node):
+def test_multiline_error_is_printed_on_one_line(run_fake, node):
     node.script.append(errors.NoSpace("full\nreally\nfull"))
     assert run_fake("put", "/k", "1").err == "error: NoSpace: full really full\n"
 
 
-def test_status_has_one_entry_per_endpoint_dead_or_alive(run, node):
+def test_status_has_one_entry_per_endpoint_even_if_down(run, node):
     result = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms")
     live_entry, dead_entry = result.json
     assert result.code == 0
@@ -229,7 +229,7 @@ def test_status_has_one_entry_per_endpoint_dead_or_alive(run, node):
 
 
 @pytest.mark.parametrize("output_format", ["table", "simple"])
-def test_status_shows_who_answers_while_another_does_not(node, output_format, spawn_cli):
+def test_status_prints_responding_nodes_without_waiting(node, output_format, spawn_cli):
     """An operator who investigates a dead node must not wait for its timeout to see the other nodes."""
     with FakeNode() as silent_node:
         silent_node.script += [LOST] * 999
@@ -244,7 +244,7 @@ def test_status_shows_who_answers_while_another_does_not(node, output_format, sp
         assert process.poll() is None
 
 
-def test_status_gives_an_endpoint_a_second_unless_told_otherwise(run):
+def test_status_timeout_defaults_to_one_second(run):
     (dead_entry,) = run("node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
     assert "no response" in dead_entry["error"]
     assert "within 1000 ms" in dead_entry["error"]
@@ -252,7 +252,7 @@ def test_status_gives_an_endpoint_a_second_unless_told_otherwise(run):
     assert "within 300 ms" in dead_entry["error"]
 
 
-def test_status_is_a_table_for_people(run, node):
+def test_status_defaults_to_table_output(run, node):
     header, row = run("node", "status", "--endpoints", node.endpoint).out.splitlines()
     assert header.split()[:3] == ["ENDPOINT", "NODE", "ID"]
     assert row.split()[:3] == [node.endpoint, "3", "leader"]
@@ -260,7 +260,7 @@ def test_status_is_a_table_for_people(run, node):
     assert re.match(r"127.0.0.1:1 +no response \(NoConnection: ", table.splitlines()[2])
 
 
-def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypatch, started_configs):
+def test_node_start_merges_file_environment_and_flags(run, tmp_path, monkeypatch, started_configs):
     file = tmp_path / "node.yaml"
     file.write_text("data_dir: from-file\nclient_listen: 127.0.0.1:1111\nlog_level: debug\n")
     monkeypatch.setenv("DANUBE_RAFT_CLIENT_LISTEN", "127.0.0.1:2222")
@@ -274,14 +274,14 @@ def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypa
     )
 
 
-def test_a_node_that_expects_data_does_not_start_without(tmp_path):
+def test_expect_data_fails_on_missing_data_directory(tmp_path):
     result = run_process("node", "start", "--expect-data", "--data-dir", str(tmp_path / "volume"))
     assert (result.returncode, result.stderr.count("\n")) == (2, 1)
     assert "expect_data is set" in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
-def test_seed_nodes_are_one_list(run, monkeypatch, started_configs):
+def test_seed_nodes_flag_replaces_environment_list(run, monkeypatch, started_configs):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "c:1,d:1")
     run("node", "start")
     run("node", "start", "--seed-nodes", "a:1,b:2")
@@ -291,7 +291,7 @@ def test_seed_nodes_are_one_list(run, monkeypatch, started_configs):
     assert "seed_nodes lists 'a:1' more than once" in result.err
 
 
-def test_a_reader_that_leaves_a_pipe_is_no_error(node, spawn_cli):
+def test_pipe_closed_by_reader_exits_with_code_0(node, spawn_cli):
     for number in range(3):
         node.records[f"/t/{number}"] = (f"/t/{number}", b"1" * 100_000, 1, 1, 1, 0, 0)
     for arguments in (["get", "/t/", "--prefix"], ["get", "/t/1", "--raw"], ["get", "/t/1", "-o", "json"]):
@@ -302,7 +302,7 @@ def test_a_reader_that_leaves_a_pipe_is_no_error(node, spawn_cli):
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["node", "--help"]])
-def test_a_pipe_without_a_reader_is_no_error(arguments):
+def test_help_into_closed_pipe_exits_with_code_0(arguments):
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "wb") as out:
@@ -311,7 +311,7 @@ def test_a_pipe_without_a_reader_is_no_error(arguments):
     assert (result.stderr, result.returncode) == (b"", 0)
 
 
-def test_a_closed_or_full_standard_output_is_one_clear_line(node):
+def test_closed_or_full_stdout_prints_one_line_error(node):
     node.records["/k"] = ("/k", b"1", 1, 1, 1, 0, 0)
     command = f"{sys.executable} -m danube_raft_cli get /k --endpoints {node.endpoint}"
     for redirection, message in ((">&-", "standard output is closed"), (">/dev/full", "No space left on device")):
@@ -324,7 +324,7 @@ def test_a_closed_or_full_standard_output_is_one_clear_line(node):
 @pytest.mark.parametrize(
     ("arguments", "op"), [(["get", "/k"], "get"), (["put", "/k", "1"], "put"), (["node", "status"], "status")]
 )
-def test_ctrl_c_ends_a_command_at_once(node, arguments, op, spawn_cli):
+def test_ctrl_c_interrupts_pending_request_with_code_130(node, arguments, op, spawn_cli):
     node.script += [LOST] * 999
     process = spawn_cli(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
     node.until(lambda: node.of(op), op)

@@ -36,28 +36,28 @@ def longest_command_prefix(words):
         ("lease keepalive 1", "danube-raft lease keep-alive"),
     ],
 )
-def test_a_habit_is_answered_with_the_command(run, command_line, suggestion):
+def test_foreign_command_suggests_the_equivalent(run, command_line, suggestion):
     result = run(*command_line.split())
     assert (result.code, result.out) == (2, "")
     assert f"use `{suggestion}`" in result.err
 
 
-def test_an_option_of_etcdctl_is_answered_with_the_one_here(run):
+def test_etcdctl_option_suggests_the_equivalent(run):
     for command_line in ("-w json", "--write-out=json"):
         assert "use `--output`" in run("get", "/k", *command_line.split()).err
 
 
-def test_no_habit_hides_a_command_and_each_leads_to_one():
+def test_suggestions_shadow_no_command_and_name_real_ones():
     for command_line, suggestion in COMMAND_SUGGESTIONS.items():
         assert longest_command_prefix(command_line.split()) != command_line
         words = list(takewhile(lambda word: word.islower() and word[0] != "-", suggestion.split()))
         assert longest_command_prefix(words) == " ".join(words), suggestion
 
 
-def test_other_words_get_the_nearest_command(run):
+def test_misspelled_command_suggests_the_closest_match(run):
     assert "Did you mean 'watch'" in run("wacth").err
 
 
-def test_a_number_that_is_none_is_explained(run):
+def test_invalid_number_has_readable_error(run):
     assert "'--limit': expected a whole number; see" in run("get", "/k", "--limit", "1k").err
     assert "'--limit': expected at least 1; see" in run("get", "/k", "--limit", "0").err

@@ -26,7 +26,7 @@ from danube_raft_cli.output import compact_json, format_value, value_to_json
         '{"a":[1E1]}',
     ],
 )
-def test_numbers_keep_the_digits_that_were_typed(argument):
+def test_numbers_keep_their_original_digits(argument):
     data = encode_value_argument(argument)
     assert data == argument.encode()
     assert format_value(data) == compact_json(value_to_json(data)) == argument
@@ -36,7 +36,7 @@ def test_numbers_keep_the_digits_that_were_typed(argument):
 @pytest.mark.parametrize(
     "argument", ["007", "1_000", "+5", ".5", "5.", "0x10", "NaN", "Infinity", "1,5", "True", "nul", " a b "]
 )
-def test_what_is_no_json_is_text(argument):
+def test_non_json_text_is_stored_as_string(argument):
     assert format_value(encode_value_argument(argument)) == f'"{argument}"'
     assert JSON.decode(encode_value_argument(argument)) == argument
 
@@ -49,7 +49,7 @@ def test_what_is_no_json_is_text(argument):
     ],
     ids=repr,
 )  # fmt: skip
-def test_what_get_prints_is_an_equal_value_on_one_line(data):
+def test_get_output_is_one_line_and_round_trips(data):
     output = format_value(data)
     assert output.isprintable()
     if data != b"[1e999]":  # out of range, so `put` rejects it
@@ -58,26 +58,26 @@ def test_what_get_prints_is_an_equal_value_on_one_line(data):
         assert encode_value_argument(format_value(stored_again)) == stored_again
 
 
-def test_digits_are_kept_at_any_depth_that_python_reads():
+def test_digits_are_preserved_in_deeply_nested_json():
     """One value that cannot be printed would abort a whole listing."""
     nested_json = "[" * 700 + "1.10" + "]" * 700
     assert compact_json(value_to_json(encode_value_argument(nested_json))) == nested_json
 
 
-def test_the_line_end_behind_a_json_value_is_not_printed():
+def test_trailing_newline_of_json_value_is_not_printed():
     """Scripts compare the output of `get`, and `echo 5 | danube-raft put k - --raw` stores a newline."""
     assert format_value(b"5\n") == "5"
     assert format_value(b'{\n  "a": 1\n}\n') == '{   "a": 1 }'
 
 
-def test_json_output_is_json_whatever_is_stored():
+def test_json_output_is_valid_for_any_stored_value():
     for data, expected in ((b"NaN", '"NaN"'), (b"[1e999]", "[1e999]"), (b'"\\ud800"', r'"\ud800"')):
         assert compact_json(value_to_json(data)) == expected
         json.loads(expected, parse_constant=pytest.fail)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "utf-16-le", "utf-16-be"])
-def test_a_file_from_windows_is_the_text_that_it_shows(encoding, monkeypatch):
+def test_stdin_accepts_windows_encodings_and_line_endings(encoding, monkeypatch):
     for text, data in (
         ('{\r\n  "a": "5 €"\r\n}\r\n', '{"a":"5 €"}'),
         ("hello\r\n", '"hello"'),

@@ -30,19 +30,19 @@ def option_variables():
 
 
 @pytest.mark.parametrize("words", [words for words, _ in walk_commands(get_command(app))], ids=" ".join)
-def test_no_help_repeats_the_variable_of_each_option(run, words):
+def test_command_help_omits_environment_variables(run, words):
     output = run(*words, "--help").out
     assert "Usage: " in output
     assert "env var" not in output
 
 
-def test_the_first_help_tells_how_variables_are_named(run):
+def test_top_level_help_explains_environment_variables(run):
     output = run("--help").out
     for name in ("ENDPOINTS", "KEY_FILE", "OUTPUT", "TIMEOUT", "GET_LIMIT", "DATA_DIR"):
         assert f"{PREFIX}{name}" in output
 
 
-def test_a_command_names_a_misspelt_variable_and_no_other(run, monkeypatch):
+def test_only_likely_misspelled_variables_cause_a_warning(run, monkeypatch):
     """With a misspelled DANUBE_RAFT_ENDPOINTS, the command would write to a node on this host."""
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINT", "db1:7750")
     monkeypatch.setenv("DANUBE_RAFT_IMAGE", "registry/danube-raft:1")
@@ -52,25 +52,25 @@ def test_a_command_names_a_misspelt_variable_and_no_other(run, monkeypatch):
     assert warnings[0].endswith("did you mean DANUBE_RAFT_ENDPOINTS?")
 
 
-def test_a_node_knows_the_variables_of_all_options():
+def test_every_option_variable_is_known_to_the_node():
     """If this fails, add the new variables to CLI_VARIABLES in danube_raft/config/variables.py."""
     names = option_variables()
     assert f"{PREFIX}GET_LIMIT" in names
     assert unknown_variable_warnings(dict.fromkeys(names, "1")) == []
 
 
-def test_no_option_has_a_variable_that_kubernetes_sets():
+def test_no_option_variable_collides_with_kubernetes():
     assert [name for name in option_variables() if is_service_variable(name.removeprefix(PREFIX))] == []
 
 
-def test_the_configuration_file_may_be_named_by_a_variable(run, tmp_path, monkeypatch):
+def test_config_file_path_is_read_from_environment(run, tmp_path, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_CONFIG", str(tmp_path / "none.yaml"))
     result = run("node", "start")
     assert result.code == 2
     assert "none.yaml" in result.err
 
 
-def test_a_check_names_the_variable_that_it_ignores(run, tmp_path, monkeypatch):
+def test_node_verify_warns_about_unknown_variable(run, tmp_path, monkeypatch):
     """Without the warning, the operator could verify the wrong directory."""
     monkeypatch.setenv("DANUBE_RAFT_DATADIR", "/elsewhere")
     result = run("node", "verify", "--data-dir", str(tmp_path))
@@ -81,18 +81,18 @@ def test_a_check_names_the_variable_that_it_ignores(run, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "ms"), [("5S", 5_000), ("250 ms", 250), (" 2m ", 120_000), ("1.5", 1_500), ("7d", 604_800_000)]
 )
-def test_a_time_may_be_written_with_capitals_and_blanks(text, ms):
+def test_durations_accept_uppercase_and_spaces(text, ms):
     assert parse_duration_ms("--ttl", text) == ms
 
 
-def test_choices_may_be_written_with_capitals(run_fake, monkeypatch):
+def test_choices_are_case_insensitive(run_fake, monkeypatch):
     run_fake("put", "/k", "1")
     monkeypatch.setenv("DANUBE_RAFT_OUTPUT", '"JSON"')
     assert run_fake("get", "/k", "--consistency", "Linearizable").json["value"] == 1
     assert "--output 'XML': expected simple, table or json" in run_fake("get", "/k", "-o", "XML").err
 
 
-def test_seeds_may_have_an_option_each_and_of_two_files_the_last_counts(run, tmp_path, started_configs):
+def test_repeated_seed_nodes_merge_and_last_config_file_wins(run, tmp_path, started_configs):
     run("node", "start", "--seed-nodes", "a:1", "--seed-nodes", "b:1,c:1")
     assert started_configs[0].seed_nodes == ("a:1", "b:1", "c:1")
     files = [tmp_path / "a.yaml", tmp_path / "b.yaml"]

@@ -42,14 +42,14 @@ def load_error(tmp_path, content):
     return caught.value.message.replace(str(path), "node.yaml")
 
 
-def test_a_file_may_come_through_a_pipe():
+def test_config_file_can_be_a_pipe():
     """A node that ignored the pipe would bootstrap a cluster of its own."""
     with pipe_path(SETTINGS.encode()) as path:
         config = load(path)
     assert (config.seed_nodes, config.log_level) == (("a:1", "b:1"), "debug")
 
 
-def test_a_named_pipe_is_read_to_its_end(tmp_path):
+def test_named_pipe_is_read_until_eof(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
     writer_thread = threading.Thread(target=path.write_text, args=("# " + "x" * 100_000 + "\n" + SETTINGS,))
@@ -59,18 +59,18 @@ def test_a_named_pipe_is_read_to_its_end(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"null\n"])
-def test_an_empty_pipe_is_refused_because_its_program_has_failed(content):
+def test_empty_pipe_is_rejected(content):
     with pipe_path(content) as path, pytest.raises(ConfigInvalid, match="is an empty pipe"):
         load(path)
     assert load("/dev/null") == Config()
 
 
 @pytest.mark.parametrize("content", ["# nothing", "---\n# nothing\n", "{}", "---\n...\n"])
-def test_a_file_without_settings_sets_nothing(tmp_path, content):
+def test_file_without_settings_yields_defaults(tmp_path, content):
     assert load(write_config(tmp_path, content)) == Config()
 
 
-def test_an_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
+def test_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
     """A failed template leaves an empty file, and a node without settings starts a single-node cluster."""
     log = logging.getLogger("danube_raft.config")
     log.addHandler(caplog.handler)
@@ -84,14 +84,14 @@ def test_an_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
         log.removeHandler(caplog.handler)
 
 
-def test_the_key_may_come_through_a_pipe_because_only_the_start_reads_it(tmp_path):
+def test_cluster_key_file_can_be_a_pipe(tmp_path):
     keys = ClusterKeys(tmp_path / "cluster.key")
     with pipe_path(keys.path.read_bytes()) as path:
         config = load(flags={"cluster_key_file": path})
         assert len(read_cluster_keys(config)) == 1
 
 
-def test_the_example_of_the_manual_is_a_configuration():
+def test_documented_example_config_loads():
     page = Path(__file__).parents[2] / "docs" / "guides" / "configuration.md"
     example = page.read_text().split("```yaml\n")[1].split("```")[0]
     with pipe_path(example.encode()) as path:
@@ -102,24 +102,24 @@ def test_the_example_of_the_manual_is_a_configuration():
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
-def test_encodings_and_line_ends_make_no_difference(tmp_path, encoding, line_ending):
+def test_all_encodings_and_line_endings_are_accepted(tmp_path, encoding, line_ending):
     content = (SETTINGS + "# größer\ndata_dir: /srv/größer\n").replace("\n", line_ending)
     config = load(write_config(tmp_path, content.encode(encoding)))
     assert (config.seed_nodes, config.log_level, config.data_dir) == (("a:1", "b:1"), "debug", "/srv/größer")
 
 
-def test_names_may_have_capitals_hyphens_and_quotes(tmp_path):
+def test_setting_names_accept_uppercase_hyphens_and_quotes(tmp_path):
     config = load(write_config(tmp_path, "LOG_LEVEL: debug\nLog-Format: json\n'data-dir': /a\n"))
     assert (config.log_level, config.log_format, config.data_dir) == ("debug", "json", "/a")
 
 
 @pytest.mark.parametrize("duplicate_line", ["log_level: info", "LOG-LEVEL: debug", "'log_level': info"])
-def test_a_setting_that_stands_twice_is_refused(tmp_path, duplicate_line):
+def test_duplicate_setting_is_rejected(tmp_path, duplicate_line):
     message = load_error(tmp_path, f"# first\nlog_level: debug\n\n{duplicate_line}\n")
     assert message == "configuration file node.yaml sets log_level twice, in lines 2 and 4: remove one of them"
 
 
-def test_a_merge_key_gives_what_the_file_does_not_set_itself(tmp_path):
+def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
     config = load(write_config(tmp_path, "<<: {log_level: debug, log_format: json}\nlog_level: error\n"))
     assert (config.log_level, config.log_format) == ("error", "json")
 
@@ -147,7 +147,7 @@ def test_a_merge_key_gives_what_the_file_does_not_set_itself(tmp_path):
         ("log_level: debug # größer".encode("latin-1"), "save it as UTF-8 text"),
     ],
 )  # fmt: skip
-def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, message):
+def test_syntax_error_names_line_and_cause(tmp_path, content, message):
     assert message in load_error(tmp_path, content)
 
 
@@ -163,5 +163,5 @@ def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, 
         ("\n\nlog_level: loud", "log_level = 'loud': expected debug, info, warning or error (line 3 of node.yaml)"),
     ],
 )  # fmt: skip
-def test_a_bad_setting_is_named_with_its_line(tmp_path, content, message):
+def test_invalid_setting_error_names_its_line(tmp_path, content, message):
     assert load_error(tmp_path, content) == message

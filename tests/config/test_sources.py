@@ -18,7 +18,7 @@ def write_config(tmp_path, content):
     return path
 
 
-def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path, monkeypatch):
+def test_flags_override_environment_which_overrides_file(tmp_path, monkeypatch):
     path = write_config(tmp_path, "heartbeat_ms: 11\nretry_min_ms: 12\nretry_max_ms: 13\n")
     monkeypatch.setenv("DANUBE_RAFT_RETRY_MAX_MS", "23")
     monkeypatch.setenv("DANUBE_RAFT_RETRY_MIN_MS", "22")
@@ -27,16 +27,16 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path, monkeyp
     assert config.data_dir == Config().data_dir
 
 
-def test_an_empty_file_sets_nothing(tmp_path):
+def test_comment_only_file_yields_defaults(tmp_path):
     assert load(write_config(tmp_path, "# nothing\n")) == Config()
 
 
-def test_a_child_process_gets_the_same_settings():
+def test_config_round_trips_through_json():
     config = Config(heartbeat_ms=50)
     assert Config.from_json(config.to_json()) == config
 
 
-def test_every_setting_is_documented_and_its_default_is_allowed():
+def test_every_setting_is_documented_and_has_valid_default():
     assert load() == Config()
     assert set(setting_descriptions()) == set(asdict(Config()))
     assert all(setting_descriptions().values())
@@ -57,14 +57,14 @@ def test_every_setting_is_documented_and_its_default_is_allowed():
         ("data_dir: !!python/object/apply:os.system [ls]", "not valid YAML"),
     ],
 )
-def test_a_bad_file_is_one_line(tmp_path, content, message):
+def test_invalid_file_raises_one_line_error(tmp_path, content, message):
     with pytest.raises(ConfigInvalid) as caught:
         load(write_config(tmp_path, content))
     assert message in caught.value.message
     assert "\n" not in caught.value.message
 
 
-def test_a_file_that_cannot_be_read_says_why(tmp_path):
+def test_unreadable_file_error_names_the_cause(tmp_path):
     with pytest.raises(ConfigInvalid, match="directory"):
         load(tmp_path)
     with pytest.raises(ConfigInvalid, match="No such file"):
@@ -76,17 +76,17 @@ def test_a_file_that_cannot_be_read_says_why(tmp_path):
     ["", "host", ":7650", "host:", "host:0", "host:65536", "host:x", "host:\u0661", "localhost.example.com:7650",
      "10.0.0.1:7650", "0.0.0.0:7650", "[::]:7650", "*:7650"],
 )  # fmt: skip
-def test_addresses_that_cannot_be_listened_on_safely_are_refused(address):
+def test_invalid_or_exposed_listen_address_is_rejected(address):
     with pytest.raises(ConfigInvalid, match="raft_listen"):
         load(None, {"raft_listen": address})
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.8.8.8:1", "localhost:1", "[::1]:65535"])
-def test_loopback_addresses_are_fine(address):
+def test_loopback_listen_addresses_are_accepted(address):
     assert load(None, {"raft_listen": address}).raft_address == address
 
 
-def test_a_wildcard_needs_an_address_for_others_and_no_keys_need_a_word():
+def test_wildcard_listen_without_cluster_key_requires_insecure():
     settings = {"raft_listen": "0.0.0.0:7650", "raft_advertise": "db1:7650"}
     with pytest.raises(ConfigInvalid, match="insecure"):
         load(None, settings)
@@ -102,7 +102,7 @@ def test_a_wildcard_needs_an_address_for_others_and_no_keys_need_a_word():
         "seed_nodes: 'a:1, b:2'",
     ],
 )
-def test_seed_nodes_are_a_list_or_one_string(tmp_path, content):
+def test_seed_nodes_accept_list_or_comma_separated_string(tmp_path, content):
     assert load(write_config(tmp_path, content)).seed_nodes == ("a:1", "b:2")
 
 
@@ -116,7 +116,7 @@ def test_seed_nodes_come_from_every_source(tmp_path, monkeypatch):
     assert load().seed_nodes == ()
 
 
-def test_a_child_process_gets_the_seed_nodes():
+def test_seed_nodes_round_trip_through_json():
     config = Config(seed_nodes=("a:1", "b:2"))
     assert Config.from_json(config.to_json()) == config
 
@@ -137,7 +137,7 @@ def test_a_child_process_gets_the_seed_nodes():
         (5, "seed_nodes = 5: expected a list of host:port"),
     ],
 )
-def test_bad_seed_nodes_are_one_line(seeds, message):
+def test_invalid_seed_nodes_raise_one_line_error(seeds, message):
     with pytest.raises(ConfigInvalid) as caught:
         load(None, {"seed_nodes": seeds})
     assert caught.value.message.startswith(message)
@@ -154,7 +154,7 @@ def test_bad_seed_nodes_are_one_line(seeds, message):
         ("data_dir", Path("/a"), "/a"),
     ],
 )
-def test_programs_may_pass_values_of_similar_types(name, flag_value, value):
+def test_flags_accept_compatible_python_types(name, flag_value, value):
     parsed = getattr(load(flags={name: flag_value}), name)
     assert (parsed, type(parsed)) == (value, type(value))
 
@@ -164,12 +164,12 @@ def test_programs_may_pass_values_of_similar_types(name, flag_value, value):
     [("heartbeat_ms", 50.5), ("heartbeat_ms", [50]), ("heartbeat_ms", float("nan")), ("expect_data", 2), ("data_dir", 5),
      ("seed_nodes", {"a": 1}), ("seed_nodes", b"a:1")],
 )  # fmt: skip
-def test_values_of_other_types_are_refused(name, flag_value):
+def test_flags_reject_incompatible_python_types(name, flag_value):
     with pytest.raises(ConfigInvalid, match=f"^{name} = .*: expected "):
         load(flags={name: flag_value})
 
 
-def test_a_node_that_joins_needs_the_address_of_another_one():
+def test_join_requires_another_seed_node():
     """Without another seed node, the node would bootstrap a cluster of its own."""
     for seeds in ((), ("127.0.0.1:7650",)):
         with pytest.raises(ConfigInvalid, match="join = True needs seed_nodes"):
@@ -177,7 +177,7 @@ def test_a_node_that_joins_needs_the_address_of_another_one():
     assert load(flags={"join": True, "seed_nodes": ("127.0.0.1:7650", "h:1")}).join
 
 
-def test_random_settings_are_taken_or_refused_in_one_line():
+def test_random_settings_load_or_raise_one_line_error():
     rng = random.Random(20261123)
     values = [0, -1, 1, 1 << 40, "x", "", "7", None, True, 1.5, [], {}, b"x", "\ud800"]
     messages = []
@@ -192,14 +192,14 @@ def test_random_settings_are_taken_or_refused_in_one_line():
 
 
 @pytest.mark.parametrize("name", ["append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"])
-def test_what_nodes_send_to_each_other_has_to_fit_into_their_frames(name):
+def test_message_size_limits_must_fit_into_peer_frame(name):
     """An oversized frame closes the connection, and so does every retry."""
     with pytest.raises(ConfigInvalid, match=f"{name} = .* does not fit into peer_frame_max_bytes"):
         load(flags={name: 4 << 20})
 
 
 @pytest.mark.parametrize("name", ["client_frame_max_bytes", "peer_frame_max_bytes"])
-def test_no_setting_makes_a_node_take_less_than_the_largest_request(name):
+def test_frame_limit_below_max_request_size_is_rejected(name):
     """A node with a lower limit would reject the retry of a write that another node has applied."""
     small_limits = {"append_max_bytes": 1_024, "batch_max_bytes": 1_024, "snapshot_chunk_bytes": 1_024}
     with pytest.raises(ConfigInvalid, match=f"{name} = 1000000: expected [1-2],[0-9,]+ to [0-9,]+ bytes"):
@@ -208,37 +208,37 @@ def test_no_setting_makes_a_node_take_less_than_the_largest_request(name):
 
 @pytest.mark.parametrize("name", ["raft_advertise", "client_advertise"])
 @pytest.mark.parametrize("address", ["0.0.0.0:7650", "tcp://host1:7650", "h\u00f6st:7650", "a,b:7650"])
-def test_what_others_are_told_to_connect_to_has_to_be_an_address(name, address):
+def test_invalid_advertise_address_is_rejected(name, address):
     """The address becomes part of the cluster configuration, where a mistake would persist."""
     with pytest.raises(ConfigInvalid, match=f"{name} = "):
         load(flags={name: address})
 
 
 @pytest.mark.parametrize("address", ["nowhere", "10.0.0.1:7850", "0.0.0.0:7850", "localhost:0"])
-def test_health_is_told_on_a_loopback_address_or_on_purpose(address):
+def test_invalid_or_exposed_health_listen_is_rejected(address):
     with pytest.raises(ConfigInvalid, match="health_listen = "):
         load(flags={"health_listen": address})
 
 
-def test_health_may_be_told_to_others_on_purpose_or_to_nobody(monkeypatch):
+def test_health_listen_can_be_exposed_or_disabled(monkeypatch):
     assert load(flags={"health_listen": "0.0.0.0:7850", "insecure": True}).health_listen == "0.0.0.0:7850"
     monkeypatch.setenv("DANUBE_RAFT_HEALTH_LISTEN", "")
     assert load().health_listen == ""
 
 
 @pytest.mark.parametrize("name", ["raft_listen", "client_listen"])
-def test_health_has_a_port_of_its_own(name):
+def test_health_listen_must_not_share_a_port(name):
     with pytest.raises(ConfigInvalid, match=f"health_listen and {name} are both"):
         load(flags={name: "127.0.0.1:7850"})
 
 
-def test_log_lines_have_one_of_two_formats():
+def test_log_format_accepts_only_text_or_json():
     assert load(flags={"log_format": "json"}).log_format == "json"
     with pytest.raises(ConfigInvalid, match="log_format = 'xml': expected text or json"):
         load(flags={"log_format": "xml"})
 
 
-def test_a_caller_may_have_defaults_of_its_own_which_every_source_beats(tmp_path, monkeypatch):
+def test_every_source_overrides_caller_defaults(tmp_path, monkeypatch):
     defaults = {"health_listen": ""}
     path = write_config(tmp_path, "health_listen: 127.0.0.1:1111")
     assert load(None, None, defaults).health_listen == ""
@@ -248,13 +248,13 @@ def test_a_caller_may_have_defaults_of_its_own_which_every_source_beats(tmp_path
     assert load(path, {"health_listen": "127.0.0.1:3333"}, defaults).health_listen == "127.0.0.1:3333"
 
 
-def test_an_embedded_node_listens_for_questions_only_if_it_is_told_to():
+def test_embedded_node_disables_health_endpoint_by_default():
     """Applications may start several embedded nodes on one machine."""
     assert Node().config.health_listen == ""
     assert Node(health_listen="127.0.0.1:7850").config.health_listen == "127.0.0.1:7850"
 
 
-def test_a_key_opens_other_addresses_and_excludes_insecure(tmp_path):
+def test_cluster_key_allows_remote_listen_and_excludes_insecure(tmp_path):
     file = ClusterKeys(tmp_path / "cluster.key").path
     settings = {"raft_listen": "db1:7650", "client_listen": "db1:7750", "health_listen": ""}
     with pytest.raises(ConfigInvalid, match="set cluster_key_file"):
@@ -264,7 +264,7 @@ def test_a_key_opens_other_addresses_and_excludes_insecure(tmp_path):
         load(flags={**settings, "cluster_key_file": str(file), "insecure": True})
 
 
-def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
+def test_unusable_cluster_key_file_raises_clear_error(tmp_path):
     keys = ClusterKeys(tmp_path / "cluster.key")
     flags = {"cluster_key_file": str(keys.path)}
     keys.path.chmod(0o644)
@@ -280,7 +280,7 @@ def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
         load(flags=flags)
 
 
-def test_an_inaccessible_file_is_not_reported_as_missing(tmp_path):
+def test_inaccessible_file_is_not_reported_as_missing(tmp_path):
     loop = tmp_path / "loop"
     loop.symlink_to(loop)
     with pytest.raises(ConfigInvalid, match=r"cluster_key_file = .*: cannot access the file: Too many levels"):

@@ -60,7 +60,7 @@ def load_one(source, name, text, tmp_path, monkeypatch):
         ("data_dir", "“/srv/no such place”", "/srv/no such place"),
     ],
 )  # fmt: skip
-def test_a_value_means_what_it_says_in_every_source(source, name, text, value, tmp_path, monkeypatch):
+def test_value_is_parsed_identically_from_every_source(source, name, text, value, tmp_path, monkeypatch):
     assert load_one(source, name, text, tmp_path, monkeypatch) == value
 
 
@@ -91,7 +91,7 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
         ("raft_advertise", "<host>:7650", "expected host:port"),
     ],
 )  # fmt: skip
-def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(source, name, text, message, tmp_path, monkeypatch):
+def test_invalid_or_ambiguous_value_is_rejected_with_a_fix(source, name, text, message, tmp_path, monkeypatch):
     with pytest.raises(ConfigInvalid) as caught:
         load_one(source, name, text, tmp_path, monkeypatch)
     assert caught.value.message.startswith(f"{name} = ")
@@ -100,7 +100,7 @@ def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(source, name, t
     assert origin in caught.value.message
 
 
-def test_an_empty_value_in_a_file_turns_off_only_what_is_harmless(tmp_path):
+def test_empty_value_is_accepted_only_for_harmless_settings(tmp_path):
     """A template may have dropped the value. Without its seeds, the node would bootstrap a cluster of its own."""
     file = tmp_path / "node.yaml"
     file.write_text("health_listen:\nraft_advertise: ~\n")
@@ -118,7 +118,7 @@ def test_an_empty_value_in_a_file_turns_off_only_what_is_harmless(tmp_path):
     assert load(file).seed_nodes == ()
 
 
-def test_a_tilde_is_the_home_directory(tmp_path, monkeypatch):
+def test_tilde_expands_to_home_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/me")
     assert load(flags={"data_dir": "~/data"}).data_dir == "/home/me/data"
@@ -127,18 +127,18 @@ def test_a_tilde_is_the_home_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["~/data", "data ", '"data"', "$HOME/data"])
-def test_a_path_that_exists_as_it_is_written_is_that_one(tmp_path, monkeypatch, name):
+def test_existing_literal_path_is_not_expanded(tmp_path, monkeypatch, name):
     """Release 0.1.0 created such directories. A node that expanded the path would start without its data."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
     assert load(flags={"data_dir": name}).data_dir == name
 
 
-def test_a_program_may_pass_a_path_object(tmp_path):
+def test_flags_accept_path_object(tmp_path):
     assert load(flags={"data_dir": tmp_path / "node"}).data_dir == str(tmp_path / "node")
 
 
-def test_the_path_of_the_file_is_read_in_the_same_way(tmp_path, monkeypatch):
+def test_config_file_path_expands_tilde(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "node.yaml").write_text("log_level: debug")
     assert load("~/node.yaml").log_level == "debug"

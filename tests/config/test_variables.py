@@ -28,25 +28,25 @@ SERVICE_VARIABLES = {
         ("DANUBE_RAFT_CLUSTER_KEY", "CLUSTER_KEY_FILE"),
     ],
 )
-def test_an_unknown_variable_is_named_with_the_nearest_setting(variable, suggestion):
+def test_unknown_variable_warning_suggests_closest_setting(variable, suggestion):
     (warning,) = unknown_variable_warnings({variable: "7650", "PATH": "/bin"})
     assert warning.startswith(f"environment variable {variable} has no effect")
     assert warning.endswith(f"did you mean DANUBE_RAFT_{suggestion}?")
 
 
 @pytest.mark.parametrize("variable", ["DANUBE_RAFT_XYZZY", "DANUBE_RAFT_CLIENT_PORT"])
-def test_an_unknown_variable_is_named_whatever_it_resembles(variable):
+def test_unknown_variable_is_reported_without_close_match(variable):
     (warning,) = unknown_variable_warnings({variable: "7750"})
     assert f"{variable} has no effect" in warning
 
 
-def test_variables_that_count_are_not_named():
+def test_known_variables_cause_no_warning():
     known_names = [*setting_descriptions(), *CLI_VARIABLES, "lock_ttl", "version"]
     assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known_names}) == []
 
 
 @pytest.mark.parametrize("service", ["DANUBE_RAFT", "DANUBE_RAFT_HEADLESS", "DANUBE_RAFT_CLIENT"])
-def test_the_variables_of_a_service_are_neither_named_nor_read(service, monkeypatch):
+def test_kubernetes_service_variables_are_ignored(service, monkeypatch):
     variables = {f"{service}_{name}": value for name, value in SERVICE_VARIABLES.items()}
     assert unknown_variable_warnings(variables) == []
     for name, value in variables.items():
@@ -54,11 +54,11 @@ def test_the_variables_of_a_service_are_neither_named_nor_read(service, monkeypa
     assert load() == Config()
 
 
-def test_no_setting_has_a_name_that_kubernetes_gives_to_a_variable():
+def test_no_setting_collides_with_kubernetes_variables():
     assert not [name for name in setting_descriptions() if is_service_variable(name.upper())]
 
 
-def test_an_error_names_the_unknown_variable_that_may_be_its_cause(monkeypatch):
+def test_config_error_mentions_misspelled_variable(monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_CLUSTER_KEYFILE", "/keys/cluster.key")
     with pytest.raises(ConfigInvalid, match=r"set cluster_key_file .*DANUBE_RAFT_CLUSTER_KEYFILE has no effect"):
         load(flags={"raft_listen": "db1:7650"})

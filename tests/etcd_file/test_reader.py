@@ -25,7 +25,7 @@ FUZZ_ROUNDS = 300
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_file_of_each_release_is_read_completely(tmp_path, name):
+def test_file_of_each_etcd_release_is_read_completely(tmp_path, name):
     loaded = load_any(real(tmp_path, name))
     machine, history = loaded.machine, loaded.machine.history
     assert (loaded.is_from_etcd, loaded.unsupported) == (True, ())
@@ -56,7 +56,7 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
     assert dump(restore([whole(machine)])) == dump(machine)
 
 
-def test_a_password_that_cannot_be_verified_is_reported(tmp_path):
+def test_unusable_password_hash_causes_warning(tmp_path):
     file = Edited(real(tmp_path))
     costly_hash = b"$2a$16$" + b"." * 53
     file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly_hash)
@@ -81,7 +81,7 @@ def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     assert len(loaded.machine.history.records["/large/11"][1]) == REQUEST_BYTES
 
 
-def test_a_file_that_etcd_has_locked_is_rejected(tmp_path):
+def test_file_locked_by_etcd_is_rejected(tmp_path):
     path = real(tmp_path, "3.7.4.db")
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -101,7 +101,7 @@ def test_one_valid_meta_page_is_enough(tmp_path, page):
 
 
 @pytest.mark.parametrize("newer_page", [0, 1])
-def test_the_newer_meta_page_counts(tmp_path, newer_page):
+def test_meta_page_with_higher_transaction_id_is_used(tmp_path, newer_page):
     path = Edited(real(tmp_path)).save()
     data = bytearray(path.read_bytes())
     meta = BoltMeta.unpack(bytes(data[PAGE.size : PAGE.size + META_BYTES]))
@@ -112,7 +112,7 @@ def test_the_newer_meta_page_counts(tmp_path, newer_page):
     assert load_any(path).machine.revision == 11
 
 
-def test_a_scheduled_compaction_and_a_bumped_revision_count(tmp_path):
+def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
     """This is what `etcdutl snapshot restore --bump-revision --mark-compacted` leaves."""
     file = Edited(real(tmp_path))
     file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
@@ -122,14 +122,14 @@ def test_a_scheduled_compaction_and_a_bumped_revision_count(tmp_path):
     assert (history.events, history.chains) == ([], {})
 
 
-def test_a_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):
+def test_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):
     file = Edited(real(tmp_path))
     file[buckets.LEASES][LEASE.to_bytes(8)] = protobuf.encode(LEASE, 600, 45)
     lease = load_any(file.save()).machine.leases.get(LEASE)
     assert (lease.ttl_ms, lease.deadline_ms) == (600_000, 45_000)
 
 
-def test_a_key_whose_lease_is_missing_stays_without_it(tmp_path):
+def test_key_with_missing_lease_is_rewritten_without_lease(tmp_path):
     file = Edited(real(tmp_path))
     file.put(b"/orphan", b"1", lease=77)
     loaded = load_any(file.save())
@@ -137,7 +137,7 @@ def test_a_key_whose_lease_is_missing_stays_without_it(tmp_path):
     assert "'/orphan' is rewritten without its lease" in loaded.warnings[-1]
 
 
-def test_a_revision_that_changes_a_key_twice_is_compacted(tmp_path):
+def test_revision_that_changes_a_key_twice_is_compacted(tmp_path):
     file = Edited(real(tmp_path))
     file.put(b"/a", b"4")
     file.delete(b"/a", position=1)
@@ -148,7 +148,7 @@ def test_a_revision_that_changes_a_key_twice_is_compacted(tmp_path):
     assert "from revision 12" in loaded.warnings[-1]
 
 
-def test_everything_unsupported_is_listed(tmp_path):
+def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     file = Edited(real(tmp_path))
     file.put(b"p" * 4_097, b"past")
     file.delete(b"p" * 4_097)
@@ -170,7 +170,7 @@ def test_everything_unsupported_is_listed(tmp_path):
     assert load_any(written(tmp_path, loaded.machine)).machine.revision == 16
 
 
-def test_history_gives_way_to_the_quota_but_keys_do_not(tmp_path, monkeypatch):
+def test_quota_compacts_history_but_rejects_excess_keys(tmp_path, monkeypatch):
     file = Edited(real(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
@@ -183,7 +183,7 @@ def test_history_gives_way_to_the_quota_but_keys_do_not(tmp_path, monkeypatch):
         load_any(file.path)
 
 
-def test_other_databases_and_later_versions_are_rejected(tmp_path):
+def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
     file = Edited(real(tmp_path))
     file[buckets.META][buckets.STORAGE_VERSION] = b"3.10.0"
     with pytest.raises(NewerFormat, match=r"storage version 3\.10"):
@@ -193,7 +193,7 @@ def test_other_databases_and_later_versions_are_rejected(tmp_path):
         load_any(file.path)
 
 
-def test_a_cycle_of_pages_is_corrupt(tmp_path):
+def test_page_cycle_is_reported_as_corrupt(tmp_path):
     path = Edited(real(tmp_path)).save()
     data = bytearray(path.read_bytes())
     start = next(offset for offset in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, offset)[1] == BRANCH)
@@ -203,7 +203,7 @@ def test_a_cycle_of_pages_is_corrupt(tmp_path):
         load_any(path)
 
 
-def test_every_truncation_and_changed_byte_of_a_snapshot_is_detected(tmp_path):
+def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
     path = real(tmp_path)
     data, rng = path.read_bytes(), random.Random(1)
     # Without exactly its hash, a snapshot is an intact database.
@@ -219,7 +219,7 @@ def test_every_truncation_and_changed_byte_of_a_snapshot_is_detected(tmp_path):
 
 
 @pytest.mark.parametrize("origin", ["etcd", "danube-raft"])
-def test_a_fuzzed_database_is_rejected_or_yields_a_consistent_state(tmp_path, monkeypatch, origin):
+def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin):
     path = real(tmp_path, "3.4.23.db")
     if origin == "danube-raft":
         path = Edited(written(tmp_path, load_any(path).machine)).save()

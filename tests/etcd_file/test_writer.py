@@ -60,7 +60,7 @@ def comparable_state(machine):
     return state | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
 
 
-def test_the_state_comes_back_exactly(tmp_path, machine):
+def test_state_round_trips_exactly(tmp_path, machine):
     loaded = load_any(written(tmp_path, machine))
     assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
     assert loaded.warnings + loaded.unsupported == ()
@@ -68,19 +68,19 @@ def test_the_state_comes_back_exactly(tmp_path, machine):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_random_history_comes_back_exactly(tmp_path, seed):
+def test_random_history_round_trips_exactly(tmp_path, seed):
     machine = Driver().machine
     for entry in entries(seed, 150):
         machine.apply(entry)
     assert comparable_state(load_any(written(tmp_path, machine)).machine) == comparable_state(machine)
 
 
-def test_an_empty_store_comes_back(tmp_path):
+def test_empty_store_round_trips(tmp_path):
     machine = load_any(written(tmp_path, Driver().machine)).machine
     assert (machine.revision, machine.history.compaction_revision, machine.history.records) == (1, 0, {})
 
 
-def test_the_file_has_no_token_secret(tmp_path, machine):
+def test_file_contains_no_token_secret(tmp_path, machine):
     data = written(tmp_path, machine).read_bytes()
     assert SECRET not in data
     assert login_key("root", machine.users.accounts.by_name["root"]).encode() not in data
@@ -116,7 +116,7 @@ def test_paths_and_admin_flags_become_roles(machine):
 
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 9, 1_001])
 @pytest.mark.parametrize("size", [8, 3_000])
-def test_trees_of_any_shape_are_read_back(tmp_path, count, size):
+def test_btrees_of_any_shape_round_trip(tmp_path, count, size):
     items = [(number.to_bytes(4) + bytes(size), bytes(number % 50)) for number in range(count)]
     database_bytes, parts = write_bolt({b"bucket": items.copy})
     with (tmp_path / "db").open("w+b", buffering=0) as file:
@@ -131,14 +131,14 @@ def load_after_etcd(file):
     return loaded.machine
 
 
-def test_a_file_that_etcd_only_served_keeps_users_and_leases(tmp_path, machine):
+def test_file_opened_by_etcd_keeps_users_and_leases(tmp_path, machine):
     restored = load_after_etcd(Edited(written(tmp_path, machine)))
     assert (restored.users.by_name, restored.history.events) == (machine.users.by_name, machine.history.events)
     leases = [(x.ttl_ms, x.deadline_ms - restored.cluster_ms, x.private, x.owner) for x in restored.leases.all()]
     assert leases == [(1_500, 1_500, True, ""), (2_500, 2_500, False, "broker")]
 
 
-def test_a_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
+def test_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     del file[buckets.USERS][b"broker"]
     restored = load_after_etcd(file)
@@ -146,14 +146,14 @@ def test_a_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     assert not [key for key in restored.history.records if "broker" in str(key)]
 
 
-def test_user_deleted_in_etcd_keeps_the_key_of_an_application(tmp_path, machine):
+def test_user_deleted_in_etcd_keeps_application_key(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/users/broker", BROKER.to_json())
     del file[buckets.USERS][b"broker"]
     assert [key for key in load_after_etcd(file).history.records if "broker" in str(key)] == ["/users/broker"]
 
 
-def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
+def test_role_changes_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file[buckets.USERS][b"operator"] = protobuf.encode(b"operator")
     file[buckets.ROLES][b"danube-raft:broker"] = protobuf.encode(b"", [protobuf.encode(0, b"/only")])
@@ -163,7 +163,7 @@ def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path
     assert not users.can_read(ACCESS_KEY, "/topics")
 
 
-def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):
+def test_user_record_forged_in_etcd_grants_nothing(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/danube-raft/users/broker", BROKER._replace(admin=True).to_json())
     assert load_after_etcd(file).users.by_name["broker"] == BROKER
@@ -171,7 +171,7 @@ def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):
 
 
 @pytest.mark.parametrize(("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")])
-def test_a_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
+def test_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
     file = Edited(written(tmp_path, machine))
     file.delete(b"/danube-raft/counters/ids")
     file.delete(b"/counters/ids")
@@ -182,7 +182,7 @@ def test_a_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, las
     assert restored.history.records["/counters/ids"][1::4] == (last_id, 0)
 
 
-def test_a_private_lease_that_got_another_key_in_etcd_is_shared(tmp_path, machine):
+def test_private_lease_with_second_key_from_etcd_becomes_shared(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file.put(b"/second", b"1", lease=1)
     lease = load_after_etcd(file).leases.get(1)

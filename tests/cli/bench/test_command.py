@@ -68,7 +68,7 @@ def run_bench(run, mode, *arguments):
     )
 
 
-def test_puts_carry_sessions_and_the_workload_of_the_baseline(run_fake, node):
+def test_put_mode_uses_sessions_and_baseline_workload(run_fake, node):
     result = run_bench(run_fake, "put", "--value-size", "10")
     assert (result.code, result.err) == (0, "")
     figures = result.json
@@ -97,21 +97,21 @@ def test_puts_carry_sessions_and_the_workload_of_the_baseline(run_fake, node):
 
 
 @pytest.mark.parametrize("mode", ["put", "get", "watch"])
-def test_it_touches_no_keys_of_others_and_leaves_none(run, mode):
+def test_run_preserves_other_keys_and_deletes_its_own(run, mode):
     with BroadcastingNode() as node, MetadataStore(node.endpoint) as store:
         store.put("/topics/default/t0", "a user's")
         assert run_bench(run, mode, "--endpoints", node.endpoint).code == 0
         assert {key: record[1] for key, record in node.records.items()} == {"/topics/default/t0": b'"a user\'s"'}
 
 
-def test_kept_keys_are_used_again(run_fake, node):
+def test_keep_option_reuses_the_same_keys(run_fake, node):
     for _ in range(2):
         assert run_bench(run_fake, "get", "--keep").code == 0
         assert sorted(node.records) == sorted(f"/danube-raft-bench/kept/t{number}" for number in range(20))
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, signal_number):
+def test_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, signal_number):
     def interrupt(_):
         os.kill(os.getpid(), signal_number)
 
@@ -122,14 +122,14 @@ def test_an_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, 
     assert [request[wire.OP] for request in node.requests][-4:] == ["delete"] * 3 + ["delete_prefix"]
 
 
-def test_keys_that_cannot_be_deleted_are_named(run_fake, node):
+def test_failed_cleanup_warns_with_the_delete_command(run_fake, node):
     node.script += [OK] * 96 + [refuse(errors.PermissionDenied("not you"))] * 9
     result = run_bench(run_fake, "put")
     assert result.code == 0
     assert re.search(CLEANUP_WARNING, result.err)
 
 
-def test_an_interrupted_run_does_not_wait_for_nodes_that_do_not_answer(run_fake, node, monkeypatch):
+def test_interrupted_run_does_not_wait_for_unresponsive_nodes(run_fake, node, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_MS", 50)
     node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [LOST] * 999
     result = run_bench(run_fake, "put", "--timeout", "1h")
@@ -137,7 +137,7 @@ def test_an_interrupted_run_does_not_wait_for_nodes_that_do_not_answer(run_fake,
     assert re.search(CLEANUP_WARNING, result.err)
 
 
-def test_gets_write_their_keys_first_and_read_at_the_level_asked_for(run_fake, node):
+def test_get_mode_preloads_keys_and_uses_requested_consistency(run_fake, node):
     figures = run_bench(run_fake, "get", "--consistency", "linearizable").json
     assert (figures["mode"], figures["ops"], figures["errors"]) == ("get-linearizable", 96, 0)
     assert len({put[wire.ARGS] for put in node.of("put")}) == 20
@@ -147,7 +147,7 @@ def test_gets_write_their_keys_first_and_read_at_the_level_asked_for(run_fake, n
     assert {get[wire.MIN_REVISION] for get in gets} == {(node.cluster_id, 21)}
 
 
-def test_a_refusal_is_counted_not_repeated_and_fails_the_run(run_fake, node):
+def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
     node.script += [refuse(errors.Overloaded("full"))] * 5
     result = run_bench(run_fake, "put")
     assert result.code == 1
@@ -156,14 +156,14 @@ def test_a_refusal_is_counted_not_repeated_and_fails_the_run(run_fake, node):
     assert "5 requests failed, the first with Overloaded: full" in result.err
 
 
-def test_an_answer_that_never_comes_ends_the_run(run_fake, node):
+def test_lost_response_aborts_the_run(run_fake, node):
     node.script += [LOST] * 2
     result = run_bench(run_fake, "put", "--timeout", "300ms")
     assert (result.code, result.out) == (1, "")
     assert "2 requests got no response within 0.3 s" in result.err
 
 
-def test_an_answer_to_nothing_ends_the_run(run_fake, node):
+def test_duplicate_response_aborts_the_run(run_fake, node):
     def reply_twice(request):
         return 2 * codec.pack((1, request[wire.REQUEST_ID], 0, 1, 1, 1, 2, 2, 1, None))
 
@@ -173,7 +173,7 @@ def test_an_answer_to_nothing_ends_the_run(run_fake, node):
     assert "is waiting for request" in result.err
 
 
-def test_rubbish_ends_the_run(run_fake, node):
+def test_malformed_response_aborts_the_run(run_fake, node):
     node.script.append(lambda _: b"\xc1")
     result = run_bench(run_fake, "put")
     assert result.code == 1
@@ -195,7 +195,7 @@ class BroadcastingNode(FakeNode):
         return result
 
 
-def test_every_watcher_sees_every_put(run):
+def test_every_watcher_receives_every_put(run):
     with BroadcastingNode() as node:
         result = run_bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
         assert (result.code, result.err) == (0, "")
@@ -204,7 +204,7 @@ def test_every_watcher_sees_every_put(run):
         assert len(node.of("watch")) == 5
 
 
-def test_the_watches_of_a_connection_leave_in_one_message():
+def test_watch_requests_of_one_connection_share_a_message():
     """A socket queues only 1,000 messages, and `bench` treats a full queue as a lost connection."""
     with (
         BroadcastingNode() as node,
@@ -244,7 +244,7 @@ class CreditRequiringNode(BroadcastingNode):
 
 
 @pytest.mark.parametrize("held_kind", ["answer", "events"])
-def test_watchers_keep_their_watches_alive(run, monkeypatch, held_kind):
+def test_watchers_send_keep_alive_credit(run, monkeypatch, held_kind):
     """Credit is sent while puts are in flight, and also while only events are outstanding."""
     monkeypatch.setattr("danube_raft_cli.bench.load.KEEP_ALIVE_S", 0.0)
     monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 2.0)
@@ -263,7 +263,7 @@ def test_missing_events_fail_the_run(run, monkeypatch):
         assert "watchers received only 245 of 480 events" in result.err
 
 
-def test_a_stream_that_ends_fails_the_run(run, threads):
+def test_watch_error_fails_the_run(run, threads):
     with BroadcastingNode() as node:
         node.mute_after = 0
 
@@ -277,7 +277,7 @@ def test_a_stream_that_ends_fails_the_run(run, threads):
         assert "Compacted" in result.err
 
 
-def test_an_event_that_comes_twice_fails_the_run(run):
+def test_duplicate_event_fails_the_run(run):
     class DuplicatingNode(BroadcastingNode):
         def _stream(self, watch, tails):
             super()._stream(watch, tails * 2)
@@ -300,14 +300,14 @@ def test_an_event_that_comes_twice_fails_the_run(run):
         (("put", "--timeout", "1000h"), "--timeout"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_before_anything_is_sent(run_fake, node, arguments, text):
+def test_invalid_options_are_rejected_before_any_request(run_fake, node, arguments, text):
     result = run_bench(run_fake, *arguments)
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert text in result.err
     assert not node.requests
 
 
-def test_the_largest_value_is_exactly_what_a_node_takes(run_fake, node):
+def test_max_value_size_matches_the_request_limit(run_fake, node):
     accepted_size, rejected_size = REQUEST_BYTES - 200, REQUEST_BYTES
     while rejected_size - accepted_size > 1:
         size = (accepted_size + rejected_size) // 2
@@ -322,7 +322,7 @@ def test_the_largest_value_is_exactly_what_a_node_takes(run_fake, node):
     assert REQUEST_BYTES - 4 <= request_bytes <= REQUEST_BYTES
 
 
-def test_too_many_connections_are_one_clear_line(run_fake):
+def test_too_many_connections_print_one_line_error(run_fake):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Other tests of this process may have left descriptors open.
     fd_limit = len(list(Path("/proc/self/fd").iterdir())) + 200
@@ -335,7 +335,7 @@ def test_too_many_connections_are_one_clear_line(run_fake):
     assert "Too many open files" in result.err
 
 
-def test_the_load_goes_where_it_is_sent(monkeypatch):
+def test_at_option_selects_endpoints_by_raft_role(monkeypatch):
     """A put costs more at a follower, so a result depends on the node."""
     statuses = {
         "a:1": {"role": "follower", "leader_id": 2},

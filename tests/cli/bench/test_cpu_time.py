@@ -33,7 +33,7 @@ def cpu_seconds(node):
 
 
 @pytest.mark.process
-def test_the_time_of_the_nodes_is_what_their_processes_used(run, tmp_path):
+def test_node_cpu_time_is_bounded_by_process_cpu_time(run, tmp_path):
     with RealNode(tmp_path / "node") as node:
         arguments = f"bench put --total {PUTS} --clients 20 --endpoints {node.endpoint} -o".split()
         cpu_before_s = cpu_seconds(node)
@@ -56,7 +56,7 @@ def test_the_time_of_the_nodes_is_what_their_processes_used(run, tmp_path):
         ("", {"kv-server": 2**22 + 1}),  # no process has it
     ],
 )
-def test_what_cannot_be_known_is_said_to_be_unknown(run, monkeypatch, address, pids):
+def test_unmeasurable_cpu_time_is_reported_as_unknown(run, monkeypatch, address, pids):
     monkeypatch.setattr(cpu_time, "STATUS_TIMEOUT_MS", 250)
     with MemberNode() as node:
         node.address, node.pids = address, pids

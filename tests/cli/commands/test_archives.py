@@ -124,12 +124,12 @@ def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_tar_with_etcd_snapshot_at_a_page_boundary_is_named(run, store_file, tmp_path, pack):
+def test_tar_with_page_aligned_etcd_snapshot_is_detected_as_tar(run, store_file, tmp_path, pack):
     result = run("snapshot", "status", store_file(pack(make_tar(real(tmp_path).read_bytes(), ["backups"]))))
     assert (result.code, " tar" in result.err) == (2, True), result.err
 
 
-def test_import_of_a_snapshot_names_the_right_command(run, uncompressed_file, store_file):
+def test_import_of_snapshot_suggests_restore_command(run, uncompressed_file, store_file):
     for file in (str(uncompressed_file), store_file(gzip.compress(uncompressed_file.read_bytes()))):
         result = run("import", file)
         assert (result.code, "restore --from" in result.err) == (2, True)
@@ -149,7 +149,7 @@ def test_error_distinguishes_the_archive_from_its_content(run, uncompressed_file
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_expansion_stops_at_the_limit(kind):
+def test_decompression_stops_at_the_size_limit(kind):
     source = io.BytesIO(SUPPORTED[kind](b"{" + bytes(8 * archive.CHUNK_BYTES)))
     chunks = archive.extract(source, "file", archive.DUMP._replace(max_bytes=2 * archive.CHUNK_BYTES))
     assert [len(next(chunks)) for _ in range(2)] == [archive.CHUNK_BYTES] * 2

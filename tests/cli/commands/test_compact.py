@@ -11,7 +11,7 @@ def live_node(isolated_node):
     return isolated_node
 
 
-def test_the_past_goes_and_the_present_stays(live_node, run_live, monkeypatch):
+def test_compact_drops_old_revisions_and_keeps_current_values(live_node, run_live, monkeypatch):
     monkeypatch.setattr(compact, "BATCH_REVISIONS", 3)  # several requests
     with MetadataStore(live_node.endpoint) as store:
         revisions = [store.put("/compact", number).revision for number in range(10)]
@@ -24,7 +24,7 @@ def test_the_past_goes_and_the_present_stays(live_node, run_live, monkeypatch):
         assert [record.value for record in store.get_prefix("/compact")] == [9]
 
 
-def test_a_revision_that_cannot_be_kept_is_refused(live_node, run_live):
+def test_compact_rejects_future_or_compacted_revision(live_node, run_live):
     with MetadataStore(live_node.endpoint) as store:
         oldest_revision = store.put("/compact", 1).revision
         store.compact(oldest_revision)

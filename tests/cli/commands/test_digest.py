@@ -57,7 +57,7 @@ def run_digest(run, monkeypatch):
     return call
 
 
-def test_all_that_agree_are_shown_and_it_is_fine(run_digest):
+def test_matching_hashes_are_listed_with_exit_code_0(run_digest):
     store = FakeStore(MAJORITY_HASH, MAJORITY_HASH, MAJORITY_HASH)
     result = run_digest(store)
     assert result.code == 0
@@ -68,7 +68,7 @@ def test_all_that_agree_are_shown_and_it_is_fine(run_digest):
     assert store.poll_count == 3, "polling stops once all members have reported"
 
 
-def test_one_that_differs_is_named_and_it_has_failed(run_digest):
+def test_diverged_node_is_named_with_exit_code_1(run_digest):
     result = run_digest(FakeStore(MAJORITY_HASH, DIVERGED_HASH, MAJORITY_HASH))
     assert result.code == 1
     assert result.out.splitlines()[1] == f"2 {ADDRESS} {DIVERGED_HASH.hex()} DIFFERS from the majority"
@@ -78,27 +78,27 @@ def test_one_that_differs_is_named_and_it_has_failed(run_digest):
 @pytest.mark.parametrize(
     "hashes", [(MAJORITY_HASH, DIVERGED_HASH), (MAJORITY_HASH, DIVERGED_HASH, MAJORITY_HASH, DIVERGED_HASH)]
 )
-def test_without_a_majority_nobody_is_named(run_digest, hashes):
+def test_no_node_is_blamed_without_a_majority(run_digest, hashes):
     result = run_digest(FakeStore(*hashes))
     assert result.code == 1
     assert "DIFFERS" not in result.out
     assert result.out.count("no majority") == len(hashes)
 
 
-def test_one_that_does_not_report_is_waited_for_so_long_and_no_longer(run_digest):
+def test_missing_report_times_out_and_shows_no_hash(run_digest):
     result = run_digest(FakeStore(MAJORITY_HASH, MAJORITY_HASH, None), "--wait", "50ms")
     assert result.code == 1
     assert result.out.splitlines()[2] == f"3 {ADDRESS} no hash"
 
 
-def test_what_one_has_told_is_kept_though_the_next_does_not_know_it(run_digest):
+def test_reports_accumulate_across_polls(run_digest):
     store = FakeStore(MAJORITY_HASH, MAJORITY_HASH, MAJORITY_HASH)
     store.forgets_reports = True
     assert run_digest(store, "--wait", "5s").code == 0
     assert store.poll_count == 3
 
 
-def test_json_and_table_have_it_too(run_digest):
+def test_json_and_table_output_include_verdicts(run_digest):
     result = run_digest(FakeStore(MAJORITY_HASH, DIVERGED_HASH, MAJORITY_HASH), "--output", "json")
     assert result.code == 1
     assert result.json["index"] == 9
@@ -112,7 +112,7 @@ def test_json_and_table_have_it_too(run_digest):
     assert table[0].split() == ["NODE", "ID", "CLIENT", "ADDR", "SHA256", "VERDICT"]
 
 
-def test_a_wrong_time_is_wrong_usage(run_digest):
+def test_invalid_wait_duration_is_usage_error(run_digest):
     assert run_digest(FakeStore(MAJORITY_HASH), "--wait", "soon").code == 2
 
 
@@ -181,7 +181,7 @@ def make_timed_store(monkeypatch):
 
 
 @pytest.mark.parametrize("hash_s", [(0.2, 0.2, 0.5), (5, 5, 5), (4, 5, 7), (7, 5, 4), (1, 1, 10)])
-def test_the_command_succeeds_at_any_moment_of_an_automatic_digest(run_digest, make_timed_store, hash_s):
+def test_digest_succeeds_during_an_automatic_digest(run_digest, make_timed_store, hash_s):
     for tenth in range(10):
         store = make_timed_store(*hash_s)
         store.commit_digest()
@@ -190,7 +190,7 @@ def test_the_command_succeeds_at_any_moment_of_an_automatic_digest(run_digest, m
         assert store.now - started_at < 3 * max(hash_s) + 2
 
 
-def test_a_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_store):
+def test_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_store):
     store = make_timed_store(3, 3, 3)
 
     def lose_the_race():
@@ -203,7 +203,7 @@ def test_a_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_st
     assert store.now < 4
 
 
-def test_a_later_digest_does_not_hide_a_difference(run_digest, make_timed_store):
+def test_later_digest_does_not_hide_a_difference(run_digest, make_timed_store):
     store = make_timed_store(0.2, 0.2, 0.2)
     store.jobs[3][0] = 0.5
     store.diverged_hashes = {(2, 1)}
@@ -212,7 +212,7 @@ def test_a_later_digest_does_not_hide_a_difference(run_digest, make_timed_store)
 
 
 @pytest.mark.parametrize(("busy_s", "digests"), [(0, 1), (0.5, 2)])
-def test_a_member_that_is_down_causes_no_retry_but_a_busy_member_does(run_digest, make_timed_store, busy_s, digests):
+def test_digest_is_retried_for_busy_but_not_for_down_member(run_digest, make_timed_store, busy_s, digests):
     store = make_timed_store(1, 1, 1_000)
     store.jobs[2][0] = busy_s
     store.rows[2]["reachable"] = False
@@ -230,7 +230,7 @@ def test_retries_back_off_while_a_member_never_reports(run_digest, make_timed_st
     assert store.index == 6
 
 
-def test_a_busy_older_node_and_an_election_are_waited_out(run_digest, make_timed_store):
+def test_digest_retries_after_overloaded_and_no_leader_errors(run_digest, make_timed_store):
     store = make_timed_store(0.2, 0.2, 0.2)
     store.jobs[3][0] = 0.5
     store.errors = {1: Overloaded("still hashing"), 3: NoLeader("election")}

@@ -42,7 +42,7 @@ def is_admin_key_for(user, nodes):
     )
 
 
-def test_new_keys_fit_together_and_only_their_owner_can_read_them(run, directory):
+def test_key_new_writes_matching_files_with_mode_600(run, directory):
     result = run("key", "new")
     assert (result.code, result.err) == (0, "")
     assert [text.partition(" contains ")[0] for text in result.out.splitlines()] == ["cluster.key", "admin.key"]
@@ -57,7 +57,7 @@ def test_new_keys_fit_together_and_only_their_owner_can_read_them(run, directory
 
 
 @pytest.mark.parametrize("name", ["cluster.key", "admin.key"])
-def test_a_key_file_is_never_replaced(run, directory, name):
+def test_key_new_never_overwrites_a_file(run, directory, name):
     (directory / name).write_text("precious")
     result = run("key", "new")
     assert (result.code, result.out) == (2, "")
@@ -65,7 +65,7 @@ def test_a_key_file_is_never_replaced(run, directory, name):
     assert [path.read_text() for path in directory.iterdir()] == ["precious"]
 
 
-def test_the_key_of_a_cluster_is_replaced_in_two_steps(run, key_dir):
+def test_key_next_and_switch_rotate_the_cluster_key(run, key_dir):
     path = key_dir / "cluster.key"
     path.chmod(0o640)
     path.write_text(f"# production\n{path.read_text()}")
@@ -83,7 +83,7 @@ def test_the_key_of_a_cluster_is_replaced_in_two_steps(run, key_dir):
     assert path.stat().st_mode & 0o777 == 0o640, "a node may read it through its group"
 
 
-def test_a_users_file_follows_the_nodes(run, key_dir):
+def test_key_refresh_follows_each_rotation_step(run, key_dir):
     """The nodes accept the old key, both keys, both in reverse order, and finally only the new key."""
     (user,) = read_admin_keys(key_dir)
     run("key", "next", "cluster.key")
@@ -100,7 +100,7 @@ def test_a_users_file_follows_the_nodes(run, key_dir):
             assert len(read_admin_keys(key_dir)) == len(nodes)
 
 
-def test_a_lost_admin_key_is_replaced(run, key_dir):
+def test_key_admin_replaces_a_lost_admin_key(run, key_dir):
     assert "admin.key already exists" in run("key", "admin", "cluster.key").err
     (old_admin_key,) = read_admin_keys(key_dir)
     (key_dir / "admin.key").unlink()
@@ -112,14 +112,14 @@ def test_a_lost_admin_key_is_replaced(run, key_dir):
     assert old_admin_key.secret != users[0].secret
 
 
-def test_users_are_for_clusters_with_keys(run, directory):
+def test_user_add_without_access_key_is_rejected(run, directory):
     result = run("user", "add", "broker", "--write", "*")
     assert (result.code, result.out) == (2, "")
     assert "run `danube-raft key new` and start the nodes with cluster.key first" in result.err
     assert not list(directory.iterdir())
 
 
-def test_show_tells_what_a_file_is_for_and_keeps_its_secrets(run, key_dir):
+def test_key_show_prints_secrets_only_with_zmq_option(run, key_dir):
     (nodes,), (user,) = read_cluster_keys(key_dir), read_admin_keys(key_dir)
     cluster_fields = run("key", "show", "cluster.key", "--output", "json").json
     admin_fields = run("--key-file", "admin.key", "key", "show", "--output", "json").json
@@ -136,7 +136,7 @@ def test_show_tells_what_a_file_is_for_and_keeps_its_secrets(run, key_dir):
     assert "no access key found" in run("key", "show").err
 
 
-def test_every_command_takes_a_key(run, key_dir, monkeypatch):
+def test_commands_read_access_key_from_option_or_environment(run, key_dir, monkeypatch):
     (nodes,), (user,) = read_cluster_keys(key_dir), read_admin_keys(key_dir)
     with FakeNode(secrets=[nodes.secret], known=[credentials.public_key(user.secret)]) as node:
         endpoint_option = ("--endpoints", node.endpoint)

@@ -37,13 +37,13 @@ def assert_usage_error(result, text):
         ("\ufeff5", b"5"),
     ],
 )
-def test_a_value_is_json_or_else_a_json_string(run_fake, node, text, stored_bytes):
+def test_put_stores_json_or_falls_back_to_json_string(run_fake, node, text, stored_bytes):
     assert run_fake("put", "/k", text) == (0, "OK\n", "")
     assert node.records["/k"][1] == stored_bytes
 
 
 @pytest.mark.parametrize("value", ["{bad", '{"a": 1} x', "[1, 2", "[NaN]", '"open', '\n {"a": }'])
-def test_a_value_that_begins_like_json_must_be_json(run_fake, node, monkeypatch, value):
+def test_malformed_json_value_is_rejected(run_fake, node, monkeypatch, value):
     """If the value were stored as a string, only its readers would notice the missing quote."""
     for command in (["put", "/k"], ["cas", "/k", "--absent"], ["cas", "/k", "old"]):
         assert_usage_error(run_fake(*command, value), "--raw")
@@ -53,7 +53,7 @@ def test_a_value_that_begins_like_json_must_be_json(run_fake, node, monkeypatch,
     assert not node.requests
 
 
-def test_cas_takes_what_get_has_printed(run_fake, node):
+def test_cas_accepts_get_output_as_expected_value(run_fake, node):
     """This also holds for a value that another client formatted. Only --raw compares bytes."""
     foreign_json = '{ "b": 1.0,\n\t"a": "5 €" }'
     node.records["/k"] = ("/k", foreign_json.encode(), 1, 1, 1, 0, 0)
@@ -64,13 +64,13 @@ def test_cas_takes_what_get_has_printed(run_fake, node):
     assert run_fake("cas", "/k", "1.1", "new").code == 0
 
 
-def test_cas_compares_and_stores_raw_bytes_too(run_fake, node):
+def test_cas_raw_compares_and_stores_bytes(run_fake, node):
     run_fake("put", "/k", "--raw", "{bad")
     assert run_fake("cas", "/k", "--raw", "{bad", "{worse").code == 0
     assert node.records["/k"][1] == b"{worse"
 
 
-def test_a_dash_reads_the_value_from_stdin(run_fake, node, monkeypatch):
+def test_dash_reads_the_value_from_stdin(run_fake, node, monkeypatch):
     set_stdin(monkeypatch, b'{"a": 1}\n')
     assert run_fake("put", "/k", "-").code == 0
     assert node.records["/k"][1] == b'{"a":1}'
@@ -80,7 +80,7 @@ def test_a_dash_reads_the_value_from_stdin(run_fake, node, monkeypatch):
     assert_usage_error(run_fake("put", "/k", "-"), "standard input is closed")
 
 
-def test_raw_stores_bytes_as_they_are(run_fake, node, monkeypatch):
+def test_put_raw_stores_bytes_unchanged(run_fake, node, monkeypatch):
     assert run_fake("put", "/k", "--raw", "bad\udcff") == (0, "OK\n", "")
     assert node.records["/k"][1] == b"bad\xff"
     set_stdin(monkeypatch, b"\x00\xff\n")
@@ -91,29 +91,29 @@ def test_raw_stores_bytes_as_they_are(run_fake, node, monkeypatch):
 
 
 @pytest.mark.parametrize("value", ["1e999", '{"a": [-1e999]}', "9" * 5000, "[" * 100_000, "bad\udcff", '"\\ud800"'])
-def test_a_value_that_cannot_be_written_as_json_is_wrong_usage(run_fake, node, value):
+def test_unencodable_value_is_usage_error(run_fake, node, value):
     assert_usage_error(run_fake("put", "/k", "--", value), "")
     assert not node.requests
 
 
-def test_a_number_out_of_range_is_refused_with_the_way_out(run_fake):
+def test_out_of_range_number_error_suggests_quoting(run_fake):
     result = run_fake("put", "/k", "1e999")
     assert result.err.startswith("error: the number 1e999 is out of range: quote it to store a string")
 
 
-def test_a_key_that_is_not_unicode_is_its_bytes(run_fake, node):
+def test_non_unicode_key_is_sent_as_bytes(run_fake, node):
     """The shell passes arbitrary bytes, which Python decodes to surrogate escapes."""
     run_fake("get", "bad\udcff")
     assert node.requests[-1][-3] == b"bad\xff"
 
 
-def test_a_value_with_a_dash_needs_two_more(run_fake, node):
+def test_negative_value_requires_double_dash(run_fake, node):
     assert_usage_error(run_fake("put", "/k", "-5"), "`--`")
     assert run_fake("put", "--", "/k", "-5").code == 0
     assert node.records["/k"][1] == b"-5"
 
 
-def test_control_characters_are_escaped_for_people_alone(run_fake, node):
+def test_control_characters_are_escaped_except_in_json_and_raw(run_fake, node):
     key, value = "/k\n\t\x1b[2J", "a\r\nb\tc\x1b\x9b\u2028"
     node.records[key] = (key, value.encode(), 1, 1, 1, 0, 0)
     escaped_key, escaped_value = r"/k\n\t\x1b[2J", r"a\r\nb\tc\x1b\x9b\u2028"
@@ -125,16 +125,16 @@ def test_control_characters_are_escaped_for_people_alone(run_fake, node):
     assert run_fake("get", key, "--raw").out == value
 
 
-def test_half_a_surrogate_pair_that_somebody_stored_can_be_shown(run_fake, node):
+def test_get_prints_lone_surrogate_as_json(run_fake, node):
     node.records["/k"] = ("/k", b'"\\ud800"', 1, 1, 1, 0, 0)
     assert run_fake("get", "/k", "-o", "json").json["value"] == "\ud800"
 
 
-def test_a_limit_without_a_prefix_is_wrong_usage(run_fake):
+def test_limit_without_prefix_is_usage_error(run_fake):
     assert_usage_error(run_fake("get", "/k", "--limit", "3"), "--prefix")
 
 
-def test_every_answer_has_a_table(run_fake):
+def test_write_commands_support_table_output(run_fake):
     def table(*arguments):
         return [row.split() for row in run_fake(*arguments, "-o", "table").out.splitlines()]
 
@@ -151,18 +151,18 @@ def test_every_answer_has_a_table(run_fake):
 
 
 @pytest.mark.parametrize(("text", "ms"), [("500ms", 500), ("32s", 32_000), ("5m", 300_000), ("1.5", 1_500)])
-def test_a_ttl_names_its_unit(run_fake, node, text, ms):
+def test_ttl_accepts_duration_units(run_fake, node, text, ms):
     assert run_fake("put", "/k", "1", "--ttl", text).code == 0
     assert node.of("put_with_ttl")[0][wire.ARGS + 2] == ms
 
 
-def test_put_in_json_tells_revision_version_and_what_was_there(run_fake):
+def test_put_json_output_has_revision_version_and_previous(run_fake):
     assert run_fake("put", "/k", "1", "-o", "json").json == {"key": "/k", "revision": 2, "version": 1}
     fields = run_fake("put", "/k", "2", "--prev", "-o", "json").json
     assert (fields["version"], fields["previous"]["value"]) == (2, 1)
 
 
-def test_get_prints_what_is_stored(run_fake):
+def test_get_prints_stored_value_in_every_format(run_fake):
     run_fake("put", "/k", '{"a": 1}')
     assert run_fake("get", "/k") == (0, '{"a":1}\n', "")
     assert run_fake("get", "/k", "--raw").out == '{"a":1}'
@@ -185,14 +185,14 @@ def test_get_prints_what_is_stored(run_fake):
     ]
 
 
-def test_a_missing_key_is_exit_code_3(run_fake):
+def test_missing_key_exits_with_code_3(run_fake):
     assert run_fake("get", "/k") == (3, "", "error: key '/k' does not exist\n")
     assert (
         run_fake("get", "/k/").err == "error: key '/k/' does not exist; for all keys that start with it, use --prefix\n"
     )
 
 
-def test_a_prefix_lists_in_order_over_all_pages(run_fake):
+def test_get_prefix_lists_all_pages_in_order(run_fake):
     for number in range(7):
         run_fake("put", f"/t/{number}", str(number))
     assert run_fake("get", "/t/", "--prefix").out == "".join(f"/t/{n}\t{n}\n" for n in range(7))
@@ -201,14 +201,14 @@ def test_a_prefix_lists_in_order_over_all_pages(run_fake):
     assert run_fake("get", "/none/", "--prefix", "-o", "json") == (0, "[]\n", "")
 
 
-def test_count_prints_the_number_alone(run_fake):
+def test_get_count_prints_only_the_number(run_fake):
     for number in range(7):
         run_fake("put", f"/t/{number}", str(number))
     assert run_fake("get", "/t/", "--prefix", "--count").out == "7\n"
     assert_usage_error(run_fake("get", "/t/", "--count"), "--prefix")
 
 
-def test_ls_lists_children_and_skips_what_is_below_them(run_fake, node, monkeypatch):
+def test_ls_lists_children_and_skips_their_descendants(run_fake, node, monkeypatch):
     nested_keys = [f"/t/a/{number}" for number in range(50)]
     for key in ("/t", "/t/a", "/t/a-b", *nested_keys, "/t/b", "/t0", "plain", "x/y"):
         node.records[key] = (key, b"1", 1, 1, 1, 0, 0)
@@ -221,7 +221,7 @@ def test_ls_lists_children_and_skips_what_is_below_them(run_fake, node, monkeypa
     assert run_fake("ls", "/none") == (0, "", "")
 
 
-def test_level_and_revision_go_to_the_node(run_fake, node):
+def test_get_sends_consistency_and_revision_to_the_node(run_fake, node):
     run_fake("get", "/k", "--consistency", "linearizable")
     run_fake("get", "/k", "--consistency", "stale", "--revision", "7")
     first, second = node.of("get")
@@ -229,7 +229,7 @@ def test_level_and_revision_go_to_the_node(run_fake, node):
     assert (second[wire.CONSISTENCY], second[wire.ARGS + 1]) == ("stale", 7)
 
 
-def test_bytes_that_are_no_json_are_shown_all_the_same(run_fake, node):
+def test_get_prints_non_json_values_as_text_or_base64(run_fake, node):
     node.records["/text"] = ("/text", b"hi\nthere", 1, 1, 1, 0, 0)
     node.records["/bytes"] = ("/bytes", b"\xff\x00", 1, 1, 1, 0, 0)
     assert run_fake("get", "/text").out == "hi\\nthere\n"
@@ -238,7 +238,7 @@ def test_bytes_that_are_no_json_are_shown_all_the_same(run_fake, node):
     assert run_fake("get", "/bytes", "-o", "json").json["value"] == {"base64": "/wA="}
 
 
-def test_delete_prints_how_many_and_a_missing_key_is_fine(run_fake):
+def test_delete_prints_count_and_accepts_missing_key(run_fake):
     for key in ("/t/1", "/t/2", "/k"):
         run_fake("put", key, "1")
     assert run_fake("delete", "/k") == (0, "1\n", "")
@@ -246,7 +246,7 @@ def test_delete_prints_how_many_and_a_missing_key_is_fine(run_fake):
     assert run_fake("delete", "/t/", "--prefix", "-o", "json").json == {"removed": 2}
 
 
-def test_cas_swaps_on_a_value_on_absence_and_on_a_revision(run_fake):
+def test_cas_compares_value_absence_or_revision(run_fake):
     assert run_fake("cas", "/k", "--absent", "1") == (0, "swapped\n", "")
     assert run_fake("cas", "/k", "1", "2").code == 0
     assert run_fake("cas", "/k", "--revision", "3", "3", "-o", "json").json == {
@@ -262,13 +262,13 @@ def test_cas_swaps_on_a_value_on_absence_and_on_a_revision(run_fake):
     "arguments",
     [("1",), ("1", "2", "3"), ("--absent", "1", "2"), ("--absent", "--revision", "3", "1"), ("-", "-")],
 )
-def test_cas_with_the_wrong_number_of_values_is_wrong_usage(run_fake, node, arguments):
+def test_cas_with_wrong_argument_count_is_usage_error(run_fake, node, arguments):
     result = run_fake("cas", "/k", *arguments)
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert not node.requests
 
 
-def test_next_id_prints_the_first_of_its_block(run_fake):
+def test_next_id_prints_first_id_of_the_block(run_fake):
     assert run_fake("next-id", "topics").out == "1\n"
     assert run_fake("next-id", "topics", "--count", "10", "-o", "json").json == {
         "counter": "topics",

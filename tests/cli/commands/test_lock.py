@@ -31,7 +31,7 @@ def gate_pipe(tmp_path):
     return tmp_path / "go"
 
 
-def test_two_take_turns_and_end_like_their_commands(live_node, run_live, gate_pipe, spawn_cli):
+def test_lock_serializes_commands_and_returns_their_exit_codes(live_node, run_live, gate_pipe, spawn_cli):
     script = f"echo $DANUBE_RAFT_LOCK_KEY $DANUBE_RAFT_LOCK_TOKEN; read -r _ < {gate_pipe}; exit 7"
     first = spawn_cli("lock", "/lock/turns", "--", "sh", "-c", script)
     key, token = read_line(first).split()
@@ -49,7 +49,7 @@ def test_two_take_turns_and_end_like_their_commands(live_node, run_live, gate_pi
     assert (result.code, result.err) == (3, "error: lock '/lock/turns' is not held\n")
 
 
-def test_a_broken_lock_ends_even_a_command_that_ignores_sigterm(live_node, run_live, spawn_cli):
+def test_broken_lock_kills_command_that_ignores_sigterm(live_node, run_live, spawn_cli):
     script = "trap '' TERM; sleep 1000 & echo $$ $!; wait; wait"
     holder = spawn_cli("elect", "/lock/broken", "--value", "b1", "--ttl", "3s", "--", "sh", "-c", script)
     processes = [psutil.Process(int(pid)) for pid in read_line(holder).split()]
@@ -64,7 +64,7 @@ def test_a_broken_lock_ends_even_a_command_that_ignores_sigterm(live_node, run_l
 @pytest.mark.parametrize(
     "command", [("lock", "/lock/chld", "--"), ("watch", "/chld", "--exec", "exit 3", "--from-revision")]
 )
-def test_the_result_of_a_command_counts_even_if_the_caller_ignored_sigchld(live_node, command, run_live, spawn_cli):
+def test_exit_code_is_reported_when_sigchld_is_ignored(live_node, command, run_live, spawn_cli):
     """The kernel discards exit statuses if SIGCHLD is ignored, and child processes inherit that disposition."""
     with MetadataStore(live_node.endpoint) as store:
         revision = store.put("/chld", 1).revision
@@ -82,7 +82,7 @@ def test_the_result_of_a_command_counts_even_if_the_caller_ignored_sigchld(live_
         assert (process.returncode, "the command exited with code 3" in err) == (1, True)
 
 
-def test_a_signal_goes_to_the_command_and_frees_the_lock(live_node, run_live, spawn_cli):
+def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, spawn_cli):
     script = "trap 'echo ended; exit 3' TERM; echo; sleep 1000 & wait"
     holder = spawn_cli("lock", "/lock/signal", "--", "sh", "-c", script)
     read_line(holder)
@@ -99,7 +99,7 @@ def test_a_signal_goes_to_the_command_and_frees_the_lock(live_node, run_live, sp
     assert run_live("lock", "/lock/signal", "--wait", "0", "--", "true").code == 0
 
 
-def test_a_killed_holder_takes_its_command_along(live_node, run_live, spawn_cli):
+def test_killing_the_holder_kills_its_command(live_node, run_live, spawn_cli):
     """The command must exit before the lease expires and the next waiter acquires the lock."""
     script = "echo $$ ${DANUBE_RAFT_LOCK_KEY##*/}; exec sleep 1000"
     holder = spawn_cli("lock", "/lock/killed", "--ttl", "2s", "--", "sh", "-c", script)
@@ -113,7 +113,7 @@ def test_a_killed_holder_takes_its_command_along(live_node, run_live, spawn_cli)
         assert not runs(command)
 
 
-def test_a_lock_outlives_a_restart_of_the_node(run, tmp_path, gate_pipe, spawn_cli):
+def test_lock_survives_node_restart(run, tmp_path, gate_pipe, spawn_cli):
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
 
     def create_node():
@@ -132,13 +132,13 @@ def test_a_lock_outlives_a_restart_of_the_node(run, tmp_path, gate_pipe, spawn_c
         assert holder.communicate(timeout=TIMEOUT_S) == ("still here\n", "")
 
 
-def test_a_missing_command_takes_no_lock(run):
+def test_missing_command_exits_127_without_locking(run):
     result = run("lock", "/a", "--", "/no/such/command")
     assert (result.code, result.err) == (127, "error: /no/such/command: command not found\n")
     assert run("lock", "/a").code == run("lock", "/a", "--who", "--", "true").code == 2
 
 
-def test_a_holder_without_a_value_is_shown_by_its_lease(live_node, run_live):
+def test_holder_without_value_is_shown_by_lease_id(live_node, run_live):
     with MetadataStore(live_node.endpoint) as store:
         lease = store.lease_grant(60_000)
         assert store.try_lock("/lock/unnamed", lease)
@@ -147,7 +147,7 @@ def test_a_holder_without_a_value_is_shown_by_its_lease(live_node, run_live):
         store.lease_revoke(lease)
 
 
-def test_a_lease_may_have_an_id_of_its_own_and_names_its_keys(run_live):
+def test_lease_grant_accepts_id_and_lease_show_lists_keys(run_live):
     # The import tests leave leases with powers of two as IDs on the shared node.
     lease = str((1 << 61) + 4_711)
     assert run_live("lease", "grant", "50s", "--id", lease).out == f"{lease}\n"

@@ -15,7 +15,7 @@ def fast_change_polling(monkeypatch):
     monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
-def test_members_are_a_table_that_names_the_address_first(run_fake):
+def test_members_table_starts_with_raft_address(run_fake):
     result = run_fake("members")
     header, row = result.out.splitlines()
     assert header.startswith("RAFT ADDR   NODE ID")
@@ -24,7 +24,7 @@ def test_members_are_a_table_that_names_the_address_first(run_fake):
     assert run_fake("members", "-o", "json").json == [{**MEMBER, "version": None}]
 
 
-def test_each_member_is_asked_for_its_version(run_fake, node, monkeypatch):
+def test_members_lists_each_version_or_unknown(run_fake, node, monkeypatch):
     """The version is unknown for a node of release 0.1.0 and for a node that is down."""
     status = {"node_id": 3, "role": "leader", "version": "7.8.9"}
     with FakeNode() as old_node:
@@ -41,7 +41,7 @@ def test_each_member_is_asked_for_its_version(run_fake, node, monkeypatch):
     assert sorted(row.split()[-1] for row in table[1:]) == ["7.8.9", "unknown"]
 
 
-def test_a_list_that_is_not_the_leaders_comes_with_a_warning(run_fake, node, monkeypatch):
+def test_member_list_from_non_leader_prints_warning(run_fake, node, monkeypatch):
     monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "match_index": None}], False))
     result = run_fake("members")
     assert result.code == 0
@@ -49,7 +49,7 @@ def test_a_list_that_is_not_the_leaders_comes_with_a_warning(run_fake, node, mon
     assert result.err.startswith("warning: the leader did not respond")
 
 
-def test_the_history_has_time_action_address_id_and_reason(run_fake):
+def test_history_lists_time_action_address_id_and_reason(run_fake):
     header, row = run_fake("members", "--history").out.splitlines()
     assert header.split() == ["TIME", "ACTION", "RAFT", "ADDR", "NODE", "ID", "REASON"]
     assert row.split() == ["2023-11-14T22:13:20Z", "added", "host3:7650", "3", "members", "add"]
@@ -69,7 +69,7 @@ def test_the_history_has_time_action_address_id_and_reason(run_fake):
         (("transfer", "h:1"), ("transfer", "h:1", False, "", False), "is the leader now"),
     ],
 )
-def test_a_change_ends_with_one_line(run_fake, node, arguments, expected_request, outcome):
+def test_membership_change_prints_one_result_line(run_fake, node, arguments, expected_request, outcome):
     result = run_fake("members", *arguments)
     assert (result.code, result.out, result.err) == (0, f"host3:7650 (node 3) {outcome}\n", "")
     assert [request[ARGS:] for request in node.of("change_members")] == [expected_request]
@@ -83,7 +83,7 @@ WAITS = [
 ]
 
 
-def test_each_new_reason_to_wait_is_a_line_on_standard_error(run_fake, node):
+def test_each_new_wait_reason_is_printed_to_stderr(run_fake, node):
     node.waits.extend(WAITS)
     result = run_fake("members", "add", "h:1")
     assert result.out == "host3:7650 (node 3) is a voter now\n"
@@ -93,7 +93,7 @@ def test_each_new_reason_to_wait_is_a_line_on_standard_error(run_fake, node):
     ]
 
 
-def test_a_terminal_shows_progress_in_one_line_that_is_cleared(run_fake, node, monkeypatch):
+def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypatch):
     node.waits.extend(WAITS)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "12")
@@ -102,7 +102,7 @@ def test_a_terminal_shows_progress_in_one_line_that_is_cleared(run_fake, node, m
     assert result.err == f"{clear}host3:7650 {clear}host3:7650 {clear}host3:7650 {clear}"
 
 
-def test_a_change_that_takes_too_long_says_what_it_waits_for(run_fake, node):
+def test_change_timeout_reports_the_wait_reason(run_fake, node):
     node.waits.extend([("it does not answer", None, None)] * 10_000)
     result = run_fake("members", "--timeout", "300ms", "add", "h:1")
     assert (result.code, result.out) == (5, "")
@@ -118,21 +118,21 @@ def test_a_change_that_takes_too_long_says_what_it_waits_for(run_fake, node):
         (errors.InvalidArgument("h:1 is a client address"), 2),
     ],
 )
-def test_a_refusal_is_final(run_fake, node, error, code):
+def test_rejected_change_is_not_retried(run_fake, node, error, code):
     node.script.append(error)
     result = run_fake("members", "remove", "h:1")
     assert (result.code, result.out) == (code, "")
     assert result.err == f"error: {type(error).__name__}: {error.message}\n"
 
 
-def test_a_node_without_a_name_is_wrong_usage(run_fake, node):
+def test_empty_node_argument_is_usage_error(run_fake, node):
     """An unset variable of a script must not make the leader choose."""
     for arguments in (["transfer", ""], ["remove", ""], ["add", ""], ["add", "h:1", "--replace", ""]):
         assert run_fake("members", *arguments).code == 2, arguments
     assert node.requests == []
 
 
-def test_options_of_the_group_are_for_its_command(run, node):
+def test_group_options_apply_to_the_subcommand(run, node):
     result = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
     assert result.json["node_id"] == 3
     assert node.of("members") == [], "the member list was not requested"

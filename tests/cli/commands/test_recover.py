@@ -80,7 +80,7 @@ def assert_state(machine, expected):
 @pytest.mark.parametrize(
     "layout", [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}], ids=["log", "both"]
 )
-def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, layout, killed):
+def test_recover_applies_every_entry_of_the_data_directory(run, tmp_path, layout, killed):
     """The last entry is applied too, although it may not have been committed."""
     path = made(tmp_path / "data", killed=killed, **layout)
     out, machine = run_recover(run, path)
@@ -95,7 +95,7 @@ def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, layout, killed)
     assert read_data_dir(path / "set-aside", OLD_IDENTITY).machine.revision == build_state().revision
 
 
-def test_the_log_begins_behind_the_snapshot(run, tmp_path):
+def test_recovered_log_starts_after_the_snapshot(run, tmp_path):
     path = made(tmp_path / "data")
     _, machine = run_recover(run, path)
     with closing(InspectedLog(path / "log")) as log:
@@ -108,7 +108,7 @@ def test_the_log_begins_behind_the_snapshot(run, tmp_path):
     assert (index, unpack_configuration(payload)) == (40, read_configuration(machine))
 
 
-def test_a_damaged_snapshot_is_left_out(run, tmp_path):
+def test_recover_skips_corrupt_snapshot(run, tmp_path):
     """The log is replayed from the older snapshot."""
     path = made(tmp_path / "data")
     spoil(next((path / "snapshots").glob("*30.snap")), 150)
@@ -117,7 +117,7 @@ def test_a_damaged_snapshot_is_left_out(run, tmp_path):
     assert re.search(r"left out: snapshot .*30\.snap", out)
 
 
-def test_a_log_of_another_history_is_left_out(run, tmp_path):
+def test_recover_skips_log_that_conflicts_with_snapshot(run, tmp_path):
     """The snapshot holds committed state, so the conflicting log entries were never committed."""
     path = made(tmp_path / "data", snapshots=())
     store = SnapshotDir(path / "snapshots", CLUSTER)
@@ -130,7 +130,7 @@ def test_a_log_of_another_history_is_left_out(run, tmp_path):
     assert "left out: log entry 31 does not follow entry 30 (hash chain broken)" in out
 
 
-def test_a_damaged_entry_between_snapshot_and_end_ends_the_log(run, tmp_path, monkeypatch):
+def test_recover_stops_before_corrupt_log_entry(run, tmp_path, monkeypatch):
     path = made(tmp_path / "data")
     monkeypatch.setattr(inspection._DamagedDatabase, "scan", corrupting_scan(inspection._DamagedDatabase.scan, 35))
     out, machine = run_recover(run, path)
@@ -151,7 +151,7 @@ def corrupting_scan(original_scan, corrupt_index):
     return scan
 
 
-def test_a_damaged_log_file_is_used_up_to_the_damage(run, tmp_path):
+def test_recover_falls_back_to_snapshot_if_log_file_is_corrupt(run, tmp_path):
     """All entries share one record of RocksDB's write-ahead log, so only the snapshot survives."""
     path = made(tmp_path / "data", killed=True)
     (file,) = (path / "log").glob("*.log")
@@ -161,7 +161,7 @@ def test_a_damaged_log_file_is_used_up_to_the_damage(run, tmp_path):
     assert "left out: entries up to 40, which this node had stored" in out
 
 
-def test_nothing_is_begun_with_nothing(run, tmp_path):
+def test_recover_without_usable_state_fails_and_changes_nothing(run, tmp_path):
     path = made(tmp_path / "data")
     for file in (path / "snapshots").iterdir():
         spoil(file, 150)
@@ -174,7 +174,7 @@ def test_nothing_is_begun_with_nothing(run, tmp_path):
 
 
 @pytest.mark.parametrize("entered_id", ["", "8", str(CLUSTER)])
-def test_without_the_right_node_id_nothing_changes(run, tmp_path, entered_id):
+def test_recover_with_wrong_node_id_changes_nothing(run, tmp_path, entered_id):
     path = made(tmp_path / "data")
     files_before = sorted(path.rglob("*"))
     result = run("node", "recover", "--data-dir", str(path), "--yes", entered_id)
@@ -188,7 +188,7 @@ def test_without_the_right_node_id_nothing_changes(run, tmp_path, entered_id):
 # ---------------------------------------------------------------- from a backup
 
 
-def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
+def test_recover_from_backup_creates_single_node_cluster(run, backup, tmp_path):
     path, old_state = tmp_path / "deep" / "data", old_machine()
     result = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
     assert (result.code, result.err) == (0, "")
@@ -206,7 +206,7 @@ def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
     assert "is not empty" in second_result.err
 
 
-def test_a_backup_replaces_nothing(run, backup, tmp_path):
+def test_recover_from_backup_rejects_non_empty_directory(run, backup, tmp_path):
     other_dir = tmp_path / "other"
     other_dir.mkdir()
     (other_dir / "letter").write_text("dear")
@@ -218,7 +218,7 @@ def test_a_backup_replaces_nothing(run, backup, tmp_path):
     assert [file.name for file in other_dir.iterdir()] == ["letter"]
 
 
-def test_an_empty_volume_is_empty(run, backup, tmp_path):
+def test_directory_with_only_lost_and_found_counts_as_empty(run, backup, tmp_path):
     path = tmp_path / "volume"
     (path / "lost+found").mkdir(parents=True)
     assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 0
@@ -226,13 +226,13 @@ def test_an_empty_volume_is_empty(run, backup, tmp_path):
     assert (path / "lost+found").is_dir()
 
 
-def test_a_damaged_backup_touches_nothing(run, backup, tmp_path):
+def test_corrupt_backup_creates_no_data_directory(run, backup, tmp_path):
     spoil(backup, backup.stat().st_size // 2)
     assert run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data")).code == 11
     assert not (tmp_path / "data").exists()
 
 
-def test_a_directory_in_use_is_left_alone(run, tmp_path):
+def test_recover_rejects_directory_in_use(run, tmp_path):
     path = made(tmp_path / "data")
     data_dir = DataDir(path)
     data_dir.acquire()
@@ -246,7 +246,7 @@ def test_a_directory_in_use_is_left_alone(run, tmp_path):
 
 
 @pytest.mark.parametrize(("initialised", "leader", "code"), [(True, 3, 2), (True, 0, 0), (False, 3, 0)])
-def test_a_cluster_with_a_leader_is_joined_instead(run, tmp_path, monkeypatch, initialised, leader, code):
+def test_recover_is_rejected_if_a_seed_has_a_leader(run, tmp_path, monkeypatch, initialised, leader, code):
     info = NodeInfo(3, CLUSTER, "h:1", "h:2", (), initialised, leader, 1)
     monkeypatch.setattr(
         "danube_raft.node.transport.peer_probe.probe_seeds",
@@ -276,7 +276,7 @@ def recover_unprompted(path):
         directory.release()
 
 
-def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(run, tmp_path, monkeypatch):
+def test_interrupted_recovery_loses_nothing_and_can_be_rerun(run, tmp_path, monkeypatch):
     """Crashes at a sample of the system calls, and before each call that moves a file."""
     monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and fsyncs would take most of the time.
     original = made(tmp_path / "data")

@@ -20,7 +20,7 @@ def load_recovered_state(tmp_path):
     return load_native(file)[1]
 
 
-def test_status_summarizes_the_file(run, tmp_path):
+def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
     status = run("snapshot", "status", str(real(tmp_path)), "--output", "json").json
     expected = {"format": "etcd", "revision": 11, "keys": 123, "users": 3, "roles": 1, "auth_enabled": True}
     assert status.items() >= expected.items()
@@ -29,13 +29,13 @@ def test_status_summarizes_the_file(run, tmp_path):
 @pytest.mark.parametrize(
     ("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + RECOVERY_BUMP, 11 + RECOVERY_BUMP))]
 )
-def test_the_revisions_of_etcd_continue_unless_they_are_bumped(recover, tmp_path, options, revisions):
+def test_recover_keeps_etcd_revisions_unless_bumped(recover, tmp_path, options, revisions):
     assert recover(real(tmp_path), *options).code == 0
     history = load_recovered_state(tmp_path).history
     assert (history.compaction_revision, history.revision) == revisions
 
 
-def test_a_truncated_file_changes_nothing(recover, tmp_path):
+def test_truncated_etcd_file_creates_no_data_directory(recover, tmp_path):
     file = real(tmp_path)
     file.write_bytes(file.read_bytes()[:20_000])
     result = recover(file)
@@ -54,7 +54,7 @@ def test_unsupported_keys_are_skipped_only_on_request(recover, tmp_path):
 
 
 @pytest.mark.parametrize("through_etcd", [False, True])
-def test_an_old_backup_reissues_no_id(recover, tmp_path, through_etcd):
+def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_etcd):
     driver = Driver()
     driver.do("allocate_id", "ids", 50)
     driver.do("lease_grant", 5_000)

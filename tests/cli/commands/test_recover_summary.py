@@ -61,7 +61,7 @@ FILES = {
 
 
 @pytest.mark.parametrize(("create", "fields", "text"), FILES.values(), ids=FILES)
-def test_the_time_comes_from_the_content_and_never_from_the_mtime(run, recover, tmp_path, create, fields, text):
+def test_state_time_comes_from_content_not_mtime(run, recover, tmp_path, create, fields, text):
     file = create(tmp_path)
     os.utime(file, (2_000_000_000, 2_000_000_000))
     status = run("snapshot", "status", str(file), "-o", "json").json
@@ -71,7 +71,7 @@ def test_the_time_comes_from_the_content_and_never_from_the_mtime(run, recover, 
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_snapshots_of_earlier_releases_have_a_lower_bound(run, release):
+def test_snapshots_of_old_releases_report_lower_time_bound(run, release):
     file = max((RELEASES / release / "node" / "snapshots").iterdir())
     newest_ms = max(record[CREATED_AT_MS] for record in load_native(file)[1].history.records.values())
     status = run("snapshot", "status", str(file), "-o", "json").json
@@ -79,7 +79,7 @@ def test_snapshots_of_earlier_releases_have_a_lower_bound(run, release):
     assert status["not_before"] == time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(newest_ms // 1000))
 
 
-def test_a_log_that_ends_with_an_election_is_not_dated_1970(run, tmp_path, monkeypatch):
+def test_log_ending_in_noop_reports_lower_time_bound(run, tmp_path, monkeypatch):
     *entries, write, last = data_dirs.history()
     noop = last._replace(kind=KIND_NOOP, wall_ms=0, origin=NO_ORIGIN, payload=b"")
     log = [*entries, write._replace(wall_ms=1_700_000_001_000), noop]
@@ -119,16 +119,16 @@ def test_recover_lists_users_credentials_and_roles_but_no_secret(recover, tmp_pa
     assert password_hash.decode() not in "".join(lines)
 
 
-def test_recover_lists_the_users_of_etcd(recover, tmp_path):
+def test_recover_lists_etcd_users(recover, tmp_path):
     assert {"users: 3", "roles: 1", "etcd auth enabled: yes"} <= set(recover(real(tmp_path)))
 
 
-def test_a_state_without_users_gets_no_warning(recover, tmp_path):
+def test_state_without_users_prints_no_warning(recover, tmp_path):
     lines = recover(saved(tmp_path, state_with_update()))
     assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
     assert not any(line.startswith("warning") for line in lines)
 
 
-def test_a_missing_backup_is_a_usage_error(run, tmp_path):
+def test_missing_backup_is_usage_error(run, tmp_path):
     result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(tmp_path / "none"))
     assert (result.code, "does not exist" in result.err, (tmp_path / "data").exists()) == (2, True, False)

@@ -36,7 +36,7 @@ def run_checked(run, endpoint, monkeypatch):
     return call
 
 
-def test_a_user_with_only_a_password_needs_no_key(run_checked, tmp_path):
+def test_password_user_is_managed_without_access_key(run_checked, tmp_path):
     run_checked("user", "add", "plain", "--no-key", "--read", "/a")
     assert run_checked("user", "list", "-o", "simple").out == "plain\t\t/a\t\t\n"
     run_checked("user", "add", NAME, "--password", stdin=b"secret\n")
@@ -58,14 +58,14 @@ def test_a_user_with_only_a_password_needs_no_key(run_checked, tmp_path):
     assert "role missing does not exist" in run_checked("user", "grant-role", "plain", "missing", code=3).err
 
 
-def test_bad_input_adds_no_user(run_checked):
+def test_invalid_password_or_path_adds_no_user(run_checked):
     for stdin, cause in ((b"\n", "empty"), (b"a\nb\n", "one line"), (b"x" * 73, "72 bytes")):
         assert cause in run_checked("user", "add", "u", "--password", stdin=stdin, code=2).err
     run_checked("user", "add", NAME, "--no-key", "--read", "/a", code=2)
     assert run_checked("user", "list", "-o", "json").json == {}
 
 
-def test_a_terminal_prompts_twice(run, endpoint, monkeypatch):
+def test_password_prompt_on_terminal_requires_confirmation(run, endpoint, monkeypatch):
     entered_passwords = iter(["secret", "typo", "secret", "secret"])
     monkeypatch.setattr(user, "getpass", lambda _: next(entered_passwords))
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
@@ -74,7 +74,7 @@ def test_a_terminal_prompts_twice(run, endpoint, monkeypatch):
     assert run(*command).out == "added user u\n"
 
 
-def test_permissions_are_listed_as_they_are_granted(run_checked):
+def test_role_list_shows_permissions_in_grant_syntax(run_checked):
     permissions = [
         ("read", "/a"),
         ("write", "/b", "/d"),
@@ -97,7 +97,7 @@ def test_permissions_are_listed_as_they_are_granted(run_checked):
     run_checked("role", "remove", NAME, code=3)
 
 
-def test_authentication_needs_root(run_checked, endpoint):
+def test_auth_enable_requires_root_user(run_checked, endpoint):
     async def add_root():
         async with AsyncMetadataStore(endpoint) as store:
             await store.create_user("root", "secret")
@@ -110,7 +110,7 @@ def test_authentication_needs_root(run_checked, endpoint):
         assert run_checked("auth", "status", "-o", "json").json["enabled"] is is_enabled
 
 
-def test_an_access_key_has_the_roles_of_its_user(run, tmp_path, monkeypatch):
+def test_access_key_inherits_the_roles_of_its_user(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))

@@ -8,7 +8,7 @@ from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
 from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, saved
 
 
-def test_status_shows_what_is_in_a_file_and_its_digest(run, tmp_path):
+def test_status_shows_snapshot_contents_and_checksum(run, tmp_path):
     machine, path = old_machine(), saved(tmp_path)
     status = run("snapshot", "status", str(path), "-o", "json").json
     assert status["index"] == machine.applied_index
@@ -24,7 +24,7 @@ def test_status_shows_what_is_in_a_file_and_its_digest(run, tmp_path):
     assert "FIELD" in run("snapshot", "status", str(path), "-o", "table").out
 
 
-def test_a_damaged_file_is_one_line_and_its_own_exit_code(run, tmp_path):
+def test_corrupt_snapshot_prints_one_line_and_exits_11(run, tmp_path):
     """An operator must learn that a backup is corrupt before it is needed."""
     path = saved(tmp_path)
     intact_data = path.read_bytes()
@@ -44,7 +44,7 @@ def test_a_damaged_file_is_one_line_and_its_own_exit_code(run, tmp_path):
         assert result.err.count("\n") == 1
 
 
-def test_a_file_whose_frames_are_whole_but_whose_state_is_not_is_damaged_too(run, tmp_path):
+def test_valid_checksums_with_invalid_state_are_corrupt(run, tmp_path):
     """The checksums cover the bytes that were written, but do not show that they form a valid state."""
     writer = SnapshotWriter(tmp_path, SnapshotMeta(5, 1, 3))
     writer.write(b"\1nonsense")
@@ -54,7 +54,7 @@ def test_a_file_whose_frames_are_whole_but_whose_state_is_not_is_damaged_too(run
     assert result.err.startswith(f"error: Corrupt: snapshot {writer.path}: the snapshot matches its checksums, but ")
 
 
-def test_a_file_that_speaks_of_another_entry_than_its_state_is_damaged(run, tmp_path):
+def test_header_index_that_differs_from_state_is_corrupt(run, tmp_path):
     """The log would continue from the header's index, and the state from its own."""
     machine = old_machine()
     writer = SnapshotWriter(tmp_path, SnapshotMeta(machine.applied_index + 1, 2, OLD_CLUSTER))
@@ -66,7 +66,7 @@ def test_a_file_that_speaks_of_another_entry_than_its_state_is_damaged(run, tmp_
     assert f"its header says that the last entry is {machine.applied_index + 1}" in result.err
 
 
-def test_what_is_no_file_is_wrong_usage(run, tmp_path):
+def test_directory_or_missing_file_is_usage_error(run, tmp_path):
     for path in (tmp_path, tmp_path / "none"):
         result = run("snapshot", "status", str(path))
         assert (result.code, result.out) == (2, "")
@@ -74,6 +74,6 @@ def test_what_is_no_file_is_wrong_usage(run, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["backup.snap", "backup", "2026-11-25.snap"])
-def test_an_operator_may_name_a_file_as_he_likes(run, tmp_path, name):
+def test_status_accepts_any_file_name(run, tmp_path, name):
     """A snapshot in a data directory must be named after its content, but a backup may have any name."""
     assert run("snapshot", "status", str(saved(tmp_path, name=name))).code == 0

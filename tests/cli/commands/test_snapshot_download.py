@@ -67,14 +67,14 @@ def failures(store, monkeypatch):
     return errors
 
 
-def test_only_an_admin_saves(store, tmp_path):
+def test_save_requires_admin(store, tmp_path):
     store.admin = False
     with pytest.raises(PermissionDenied, match="only admins may save a snapshot"):
         snapshot_download.save(store, tmp_path / "out.snap", 1_000)
     assert not store.requests
 
 
-def test_what_arrives_is_saved_under_its_name_only(store, tmp_path):
+def test_save_writes_private_file_and_leaves_no_temp_file(store, tmp_path):
     file = tmp_path / "out.snap"
     meta = snapshot_download.save(store, file, 1_000)
     assert file.read_bytes() == store.data
@@ -83,7 +83,7 @@ def test_what_arrives_is_saved_under_its_name_only(store, tmp_path):
     assert file.stat().st_mode & 0o077 == 0, "a backup contains all data of the store"
 
 
-def test_all_that_was_acknowledged_before_is_in_it(store, tmp_path):
+def test_save_sends_linearizable_read_before_taking_snapshot(store, tmp_path):
     """The read precedes the snapshot, and each later poll names the index that the first poll returned."""
     store.polls_until_ready = 2
     snapshot_download.save(store, tmp_path / "out", 1_000)
@@ -92,7 +92,7 @@ def test_all_that_was_acknowledged_before_is_in_it(store, tmp_path):
 
 
 @pytest.mark.parametrize("corruption", ["flip", "short", "other"])
-def test_what_is_not_what_was_announced_is_refused_and_the_old_file_stays(store, tmp_path, corruption):
+def test_corrupt_download_is_rejected_and_old_file_is_kept(store, tmp_path, corruption):
     file = tmp_path / "out"
     file.write_bytes(b"last week's")
     if corruption == "flip":
@@ -108,7 +108,7 @@ def test_what_is_not_what_was_announced_is_refused_and_the_old_file_stays(store,
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap", "out"]
 
 
-def test_a_snapshot_that_is_replaced_meanwhile_is_fetched_anew(store, tmp_path):
+def test_snapshot_replaced_during_download_is_fetched_again(store, tmp_path):
     store.replacement_count = 2
     snapshot_download.save(store, tmp_path / "out", 1_000)
     assert (tmp_path / "out").read_bytes() == store.data
@@ -118,18 +118,18 @@ def test_a_snapshot_that_is_replaced_meanwhile_is_fetched_anew(store, tmp_path):
     assert not (tmp_path / "other").exists()
 
 
-def test_a_node_that_makes_none_is_not_waited_for_for_ever(store, tmp_path):
+def test_save_times_out_if_node_takes_no_snapshot(store, tmp_path):
     store.polls_until_ready = 1 << 60
     with pytest.raises(Timeout, match="did not take a snapshot within 20 ms"):
         snapshot_download.save(store, tmp_path / "out", 20)
 
 
-def test_a_place_that_cannot_be_written_is_said(store, tmp_path):
+def test_unwritable_path_raises_disk_failed(store, tmp_path):
     with pytest.raises(DiskFailed, match="cannot write"):
         snapshot_download.save(store, tmp_path / "none" / "out", 1_000)
 
 
-def test_no_node_is_asked_for_what_cannot_be_written_here(run, tmp_path, monkeypatch):
+def test_unwritable_path_fails_before_contacting_a_node(run, tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_download, "save", lambda *_: pytest.fail("asked"))
     result = run("snapshot", "save", str(tmp_path / "none" / "out"), "--endpoints", "127.0.0.1:1,127.0.0.1:2")
     assert result.code == DiskFailed.exit_code
@@ -138,7 +138,7 @@ def test_no_node_is_asked_for_what_cannot_be_written_here(run, tmp_path, monkeyp
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_command_goes_to_the_next_endpoint_and_says_what_it_has(run, node, store, tmp_path, monkeypatch):
+def test_save_fails_over_to_next_endpoint_and_reports_it(run, node, store, tmp_path, monkeypatch):
     monkeypatch.setattr(
         snapshot_download, "save", lambda client, file, *_: (client.status(), write_snapshot(store, file))[1]
     )
@@ -159,7 +159,7 @@ def test_the_command_goes_to_the_next_endpoint_and_says_what_it_has(run, node, s
 
 
 @pytest.mark.parametrize("error", [NoLeader("not caught up"), NoSpace("the disk is full"), Timeout("made none")])
-def test_a_node_that_can_make_none_is_passed_over(run, tmp_path, failures, error):
+def test_save_skips_node_that_cannot_take_a_snapshot(run, tmp_path, failures, error):
     """Another node may have disk space and a leader. The command fails with the error of the last node."""
     failures.append(error)
     command = ("snapshot", "save", str(tmp_path / "out"), "-o", "json", "--endpoints")
@@ -172,7 +172,7 @@ def test_a_node_that_can_make_none_is_passed_over(run, tmp_path, failures, error
 
 
 @pytest.mark.parametrize("error", [Corrupt("a checksum is wrong"), DiskFailed("cannot read it")])
-def test_a_node_whose_snapshot_is_bad_is_named_and_passed_over(run, tmp_path, failures, error):
+def test_save_warns_about_and_skips_node_with_bad_snapshot(run, tmp_path, failures, error):
     """The other nodes have their own snapshots, but the operator must still learn about the bad one."""
     failures.append(error)
     command = ("snapshot", "save", str(tmp_path / "out"), "-o", "json", "--endpoints")
@@ -185,7 +185,7 @@ def test_a_node_whose_snapshot_is_bad_is_named_and_passed_over(run, tmp_path, fa
     assert failures == []
 
 
-def test_a_file_for_which_there_is_no_room_here_is_asked_of_nobody_else(run, tmp_path, failures):
+def test_full_local_disk_does_not_try_the_next_endpoint(run, tmp_path, failures):
     failures += [NoLeader("never asked"), DiskFull("no room for it")]
     endpoints = ("--endpoints", "127.0.0.1:1,127.0.0.1:2")
     assert run("snapshot", "save", str(tmp_path / "out"), *endpoints).code == DiskFull.exit_code

@@ -21,7 +21,7 @@ def write_staged(file, data):
     return staged_path
 
 
-def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
+def test_symlink_is_kept_and_its_target_is_written(tmp_path):
     for name, target in (("new", "later"), ("old", "there")):
         (tmp_path / name).symlink_to(target)
     (tmp_path / "there").write_bytes(b"old")
@@ -31,7 +31,7 @@ def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
         assert (tmp_path / target).read_bytes() == b"snapshot"
 
 
-def test_a_named_pipe_gets_all_of_it_and_stays_a_pipe(tmp_path, threads):
+def test_named_pipe_receives_all_data_and_is_not_replaced(tmp_path, threads):
     pipe, data = tmp_path / "pipe", bytes(range(256)) * 1_000
     os.mkfifo(pipe)
     pipe_content = threads.submit(pipe.read_bytes)
@@ -41,7 +41,7 @@ def test_a_named_pipe_gets_all_of_it_and_stays_a_pipe(tmp_path, threads):
     assert not staged_path.exists()
 
 
-def test_a_pipe_gets_nothing_of_a_snapshot_that_fails_but_its_end(tmp_path, threads):
+def test_failed_snapshot_sends_only_eof_to_the_pipe(tmp_path, threads):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     pipe_content = threads.submit(pipe.read_bytes)
@@ -51,7 +51,7 @@ def test_a_pipe_gets_nothing_of_a_snapshot_that_fails_but_its_end(tmp_path, thre
     assert pipe_content.result(10) == b""
 
 
-def test_a_pipe_whose_reader_has_gone_is_an_error():
+def test_broken_pipe_raises_disk_failed():
     """A backup that was not delivered must not be reported as saved."""
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
@@ -60,12 +60,12 @@ def test_a_pipe_whose_reader_has_gone_is_an_error():
     os.close(write_fd)
 
 
-def test_a_device_is_written_to_and_not_replaced():
+def test_device_is_written_and_not_replaced():
     write_staged(Path("/dev/null"), b"snapshot")
     assert stat.S_ISCHR(Path("/dev/null").stat().st_mode)
 
 
-def test_a_terminal_gets_no_snapshot(run):
+def test_snapshot_to_terminal_is_rejected(run):
     controller, terminal = os.openpty()
     try:
         result = run("snapshot", "save", os.ttyname(terminal), "--endpoints", "127.0.0.1:1")
@@ -77,7 +77,7 @@ def test_a_terminal_gets_no_snapshot(run):
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])
-def test_standard_output_gets_the_snapshot_and_nothing_else(run, tmp_path, monkeypatch, name):
+def test_stdout_receives_only_the_snapshot(run, tmp_path, monkeypatch, name):
     meta = glance(saved(tmp_path))
 
     def save(store, file, wait_ms, progress):
@@ -92,7 +92,7 @@ def test_standard_output_gets_the_snapshot_and_nothing_else(run, tmp_path, monke
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap"]
 
 
-def test_a_snapshot_is_read_from_a_pipe_and_from_standard_input(run, tmp_path, monkeypatch, threads):
+def test_snapshot_is_read_from_pipe_and_stdin(run, tmp_path, monkeypatch, threads):
     file, pipe = saved(tmp_path), tmp_path / "pipe"
     expected = run("snapshot", "status", str(file))
     assert expected.code == 0

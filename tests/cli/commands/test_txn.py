@@ -20,7 +20,7 @@ def txn(run_live, live_node, monkeypatch):
     return call
 
 
-def test_a_transaction_does_one_branch_and_prints_every_result(txn):
+def test_txn_runs_one_branch_and_prints_every_result(txn):
     transaction = {
         "compare": [{"key": "/txn/a", "exists": False}, {"prefix": "/txn/b/", "empty": True}],
         "then": [
@@ -54,7 +54,7 @@ def test_a_transaction_does_one_branch_and_prints_every_result(txn):
     assert txn(swap, "-o", "table").out.splitlines()[1].split() == ["delete", "/txn/a", "1", "removed"]
 
 
-def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live_node):
+def test_txn_compares_json_values_and_preserves_digits(txn, live_node):
     with MetadataStore(live_node.endpoint, raw=True) as store:
         store.put("/txn/json", b'{ "n": 1.0 }')
         swap = """{"compare": [{"key": "/txn/json", "value": {"n": 1}}],
@@ -87,13 +87,13 @@ def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live_node):
         ({"compare": [{"key": "/a", "version": "1"}]}, "compare[0]: the expected version must be an integer"),
     ],
 )
-def test_an_error_names_the_item_that_is_wrong(txn, transaction, message):
+def test_txn_error_names_the_invalid_item(txn, transaction, message):
     result = txn(transaction)
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert message in result.err
 
 
-def test_a_lease_takes_its_keys_with_it(run_live):
+def test_lease_revoke_deletes_attached_keys(run_live):
     lease = run_live("lease", "grant", "50s").out.strip()
     assert run_live("put", "/leased", "1", "--lease", lease).out == "OK\n"
     assert run_live("lease", "keep-alive", lease, "--once", "-o", "json").json == [
@@ -109,7 +109,7 @@ def test_a_lease_takes_its_keys_with_it(run_live):
     assert run_live("put", "/leased", "1", "--lease", lease, "--ttl", "3s").code == 2
 
 
-def test_keys_that_are_no_utf_8_are_written_as_json_output_shows_them(txn):
+def test_txn_accepts_binary_keys_as_base64(txn):
     key, prefix = {"base64": "/ng="}, {"base64": "/g=="}
     transaction = {
         "compare": [{"key": key, "exists": False}, {"prefix": prefix, "version": 0, "empty": True}],
@@ -122,12 +122,12 @@ def test_keys_that_are_no_utf_8_are_written_as_json_output_shows_them(txn):
     assert txn({"then": [{"get": {"base64": "?"}}]}).code == 2
 
 
-def test_a_span_whose_end_is_null_has_no_bound(txn):
+def test_range_condition_with_null_end_is_unbounded(txn):
     assert txn({"then": [{"put": "/unbounded/b", "value": 1}]}).code == 0
     assert txn({"compare": [{"start": "/unbounded/a", "end": None, "version": 0}]}).code == 1
 
 
-def test_values_are_compared_in_every_way_as_bytes(txn):
+def test_value_relations_require_compare_bytes(txn):
     assert txn({"then": [{"put": "/compared/a", "value": "b"}]}).code == 0
     nested = {"compare": [{"prefix": "/compared/", "value": "b"}]}
     transaction = {"compare": [{"key": "/compared/a", "value": "a", "relation": ">"}], "then": [{"txn": nested}]}

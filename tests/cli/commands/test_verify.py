@@ -61,7 +61,7 @@ def flip_bit(path, offset):
     path.write_bytes(data)
 
 
-def test_a_log_is_checked_though_temporary_files_have_no_place(run, data, monkeypatch):
+def test_verify_falls_back_to_memory_without_temp_directory(run, data, monkeypatch):
     """A container may have a read-only file system. If memory is unavailable too, the error names the remedy."""
     missing_dir = str(data / "not-there")
     with monkeypatch.context() as patch:
@@ -74,7 +74,7 @@ def test_a_log_is_checked_though_temporary_files_have_no_place(run, data, monkey
     assert "Set TMPDIR" in detail
 
 
-def test_a_sound_directory_is_shown_and_not_touched(run, data):
+def test_intact_directory_is_reported_and_not_modified(run, data):
     parts = verify_parts(run, data, 0)
     assert {state for state, _ in parts.values()} == {"ok"}
     assert parts["identity"][1] == f"node {NODE} of cluster {CLUSTER}"
@@ -87,14 +87,14 @@ def test_a_sound_directory_is_shown_and_not_touched(run, data):
     assert result.out.endswith("\nsound\n")
 
 
-def test_a_log_whose_end_lies_in_the_write_ahead_log_is_replayed_and_not_written(run, tmp_path):
+def test_verify_replays_write_ahead_log_without_writing(run, tmp_path):
     """A killed node leaves entries in the write-ahead log, and a normal open would flush them to a table."""
     path = made(tmp_path / "data", (), 0, killed=True)
     assert any(file.stat().st_size > 4_000 for file in (path / "log").glob("*.log"))
     assert verify_parts(run, path, 0)["start"][1] == f"from an empty store, replaying {ENTRIES} log entries"
 
 
-def test_a_damaged_snapshot_is_named_and_the_one_before_it_is_found(run, data):
+def test_corrupt_snapshot_is_reported_and_older_one_is_used(run, data):
     flip_bit(snapshot_path(data, 30), 150)
     parts = verify_parts(run, data, 11)
     state, detail = parts[f"snapshots/{snapshot_path(data, 30).name}"]
@@ -106,7 +106,7 @@ def test_a_damaged_snapshot_is_named_and_the_one_before_it_is_found(run, data):
     assert result.out.endswith("\ndamaged: see above\n")
 
 
-def test_no_whole_snapshot_and_a_purged_log_is_no_beginning(run, data):
+def test_purged_log_without_intact_snapshot_cannot_start(run, data):
     """The report names the remedy, so that the operator need not start the node to find it."""
     flip_bit(snapshot_path(data, 30), 150)
     snapshot_path(data, 20).unlink()
@@ -116,7 +116,7 @@ def test_no_whole_snapshot_and_a_purged_log_is_no_beginning(run, data):
     assert "start the node, and it will load the leader's snapshot" in detail
 
 
-def test_what_only_a_later_version_can_begin_with_is_no_damage(run, data):
+def test_newer_format_snapshot_exits_14_with_advice(run, data):
     """The operator should start the newer version instead of moving files away."""
     newest = snapshot_path(data, 30)
     content = bytearray(newest.read_bytes())
@@ -133,7 +133,7 @@ def test_what_only_a_later_version_can_begin_with_is_no_damage(run, data):
     assert result.out.endswith("\nwritten by a newer version: see above\n")
 
 
-def test_what_the_disk_could_not_read_is_no_damage(run, data, monkeypatch):
+def test_disk_read_error_is_not_reported_as_corruption(run, data, monkeypatch):
     """An operator who moved the log away would lose data that a retry may be able to read."""
     newest = snapshot_path(data, 30).name
     snapshot_path(data, 20).unlink()
@@ -151,7 +151,7 @@ def test_what_the_disk_could_not_read_is_no_damage(run, data, monkeypatch):
 
 @pytest.mark.parametrize("killed", [True, False])
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 0.9])
-def test_a_damaged_log_is_found_wherever_the_damage_is(run, tmp_path, fraction, killed):
+def test_log_corruption_is_detected_at_any_offset(run, tmp_path, fraction, killed):
     """Covers the write-ahead log and a table file."""
     data = made(tmp_path / "data", killed=killed)
     log_files = (data / "log").glob("*.log" if killed else "*.sst")
@@ -164,7 +164,7 @@ def test_a_damaged_log_is_found_wherever_the_damage_is(run, tmp_path, fraction, 
     assert parts["identity"][0] == "ok"
 
 
-def test_a_log_database_that_has_lost_files_is_damaged(run, data):
+def test_log_database_with_missing_files_is_corrupt(run, data):
     (manifest,) = (data / "log").glob("MANIFEST-*")
     manifest.unlink()
     assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
@@ -172,14 +172,14 @@ def test_a_log_database_that_has_lost_files_is_damaged(run, data):
     assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
 
 
-def test_snapshots_without_a_log_are_damage(run, data):
+def test_snapshots_without_log_are_corrupt(run, data):
     shutil.rmtree(data / "log")
     assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
     shutil.rmtree(data / "snapshots")
     assert "the durable mark shows that it held entries" in verify_parts(run, data, 11)["log"][1]
 
 
-def test_a_log_that_is_gone_with_its_mark_is_not_taken_for_one_that_never_was(run, data):
+def test_missing_log_and_mark_are_not_mistaken_for_new_node(run, data):
     for name in ("log", "snapshots"):
         shutil.rmtree(data / name)
     (data / "mark").unlink()
@@ -189,7 +189,7 @@ def test_a_log_that_is_gone_with_its_mark_is_not_taken_for_one_that_never_was(ru
     assert "it will rejoin its cluster under a new node ID" in detail
 
 
-def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
+def test_durable_mark_detects_truncated_log(run, data, tmp_path):
     """RocksDB opens a truncated log without an error, so only the durable mark reveals the loss."""
     truncated_log = tmp_path / "shorter"
     log = RocksLogStore(truncated_log)
@@ -205,7 +205,7 @@ def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
     assert "it will rejoin its cluster under a new node ID" in parts["mark"][1]
 
 
-def test_a_mark_that_is_missing_or_unreadable_is_told(run, data):
+def test_missing_or_unreadable_mark_is_reported(run, data):
     (data / "mark").write_bytes(b"\0" * 8_192)
     assert "both copies" in verify_parts(run, data, 11)["mark"][1]
     (data / "mark").unlink()
@@ -214,7 +214,7 @@ def test_a_mark_that_is_missing_or_unreadable_is_told(run, data):
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "format.json"])
 @pytest.mark.parametrize("is_missing", [True, False])
-def test_each_small_file_is_proven(run, data, name, is_missing):
+def test_missing_or_corrupt_metadata_file_is_reported(run, data, name, is_missing):
     if is_missing:
         (data / name).unlink()
     else:
@@ -226,7 +226,7 @@ def test_each_small_file_is_proven(run, data, name, is_missing):
 
 
 @pytest.mark.parametrize("purged", [0, 20])
-def test_an_old_copy_of_the_boot_epoch_is_found(run, tmp_path, purged):
+def test_stale_boot_epoch_file_is_detected(run, tmp_path, purged):
     """The log or a snapshot contains entries of a later boot epoch."""
     data = made(tmp_path / "data", (20, 30) if purged else (), purged, boot_epoch=2)
     state, detail = verify_parts(run, data, 11)["boot epoch"]
@@ -234,7 +234,7 @@ def test_an_old_copy_of_the_boot_epoch_is_found(run, tmp_path, purged):
     assert "boot_epoch.json is stale: it has boot epoch 1, but the log was written in boot epoch 2" in detail
 
 
-def test_a_snapshot_of_another_history_is_found(run, data):
+def test_snapshot_that_conflicts_with_log_is_detected(run, data):
     """A restored old snapshot is intact, but does not belong to this log."""
     old_snapshot = snapshot_path(data, 30)
     frames = list(read(old_snapshot))
@@ -247,7 +247,7 @@ def test_a_snapshot_of_another_history_is_found(run, data):
     assert any("does not match the log" in detail for _, detail in parts.values())
 
 
-def test_a_snapshot_of_another_cluster_is_damage(run, data):
+def test_snapshot_of_another_cluster_is_corrupt(run, data):
     (data / "identity.json").unlink()
     directory = DataDir(data)
     shutil.rmtree(data / "log")
@@ -260,7 +260,7 @@ def test_a_snapshot_of_another_cluster_is_damage(run, data):
     assert [state for part, (state, _) in parts.items() if part.startswith("snapshots/")] == ["Corrupt"] * 2
 
 
-def test_leftovers_are_told_and_are_no_damage(run, data):
+def test_leftover_files_are_listed_but_not_corrupt(run, data):
     (data / "snapshots" / "x.snap.tmp").write_bytes(b"")
     (data / "snapshots" / "notes").write_bytes(b"")
     parts = verify_parts(run, data, 0)
@@ -268,7 +268,7 @@ def test_leftovers_are_told_and_are_no_damage(run, data):
     assert parts["snapshots/notes"][1].startswith("not a snapshot file name")
 
 
-def test_a_directory_in_use_is_left_alone(run, data):
+def test_verify_rejects_directory_in_use(run, data):
     locked_dir = DataDir(data)
     locked_dir.acquire()
     try:
@@ -279,7 +279,7 @@ def test_a_directory_in_use_is_left_alone(run, data):
     assert "is in use by process" in result.err
 
 
-def test_what_is_no_data_directory_is_wrong_usage(run, tmp_path):
+def test_path_without_data_directory_is_usage_error(run, tmp_path):
     (tmp_path / "file").write_bytes(b"")
     (tmp_path / "empty").mkdir()
     for name in ("none", "empty", "file"):
@@ -288,7 +288,7 @@ def test_what_is_no_data_directory_is_wrong_usage(run, tmp_path):
     assert list((tmp_path / "empty").iterdir()) == []
 
 
-def test_a_newer_format_is_not_called_damage(run, data):
+def test_newer_format_is_not_reported_as_corruption(run, data):
     path = snapshot_path(data, 30)
     content = bytearray(path.read_bytes())
     content[8] = 9

@@ -32,7 +32,7 @@ def read_line(process):
     return os.read(process.stdout.fileno(), 65536).decode()
 
 
-def test_each_event_is_a_line_at_once_and_count_ends_it(node, watch):
+def test_watch_flushes_each_event_and_exits_after_count(node, watch):
     process = watch("/a", "--prefix", "--count", "3")
     node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
     assert read_line(process) == 'put\t2\t/a/1\t{"x":1}\n'
@@ -41,7 +41,7 @@ def test_each_event_is_a_line_at_once_and_count_ends_it(node, watch):
     assert (out, err, process.returncode) == ("delete\t3\t/a/1\nput\t3\t/ab\t1\n", "", 0)
 
 
-def test_json_is_one_object_per_line(node, watch):
+def test_json_output_is_one_object_per_line(node, watch):
     process = watch("/a", "--prefix", "--count", "1", "-o", "json", "--from-revision", "2")
     assert node.of("watch")[0][wire.ARGS + 1] == 2
     node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
@@ -55,7 +55,7 @@ def test_json_is_one_object_per_line(node, watch):
     )
 
 
-def test_a_command_runs_for_each_change_until_one_fails(node, watch):
+def test_exec_runs_for_each_change_until_it_fails(node, watch):
     """The error names the revision to resume from, so that no change is missed."""
     command = 'echo "$DANUBE_RAFT_EVENT $DANUBE_RAFT_EVENT_KEY $(cat)"; test $DANUBE_RAFT_EVENT_REVISION != 3'
     process = watch("/a", "--prefix", "--latest", "--exec", command)
@@ -70,14 +70,14 @@ def test_a_command_runs_for_each_change_until_one_fails(node, watch):
     assert process.returncode == 1
 
 
-def test_without_prefix_it_is_that_key_alone(node, watch):
+def test_watch_without_prefix_matches_only_the_exact_key(node, watch):
     process = watch("/a", "--count", "1")
     node.frame(wire.FRAME_EVENTS, (put_event("/ab", b"1", 2), put_event("/a", b"2", 2)), 2, False)
     out, _ = process.communicate(timeout=TIMEOUT_S)
     assert out == "put\t2\t/a\t2\n"
 
 
-def test_ctrl_c_ends_it_in_peace(node, watch):
+def test_ctrl_c_exits_with_code_0(node, watch):
     process = watch("/a")
     node.frame(wire.FRAME_EVENTS, (put_event("/a", b"2", 2),), 2, False)
     read_line(process)
@@ -86,14 +86,14 @@ def test_ctrl_c_ends_it_in_peace(node, watch):
     assert (out, err, process.returncode) == ("", "", 0)
 
 
-def test_compacted_is_an_error(node, watch):
+def test_compacted_revision_exits_with_error(node, watch):
     process = watch("/a", "--from-revision", "1")
     node.fail_stream(errors.Compacted("events up to revision 30 are compacted", 30))
     _, err = process.communicate(timeout=TIMEOUT_S)
     assert (err, process.returncode) == ("error: Compacted: events up to revision 30 are compacted\n", 1)
 
 
-def test_a_line_stays_a_line_and_a_table_has_columns(node, watch):
+def test_simple_and_table_output_escape_control_characters(node, watch):
     for output_format, expected in (("simple", "put\t2\t/a\\n\tx\\ty\n"), ("table", None)):
         process = watch("/a", "--prefix", "--count", "1", "-o", output_format)
         node.frame(wire.FRAME_EVENTS, (put_event("/a\n", b"x\ty", 2),), 2, False)
@@ -108,5 +108,5 @@ def test_a_line_stays_a_line_and_a_table_has_columns(node, watch):
         node.requests.clear()
 
 
-def test_a_key_that_looks_like_a_prefix_gets_a_hint(watch):
+def test_key_with_trailing_slash_prints_prefix_hint(watch):
     assert "use --prefix" in watch("/topics/").stderr.readline()

@@ -49,7 +49,7 @@ def problems_and_warnings(survey):
     return [each for each in checks.run_checks(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
 
 
-def test_a_sound_cluster_has_no_trouble(healthy_survey):
+def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
     assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
         each.text for each in checks.run_checks(healthy_survey)
@@ -116,7 +116,7 @@ def test_a_sound_cluster_has_no_trouble(healthy_survey):
         ("__dict__", {"clock_offset_ms": 90_001}, "clocks", "warning", "90 s ahead"),
     ],
 )
-def test_one_fault_is_one_line_with_its_node_and_a_step(healthy_survey, part, fault, check, level, expected_text):
+def test_each_fault_yields_one_finding_with_node_and_advice(healthy_survey, part, fault, check, level, expected_text):
     getattr(healthy_survey.nodes[1], part).update(fault)
     (finding,) = problems_and_warnings(healthy_survey)
     assert (finding.check, finding.level) == (check, level)
@@ -125,7 +125,7 @@ def test_one_fault_is_one_line_with_its_node_and_a_step(healthy_survey, part, fa
     assert finding.step
 
 
-def test_how_many_may_fail(healthy_survey):
+def test_quorum_check_escalates_as_voters_fail(healthy_survey):
     findings = []
     for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics, node.client_port_probe, node.member["reachable"] = (
@@ -144,7 +144,7 @@ def test_how_many_may_fail(healthy_survey):
 
 
 @pytest.mark.parametrize(("age_s", "count"), [(60, 0), (7_200, 1)])
-def test_a_learner_is_forgotten_after_an_hour(healthy_survey, age_s, count):
+def test_learner_becomes_a_warning_after_an_hour(healthy_survey, age_s, count):
     healthy_survey.nodes[2].member["kind"] = "learner"
     healthy_survey.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
     assert ["members promote host3:7650" in each.step for each in problems_and_warnings(healthy_survey)] == [
@@ -152,7 +152,7 @@ def test_a_learner_is_forgotten_after_an_hour(healthy_survey, age_s, count):
     ] * count
 
 
-def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(healthy_survey):
+def test_election_cause_comes_from_the_previous_leader(healthy_survey):
     healthy_survey.nodes[0].diagnostics["elections"] = [
         (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
     ]
@@ -163,7 +163,7 @@ def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(healthy_s
     assert "host2:7750 lost the leadership: a sync took 1.4 s" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_a_node_of_the_first_release_tells_less(healthy_survey):
+def test_nodes_of_release_0_1_skip_checks_without_warning(healthy_survey):
     for node in healthy_survey.nodes:
         node.diagnostics = {}
         del node.status["version"], node.status["feature_level"]
@@ -171,14 +171,14 @@ def test_a_node_of_the_first_release_tells_less(healthy_survey):
     assert "rights" in [each.check for each in checks.run_checks(healthy_survey)]
 
 
-def test_doctor_asks_a_real_node(run_live):
+def test_doctor_reports_checks_of_a_real_node(run_live):
     results_by_check = {each["check"]: each for each in run_live("doctor", "--output", "json").json}
     assert results_by_check["nodes"]["level"] == "ok"
     assert results_by_check["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
     assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= results_by_check.keys()
 
 
-def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
+def test_doctor_distinguishes_exited_from_hung_node(run):
     with socket.create_server(("127.0.0.1", 0)) as hung_server:
         endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hung_server.getsockname()[1])]
         result = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
@@ -190,7 +190,7 @@ def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
         assert f"{endpoint} is not responding: {availability._PROBE_DIAGNOSES[probe_result][0]}" in line
 
 
-def test_top_names_the_busiest_prefix_and_prints_keys_as_text(run_live, live_node, monkeypatch):
+def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypatch):
     with MetadataStore(live_node.endpoint) as store, store.watch("/top/watched/") as watch:
         until(lambda: watch.changes(10) or watch.connected, "the watch")
         monkeypatch.setattr(
@@ -208,7 +208,7 @@ def test_top_names_the_busiest_prefix_and_prints_keys_as_text(run_live, live_nod
     assert "\x1b" not in output
 
 
-def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(healthy_survey):
+def test_crash_after_transfer_is_not_reported_as_transfer(healthy_survey):
     healthy_survey.nodes[0].diagnostics["elections"] = [
         (9_000, 2, "lost", "this node lost the leadership: it handed over")
     ]
@@ -219,14 +219,14 @@ def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(healthy_survey):
     assert "the connection was closed (2 elections" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_an_endpoint_of_another_cluster_is_named(run, live_node, tmp_path):
+def test_endpoint_of_another_cluster_is_reported(run, live_node, tmp_path):
     with own_node(tmp_path / "data") as other_node:
         result = run("doctor", "--endpoints", f"{live_node.endpoint},{other_node.endpoint}")
     assert result.code == 1
     assert f"{other_node.endpoint} is not serving: it belongs to cluster" in result.out.splitlines()[0]
 
 
-def test_a_voter_whose_disk_hangs_does_not_count(healthy_survey):
+def test_voter_with_stuck_fsync_is_not_counted_as_healthy(healthy_survey):
     healthy_survey.nodes[1].diagnostics["sync_waits_ms"] = 10_000
     assert "2 of 3 voters are healthy (quorum is 2): one more failure stops writes" in [
         each.text for each in problems_and_warnings(healthy_survey)
@@ -245,7 +245,7 @@ def assert_no_destructive_advice(survey):
 
 @pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
 @pytest.mark.parametrize("silent_indexes", [(1, 2), (0, 1)], ids=["followers", "leader"])
-def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(
+def test_voters_reached_only_by_leader_count_towards_quorum(
     healthy_survey, probe_result, silent_indexes
 ):
     for index in silent_indexes:
@@ -267,7 +267,7 @@ def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
-def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(
+def test_quorum_loss_is_first_and_certain_only_if_voters_are_down(
     healthy_survey, probe_result, raft_port, expected_suffix
 ):
     healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
@@ -279,7 +279,7 @@ def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(
     assert_no_destructive_advice(healthy_survey)
 
 
-def test_a_follower_with_a_leader_rules_out_quorum_loss(healthy_survey):
+def test_follower_with_leader_rules_out_quorum_loss(healthy_survey):
     for node in healthy_survey.nodes[:2]:
         make_unresponsive(node, UNREACHABLE)
     (finding,) = [each for each in problems_and_warnings(healthy_survey) if each.check == "majority"]
@@ -287,7 +287,7 @@ def test_a_follower_with_a_leader_rules_out_quorum_loss(healthy_survey):
     assert finding.text.endswith("host1:7750 is the leader")
 
 
-def test_voters_that_respond_without_a_leader_are_no_quorum(healthy_survey):
+def test_responding_voters_without_leader_are_a_problem(healthy_survey):
     for node in healthy_survey.nodes:
         node.status |= {"role": "candidate", "leader_id": 0}
     assert (
@@ -296,14 +296,14 @@ def test_voters_that_respond_without_a_leader_are_no_quorum(healthy_survey):
     )
 
 
-def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(healthy_survey):
+def test_open_raft_port_suggests_waiting_for_seed_nodes(healthy_survey):
     make_unresponsive(healthy_survey.nodes[1], raft_port=PORT_OPEN, reachable=False)
     finding = problems_and_warnings(healthy_survey)[0]
     assert "its Raft port is open" in finding.text
     assert "waiting for its seed nodes" in finding.step
 
 
-def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destructive_advice(healthy_survey):
+def test_ambiguous_states_get_no_destructive_advice(healthy_survey):
     healthy_survey.nodes[1].status |= {
         "leader_id": 0,
         "missing": "host3:7650 (node 3)",
@@ -320,7 +320,7 @@ def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destruct
     assert_no_destructive_advice(healthy_survey)
 
 
-def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(healthy_survey):
+def test_just_exited_member_is_not_blamed_on_client_advertise(healthy_survey):
     leader, exited_node = healthy_survey.nodes[:2]
     exited_node.member["client_addr"], exited_node.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
     leader.member["client_addr"] = leader.endpoint
@@ -356,7 +356,7 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(healthy_survey)
     ]
 
 
-def test_doctor_advises_no_empty_directory_if_a_majority_has_a_conflict(healthy_survey):
+def test_conflict_on_majority_does_not_advise_empty_directory(healthy_survey):
     healthy_survey.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
     for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics = {}, {}

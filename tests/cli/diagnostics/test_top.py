@@ -10,7 +10,7 @@ from danube_raft_cli.diagnostics.survey import Survey, SurveyedNode
 from danube_raft_cli.diagnostics.top import collect_load
 
 
-def test_no_request_is_sent_for_a_user_who_is_not_an_admin():
+def test_top_sends_no_usage_request_for_non_admin():
     """The node would reject the request and count it as an error."""
     store, node = Mock(), SurveyedNode("h:1", status=dict.fromkeys(USER_STATUS_FIELDS, 1))
     with pytest.raises(PermissionDenied, match="access key of an admin"):

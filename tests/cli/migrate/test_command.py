@@ -25,7 +25,7 @@ def dump_entry(key, value):
     return {"key": base64.b64encode(key).decode(), "value": base64.b64encode(value).decode()}
 
 
-def test_what_etcdctl_prints_is_imported_or_named(live_node, run_live, tmp_path):
+def test_etcdctl_dump_is_imported_and_rejected_keys_are_listed(live_node, run_live, tmp_path):
     kvs = [
         *ETCDCTL_OUTPUT["kvs"],
         *(dump_entry(f"/fe/many/{number:03}".encode(), b"\x00\xff") for number in range(300)),
@@ -55,11 +55,11 @@ def dump_text(*kvs, **fields):
     return json.dumps({"kvs": kvs, "count": len(kvs), **fields})
 
 
-def test_a_file_that_does_not_exist_is_named(run):
+def test_missing_dump_file_is_named_in_error(run):
     assert run("import", "keys.json").err == "error: keys.json: No such file or directory\n"
 
 
-def test_a_counter_goes_on_after_an_import_and_never_back(live_node, run_live, tmp_path):
+def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp_path):
     """No ID that the old cluster allocated is allocated again."""
     high_id = 5_000_000_000  # a cluster that was recovered from a backup continues 2^32 higher
     file = tmp_path / "export.json"
@@ -72,7 +72,7 @@ def test_a_counter_goes_on_after_an_import_and_never_back(live_node, run_live, t
         assert store.allocate_monotonic_id("fe-far") == high_id + 1
 
 
-def test_a_counter_that_cannot_be_reached_is_refused(run_live, tmp_path):
+def test_import_rejects_oversized_or_unnamed_counters(run_live, tmp_path):
     file = tmp_path / "export.json"
     names = [dump_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((13, 5_000))]
     file.write_text(dump_text(*names, dump_entry(b"/counters/", b"1")))
@@ -87,7 +87,7 @@ def test_import_counts_each_user_once_with_or_without_copies(run_live, tmp_path,
     assert run_live("import", str(file), "-o", "json").json["users"] == 1
 
 
-def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(live_node, run_live, tmp_path):
+def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_path):
     """Users and locks belong to the old cluster. No client would release a lock in the new cluster."""
     with MetadataStore(live_node.endpoint, raw=True) as store, store.lock("/whole/lock"):
         store.set_user("fe", ["/fe"])
@@ -115,7 +115,7 @@ def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(li
         assert [record.raw for record in store.get_prefix("/whole/line")] == [b""]
 
 
-def test_a_listing_without_values_does_not_empty_the_keys(live_node, run_live, tmp_path):
+def test_keys_only_dump_is_rejected_without_empty_values(live_node, run_live, tmp_path):
     """`etcdctl get --keys-only` prints the same as for empty values."""
     file = tmp_path / "keys.json"
     file.write_text(dump_text({"key": dump_entry(b"/keys-only", b"")["key"], "version": 1}))
@@ -130,7 +130,7 @@ def test_a_listing_without_values_does_not_empty_the_keys(live_node, run_live, t
 
 
 @pytest.mark.parametrize(("fields", "missing"), [({"count": 9}, 8), ({"more": True}, 1), ({"count": "9"}, 8)])
-def test_a_listing_with_a_limit_does_not_pass_for_whole(run_live, tmp_path, fields, missing):
+def test_dump_truncated_by_limit_reports_missing_keys(run_live, tmp_path, fields, missing):
     file = tmp_path / "some.json"
     file.write_text(dump_text(dump_entry(b"/limited", b"1"), **fields))
     result = run_live("import", str(file), "-o", "json")
@@ -139,7 +139,7 @@ def test_a_listing_with_a_limit_does_not_pass_for_whole(run_live, tmp_path, fiel
     assert f"missing from the file: {missing} of the keys" in result.out
 
 
-def test_a_key_that_a_file_has_twice_is_imported_if_its_values_agree(run_live, tmp_path):
+def test_duplicate_key_is_imported_only_if_values_match(run_live, tmp_path):
     """The pages of `etcdctl get --from-key` overlap by one key."""
     file = tmp_path / "pages.json"
     file.write_text(
@@ -153,7 +153,7 @@ def test_a_key_that_a_file_has_twice_is_imported_if_its_values_agree(run_live, t
     )
 
 
-def test_an_export_can_be_imported(live_node, run_live, monkeypatch):
+def test_export_output_can_be_imported(live_node, run_live, monkeypatch):
     with MetadataStore(live_node.endpoint, raw=True) as store:
         for number in range(3):
             store.put(f"/export/{number}", bytes([number, 255]))
@@ -180,13 +180,13 @@ def test_an_export_can_be_imported(live_node, run_live, monkeypatch):
         '{"kvs": [1]}',
     ],
 )
-def test_another_file_is_refused_as_a_whole(run, tmp_path, text):
+def test_invalid_dump_is_usage_error(run, tmp_path, text):
     (tmp_path / "file").write_text(text)
     result = run("import", str(tmp_path / "file"))
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
 
 
-def test_a_rejected_import_reports_the_rejection_and_is_not_uncertain(run_live, tmp_path, monkeypatch):
+def test_rejected_write_is_reported_as_failure_not_uncertain(run_live, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.migrate.dump_format.rejection_reason", lambda *_: None)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [dump_entry(b"/rejected/large", bytes(1_600_000))]}))

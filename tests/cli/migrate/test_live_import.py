@@ -72,7 +72,7 @@ def test_keys_and_leases_are_copied(run_live, live_node, etcd):
         assert [target_store.lease_time_to_live(each).ttl_ms for each in (lease, empty_lease)] == [60_000, 50_000]
 
 
-def test_changes_follow_until_ctrl_c(spawn_cli, live_node, etcd):
+def test_follow_copies_changes_until_ctrl_c(spawn_cli, live_node, etcd):
     address, source_store, _ = etcd
     source_store.put("/if/a", b"1")
     source_store.put("/if/b", b"1")
@@ -88,13 +88,13 @@ def test_changes_follow_until_ctrl_c(spawn_cli, live_node, etcd):
         assert [(each.key, each.raw) for each in target_store.get_prefix("/if/")] == [("/if/a", b"2")]
 
 
-def test_a_cluster_is_not_copied_into_itself(run, etcd):
+def test_import_from_the_same_cluster_is_rejected(run, etcd):
     address, _, endpoint = etcd
     result = run("import", "--from-etcd", address, "--follow", "--endpoints", endpoint)
     assert (result.code, "this cluster itself" in result.err) == (1, True)
 
 
-def test_a_lease_that_is_lost_here_is_copied_again_before_success(import_parts, etcd):
+def test_lease_lost_in_target_is_copied_again(import_parts, etcd):
     source, target_store, copy = import_parts
     source_store = etcd[1]
     lease = source_store.lease_grant(60_000, lease=1 << 59)
@@ -107,7 +107,7 @@ def test_a_lease_that_is_lost_here_is_copied_again_before_success(import_parts, 
     source_store.lease_revoke(lease)
 
 
-def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(import_parts, etcd):
+def test_key_deleted_in_target_fails_import_and_stays_deleted(import_parts, etcd):
     source, target_store, copy = import_parts
     etcd[1].put("/ih/deleted", b"etcd")
     with closing(live_import.EtcdFollower(source, copy)) as follower:
@@ -129,12 +129,12 @@ def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(imp
         ([], "specify a file or --from-etcd HOST:PORT"),
     ],
 )
-def test_wrong_usage_is_explained(run_live, arguments, message):
+def test_invalid_options_are_usage_errors(run_live, arguments, message):
     result = run_live("import", *arguments)
     assert (result.code, message in result.err) == (2, True), result.err
 
 
-def test_what_is_no_etcd_is_named(run_live, live_node):
+def test_unreachable_etcd_is_named_in_error(run_live, live_node):
     (port,) = free_ports(1)
     result = run_live("import", "--from-etcd", f"127.0.0.1:{port}")
     assert (result.code, result.err) == (
@@ -144,7 +144,7 @@ def test_what_is_no_etcd_is_named(run_live, live_node):
 
 
 @pytest.mark.parametrize("rejected_by", ["program", "cluster"])
-def test_a_refused_update_removes_the_old_value(import_parts, monkeypatch, rejected_by):
+def test_rejected_update_removes_the_old_value(import_parts, monkeypatch, rejected_by):
     _, target_store, copy = import_parts
     if rejected_by == "cluster":
         monkeypatch.setattr(etcd_copy, "rejection_reason", lambda *_: None)
@@ -155,7 +155,7 @@ def test_a_refused_update_removes_the_old_value(import_parts, monkeypatch, rejec
     assert copy.rejected == {}
 
 
-def test_a_watch_that_is_given_up_ends_its_thread(import_parts, etcd, monkeypatch):
+def test_stalled_watch_stops_its_thread(import_parts, etcd, monkeypatch):
     source, _, copy = import_parts
     follower = live_import.EtcdFollower(source, copy)
     follower.complete_copy()

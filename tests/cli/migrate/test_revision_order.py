@@ -10,7 +10,7 @@ from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order,
 QUEUE_ITEM = b"/order/queue/17000000000000000%02d"
 
 
-def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
+def test_ordinary_keys_and_keys_of_one_lease_share_batches():
     changes = [KeyChange(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
     assert [len(batch) for batch in split_into_batches(changes)] == [128, 128]
 
@@ -29,7 +29,7 @@ def test_waiters_are_deleted_before_the_holder():
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 
-def test_a_file_keeps_both_orders_also_over_an_earlier_import(run_live, live_node, tmp_path):
+def test_import_and_reimport_preserve_create_and_mod_order(run_live, live_node, tmp_path):
     def import_and_rank(*rows):
         kvs = [
             {"key": base64.b64encode(key).decode(), "value": "MQ==", "lease": lease}

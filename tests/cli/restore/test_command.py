@@ -135,7 +135,7 @@ def test_only_missing_and_exact_limit_the_changes(run_live, store, prefix):
     assert [store.get(prefix + name).raw for name in ("changed", "changed2")] == [b"changed", b"longer"]
 
 
-def test_a_key_that_changed_after_the_preview_is_kept(run_live, store, prefix, monkeypatch):
+def test_key_changed_after_the_preview_is_kept(run_live, store, prefix, monkeypatch):
     revision, original_state = modify_keys(store, prefix)
     newer_keys = [prefix + name for name in ("changed", "gone", "new")]
     monkeypatch.setattr(procedure, "_confirm", lambda: [store.put(key, b"newer") for key in newer_keys])
@@ -145,7 +145,7 @@ def test_a_key_that_changed_after_the_preview_is_kept(run_live, store, prefix, m
     assert read_state(store, prefix) == original_state | dict.fromkeys(newer_keys, (b"newer", 0))
 
 
-def test_leases_and_locks_are_not_revived(run_live, store, prefix, monkeypatch):
+def test_restore_skips_expired_leases_and_locks(run_live, store, prefix, monkeypatch):
     live_lease, expired_lease, expiring_lease = (store.lease_grant(3_600_000) for _ in range(3))
     for name, lease in (
         ("alive", live_lease),
@@ -177,7 +177,7 @@ def test_leases_and_locks_are_not_revived(run_live, store, prefix, monkeypatch):
     )
 
 
-def test_keys_of_another_live_lease_need_a_flag(run_live, store, prefix):
+def test_keys_of_another_live_lease_require_include_leased(run_live, store, prefix):
     old_leader, new_leader = (store.lease_grant(3_600_000) for _ in range(2))
     store.put(prefix + "config", b"good")
     store.put(prefix + "leader", b"a", lease=old_leader)
@@ -215,7 +215,7 @@ def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
     assert result.json["undo_limits"] == ["history"]
 
 
-def test_key_that_is_too_large_in_an_etcd_backup_is_not_deleted(run_live, store, prefix, tmp_path, monkeypatch):
+def test_oversized_key_in_etcd_backup_is_not_deleted(run_live, store, prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
     file = etcd_files.Edited(etcd_files.real(tmp_path))
     file.put(prefix.encode() + b"large", bytes(10_001))
@@ -224,7 +224,7 @@ def test_key_that_is_too_large_in_an_etcd_backup_is_not_deleted(run_live, store,
     assert (result.json["skipped"], store.count(prefix)) == ({"too_large": [prefix + "large"]}, 1)
 
 
-def test_key_that_later_became_a_counter_is_no_counter_in_a_backup(run, other_node, tmp_path):
+def test_backup_key_that_later_became_a_counter_is_skipped(run, other_node, tmp_path):
     endpoint, store = other_node
     revision = str(store.put("/counters/x", b"text").revision)
     store.delete("/counters/x")
@@ -235,7 +235,7 @@ def test_key_that_later_became_a_counter_is_no_counter_in_a_backup(run, other_no
     assert run("restore", "/counters/", *options).json["skipped"] == {"counter": ["/counters/x"]}
 
 
-def test_counters_never_move_back_and_users_stay(run, other_node):
+def test_restore_never_lowers_counters_or_changes_users(run, other_node):
     endpoint, store = other_node
     store.allocate_monotonic_id("old", 5)
     store.put("/counters/ordinary", b"7")
@@ -251,7 +251,7 @@ def test_counters_never_move_back_and_users_stay(run, other_node):
     assert (store.get("/counters/ordinary").raw, store.users(), store.count("/users/")) == (b"7", {}, 0)
 
 
-def test_an_interrupted_restore_continues_after_its_revision_is_compacted(run, other_node, monkeypatch, checkpoints):
+def test_interrupted_restore_resumes_from_checkpoint(run, other_node, monkeypatch, checkpoints):
     endpoint, store = other_node
     revision, original_state = fill_keys(store, "/k/", 500), read_state(store, "/k/")
     store.delete_prefix("/k/")
@@ -322,7 +322,7 @@ def test_legacy_checkpoint_restores_values_but_deletes_nothing(run, other_node, 
     assert result.json["skipped"] == {"legacy_checkpoint": ["/k/missing"]}
 
 
-def test_a_restore_works_without_a_writable_state_directory(run_live, store, prefix, checkpoints):
+def test_restore_works_without_writable_state_directory(run_live, store, prefix, checkpoints):
     checkpoints.parent.write_text("a file")
     revision, original_state = modify_keys(store, prefix)
     result = run_live("restore", prefix, "--revision", revision, "-y")
@@ -352,7 +352,7 @@ def test_any_retained_revision_can_be_restored(run_live, store, prefix, seed):
         assert read_state(store, prefix) == states[revision]
 
 
-def test_a_backup_restores_keys_and_advances_counters_in_another_cluster(run_live, store, prefix, other_node, tmp_path):
+def test_backup_restores_keys_and_counters_in_another_cluster(run_live, store, prefix, other_node, tmp_path):
     revision, original_state = modify_keys(store, prefix)
     lease = store.lease_grant(3_600_000)
     store.put(prefix + "leased", b"1", lease=lease)
@@ -373,7 +373,7 @@ def test_a_backup_restores_keys_and_advances_counters_in_another_cluster(run_liv
     assert read_state(store, prefix) == modified_state
 
 
-def test_a_snapshot_of_etcd_is_restored_and_exported(run, other_node, tmp_path):
+def test_etcd_snapshot_can_be_restored_and_exported(run, other_node, tmp_path):
     endpoint, store = other_node
     file = etcd_files.real(tmp_path)
     records = load_any(file).machine.history.records.values()
@@ -386,7 +386,7 @@ def test_a_snapshot_of_etcd_is_restored_and_exported(run, other_node, tmp_path):
     assert read_state(store, "") == expected != {}
 
 
-def test_an_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
+def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
     revision, original_state = modify_keys(store, prefix)
     file = tmp_path / "past.json"
     file.write_text(run_live("export", prefix, "--revision", revision).out)
@@ -410,7 +410,7 @@ def test_an_exported_revision_can_be_imported(run_live, store, prefix, tmp_path)
         (("history", "/a", "--from-revision", "999999999"), "is at revision"),
     ],
 )
-def test_a_bad_source_is_named_and_prints_no_result(run_live, arguments, cause):
+def test_invalid_source_fails_with_cause_and_no_output(run_live, arguments, cause):
     result = run_live(*arguments)
     assert result.code != 0
     assert (result.out, cause in result.err) == ("", True), result.err
@@ -455,7 +455,7 @@ def test_history_starts_after_the_compaction(run, other_node):
         (("cas",), ("1",), b""),
     ],
 )
-def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(
+def test_empty_stdin_warning_contains_working_undo_command(
     run_live, store, set_stdin, key, command, expected_arguments, stdin
 ):
     store.put(key, b"1")
@@ -467,7 +467,7 @@ def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(
     assert run_live("put", "--", key, "").err == ""
 
 
-def test_the_undo_command_names_the_cluster_that_was_written(run_live, other_node, set_stdin):
+def test_undo_command_includes_the_endpoints(run_live, other_node, set_stdin):
     endpoint, store = other_node
     store.put("/k", b"1")
     set_stdin(b"")

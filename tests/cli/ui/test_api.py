@@ -53,7 +53,7 @@ def fetch(address, body=None, **headers):
         return response.status, response.headers, response.read()
 
 
-def test_only_the_right_address_gets_in(server):
+def test_server_requires_token_and_loopback_host(server):
     root = server.address.removesuffix(f"{server.token}/")
     assert server.server_address[0] == "127.0.0.1"
     status, headers, _ = fetch(server.address)
@@ -69,7 +69,7 @@ def test_only_the_right_address_gets_in(server):
     assert fetch(server.address, Host="attacker.example:80")[0] == 404
 
 
-def test_the_browser_gets_a_private_file_instead_of_the_token(run_live, spawn_cli, tmp_path):
+def test_browser_gets_private_file_instead_of_the_token(run_live, spawn_cli, tmp_path):
     browser = tmp_path / "browser"
     browser.write_text('#!/bin/sh\necho "$1"\n')
     browser.chmod(0o700)
@@ -85,7 +85,7 @@ def test_the_browser_gets_a_private_file_instead_of_the_token(run_live, spawn_cl
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(api, capsys, is_closed):
+def test_handler_error_is_printed_unless_server_is_closed(api, capsys, is_closed):
     with UiServer(0, api) as server:
 
         def fail(_):
@@ -102,7 +102,7 @@ def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(api, caps
     assert ("RuntimeError" in capsys.readouterr().err) is not is_closed
 
 
-def test_a_change_is_a_post_of_json(server, store):
+def test_write_requires_post_with_valid_json(server, store):
     change = json.dumps({"key": "/ui/a", "value": "1"})
     assert fetch(server.address + "put?key=/ui/a&value=1")[0] == 404
     assert fetch(server.address + "put", change, **{"Content-Type": "text/plain"})[0] == 400
@@ -120,14 +120,14 @@ def test_a_change_is_a_post_of_json(server, store):
     assert store.get("/ui/a").raw == b"1"
 
 
-def test_a_port_that_is_taken_is_named(run_live, server):
+def test_port_in_use_suggests_another_port(run_live, server):
     result = run_live("ui", "--no-browser", "--port", str(server.server_address[1]))
     assert result.code
     assert "choose another --port" in result.err
 
 
 @pytest.mark.parametrize("page_entries", [1, 3, 100])
-def test_the_pages_of_a_folder_have_every_entry_once_with_its_count(api, store, monkeypatch, page_entries):
+def test_folder_pages_list_every_entry_once_with_its_count(api, store, monkeypatch, page_entries):
     monkeypatch.setattr(api_module, "PAGE_ENTRIES", page_entries)
     rng = random.Random(page_entries)
     keys = {bytes(rng.choices(b"a./0\xff", k=rng.randint(1, 4))) for _ in range(60)}
@@ -147,7 +147,7 @@ def test_the_pages_of_a_folder_have_every_entry_once_with_its_count(api, store, 
 
 
 @pytest.mark.parametrize("raw", [b'{"n": 1.10}', b"a\r\nb", b"\xff\x00", "\ufeffä".encode(), b""])
-def test_a_value_that_is_saved_as_it_was_shown_stays_the_same_with_its_lease(api, store, raw):
+def test_saving_unedited_value_keeps_bytes_and_lease(api, store, raw):
     lease = store.lease_grant(60_000)
     store.put("/ui/a", raw, lease=lease)
     displayed = api.key({"key": "/ui/a"})["record"]
@@ -157,7 +157,7 @@ def test_a_value_that_is_saved_as_it_was_shown_stays_the_same_with_its_lease(api
     assert (record.raw, record.lease, record.version) == (raw, lease, 2)
 
 
-def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(api, store):
+def test_edit_is_rejected_if_key_changed_concurrently(api, store):
     store.put("/ui/a", b"1")
     change = {"key": "/ui/a", "revision": str(store.get("/ui/a").mod_revision), "value": "3"}
     assert api.put(change | {"value": "{oops"}) == {"is_no_json": True}
@@ -175,7 +175,7 @@ def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(api, store):
     ]
 
 
-def test_the_changes_go_on_where_a_lost_connection_has_ended(api, store):
+def test_change_stream_resumes_after_last_event_id(api, store):
     store.put("/ui/a", b"1")
     last_revision = store.get("/ui/a").mod_revision
     store.put("/ui/b", b"2")
@@ -199,7 +199,7 @@ def search_all(api, **query):
 
 
 @pytest.mark.parametrize(("scan_keys", "max_matches"), [(1, 1), (7, 2), (7, 100), (5_000, 3)])
-def test_a_search_finds_every_match_once_in_bounded_requests(api, store, monkeypatch, scan_keys, max_matches):
+def test_search_finds_every_match_once_in_bounded_requests(api, store, monkeypatch, scan_keys, max_matches):
     monkeypatch.setattr(search, "SCAN_KEYS", scan_keys)
     monkeypatch.setattr(search, "MAX_MATCHES", max_matches)
     rng = random.Random(scan_keys)
@@ -212,7 +212,7 @@ def test_a_search_finds_every_match_once_in_bounded_requests(api, store, monkeyp
     assert all(page["scanned"] <= scan_keys and len(page["entries"]) <= max_matches for page in pages)
 
 
-def test_a_search_scans_overlapping_permissions_once_and_nothing_else(api, store, monkeypatch):
+def test_search_scans_only_readable_ranges_once_each(api, store, monkeypatch):
     for name in ("a", "b", "c", "c/1", "d", "e", "f", "g"):
         store.put(f"/ui/{name}", b"1")
     role = [
@@ -228,7 +228,7 @@ def test_a_search_scans_overlapping_permissions_once_and_nothing_else(api, store
     assert sum(page["scanned"] for page in pages) == len(results)
 
 
-def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(api, store):
+def test_deleted_key_is_listed_and_restored_unless_changed(api, store):
     key = b"/ui/\xffgone"
     name = {"key_id": key.hex()}
     long_value = b"x" * 100_000
@@ -254,7 +254,7 @@ def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(api, 
     assert store.get(key).raw == b"4"
 
 
-def test_a_value_whose_write_was_compacted_can_be_restored(api, store):
+def test_value_with_compacted_write_can_be_restored(api, store):
     store.put("/ui/old", b"1")
     store.put("/ui/old", b"2")
     store.compact(store.put("/ui/other", b"1").revision)
@@ -268,7 +268,7 @@ def test_a_value_whose_write_was_compacted_can_be_restored(api, store):
     assert store.get("/ui/old").raw == b"2"
 
 
-def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(api, store):
+def test_restore_keeps_live_lease_and_rejects_expired_lease(api, store):
     lease = store.lease_grant(60_000)
     change = {"key": "/ui/leased", "at": str(store.put("/ui/leased", b"1", lease=lease).revision)}
     api.restore(change | {"revision": str(store.put("/ui/leased", b"2", lease=lease).revision)})
@@ -293,7 +293,7 @@ def test_restore_rejects_a_key_of_another_live_lease(api, store):
     assert store.get("/ui/leader").raw == b"b"
 
 
-def test_a_restore_does_not_queue_a_released_lock_again(api, store):
+def test_restore_rejects_released_lock_key(api, store):
     lease = store.lease_grant(60_000)
     key = f"/ui/lock/{lease}"
     old_revision = store.put(key, b"1", lease=lease).revision
@@ -303,7 +303,7 @@ def test_a_restore_does_not_queue_a_released_lock_again(api, store):
     assert store.get(key) is None
 
 
-def test_a_restore_does_not_move_a_counter_back(api, store):
+def test_restore_does_not_move_a_counter_back(api, store):
     store.allocate_monotonic_id("ui")
     last_id = store.allocate_monotonic_id("ui")
     newest, older = api.history({"key": "/counters/ui"})["versions"][:2]
