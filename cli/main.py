@@ -69,18 +69,18 @@ _USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
 app = typer.Typer(
     name=NAME,
     cls=SuggestingGroup,
-    epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and DANUBE_RAFT_TIMEOUT "
-    "set the global options. For an option of one command, include the command name, as in DANUBE_RAFT_GET_LIMIT. Every "
-    "node setting also has a variable, such as DANUBE_RAFT_DATA_DIR. DANUBE_RAFT_PROGRESS=off disables progress output.\n\n"
-    "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 no connection, no leader or authentication failure, "
-    "5 uncertain (the write may have been applied).",
+    epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and "
+    "DANUBE_RAFT_TIMEOUT set the global options. For an option of one command, include the command name, as in "
+    "DANUBE_RAFT_GET_LIMIT. Every node setting also has a variable, such as DANUBE_RAFT_DATA_DIR. "
+    "DANUBE_RAFT_PROGRESS=off disables progress output.\n\nExit codes: 0 success, 1 failure, 2 usage error, 3 not "
+    "found, 4 no connection, no leader or authentication failure, 5 uncertain (the write may have been applied).",
     context_settings=CONTEXT_SETTINGS,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
 )
 for _command in (
-    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, import_, export.export,
-    history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
+    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, import_,
+    export.export, history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
 for _group in (

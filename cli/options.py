@@ -144,16 +144,28 @@ SETTING_FLAGS = {
     "raft_advertise": (ADDRESS, "Address that other nodes use to reach this node."),
     "client_advertise": (ADDRESS, "Address that clients use to reach this node."),
     "seed_nodes": (f"{ADDRESS},...", "Raft addresses of all nodes that bootstrap the cluster, including this node."),
-    "join": (None, "Join the cluster of the seed nodes automatically if the data directory is empty. Has no effect with a cluster key."),
+    "join": (
+        None,
+        (
+            "Join the cluster of the seed nodes automatically if the data directory is empty. Has no effect with a "
+            "cluster key."
+        ),
+    ),
     "expect_data": (None, "Fail if the data directory is empty, for example because its volume is not mounted yet."),
-    "cluster_key_file": ("FILE", "File that contains the cluster key, which is the same on every node. Enables authentication and encryption."),
-    "insecure": (None, "Allow non-loopback addresses without a cluster key. Anyone who can reach the node has full access."),
+    "cluster_key_file": (
+        "FILE",
+        "File that contains the cluster key, which is the same on every node. Enables authentication and encryption.",
+    ),
+    "insecure": (
+        None,
+        "Allow non-loopback addresses without a cluster key. Anyone who can reach the node has full access.",
+    ),
     "etcd_listen": (ADDRESS, "Address on which to serve the etcd v3 API, over gRPC and JSON."),
     "etcd_advertise": (ADDRESS, "Address that etcd clients use to reach this node."),
     "health_listen": (ADDRESS, "Address on which to serve /health, /ready and /metrics, or '' to disable them."),
     "log_level": ("debug|info|warning|error", "Minimum severity of logged messages."),
     "log_format": ("text|json", "Log format."),
-}  # fmt: skip
+}
 """The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help."""
 
 ConfigOption = Annotated[list[str] | None, option_without_env("FILE", "YAML configuration file of the node.")]
@@ -299,7 +311,7 @@ def _setting_annotation(name: str) -> Any:
 def _with_options(
     run: Callable[..., None], command: Callable[..., None], extra_options: dict[str, Any]
 ) -> Callable[..., None]:
-    """Set the signature of `run`: the context, the arguments of `command` except the first, and the `extra_options` options."""
+    """Set the signature of `run`: the context, the arguments of `command` except the first, and `extra_options`."""
     # Typer reads the options of a command from its signature.
     command_signature = signature(command, eval_str=True)
     first, *own_parameters = command_signature.parameters.values()
@@ -378,7 +390,7 @@ def require_subcommand(ctx: typer.Context) -> None:
 
 
 def command_group(name: str, help_text: str) -> typer.Typer:
-    """Create a command group that requires a subcommand. `help_text` is its help text."""
+    """Create a command group that requires a subcommand."""
     return typer.Typer(
         name=name,
         help=help_text,

@@ -1,4 +1,4 @@
-"""Prints results in the three output formats: `simple_text` for people and pipes, `table` for people, `json` for scripts.
+"""Prints results in the three output formats: `simple` for people and pipes, `table` for people, `json` for scripts.
 
 JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON,
 as a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
@@ -70,7 +70,7 @@ def escape_controls(text: str) -> str:
 
 
 def format_key(key: str | bytes) -> str:
-    """Format a key as `escape_controls` text. Bytes that are not valid UTF-8 are also escaped."""
+    """Format a key as text, with control characters and invalid UTF-8 escaped."""
     return escape_controls(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
 
 
@@ -170,7 +170,7 @@ def show(
 
 
 def show_result(output_format: Format, fields: dict[str, Any], simple_text: str) -> None:
-    """Print a result with a few fields, which are the columns of a table. Simple output is this text."""
+    """Print a result with a few fields, which are the columns of a table. Simple output is `simple_text`."""
     show(output_format, fields, column_headers(fields), [list(fields.values())], [simple_text])
 
 

@@ -173,7 +173,7 @@ def _make_value(size: int) -> bytes:
 
 
 def _check_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
-    """Raise typer.BadParameter if a put exceeds the request limit, or the puts of a connection exceed the frame limit."""
+    """Raise typer.BadParameter if a put exceeds the request limit, or a connection's puts the frame limit."""
     from danube_raft.wire.limits import FRAME_BYTES, REQUEST_BYTES
 
     from .load import ClientGroup, put_templates
@@ -187,8 +187,8 @@ def _check_size(value_size: int, key: str, timeout_ms: int, clients_per_connecti
     # A node closes the connection that sends a larger frame.
     if request_bytes * clients_per_connection > FRAME_BYTES:
         raise typer.BadParameter(
-            f"--value-size {value_size}: the puts of {clients_per_connection} clients may share a frame, which may have at most "
-            f"{FRAME_BYTES} bytes; use more --connections"
+            f"--value-size {value_size}: the puts of {clients_per_connection} clients may share a frame, which may "
+            f"have at most {FRAME_BYTES} bytes; use more --connections"
         )
 
 

@@ -59,5 +59,6 @@ def _delete(settings: Settings, load: LoadGenerator, path: str, timeout_ms: int)
             store.delete_prefix(path)
     except DanubeRaftError as error:
         warn(
-            f"cannot delete the keys below {path} ({code_name(type(error))}: {error.message}); run: danube-raft delete {path} --prefix"
+            f"cannot delete the keys below {path} ({code_name(type(error))}: {error.message}); run: danube-raft delete "
+            f"{path} --prefix"
         )

@@ -5,7 +5,7 @@ the endpoints. When several responses arrive on a connection, the next requests 
 message.
 
 The generator often shares CPUs with the nodes that it measures, so requests must be cheap to produce. They are encoded
-before the run starts, except for one number that serves as request ID, serial and low_water.
+before the run starts, except for one integer that serves as request ID, serial and low_water.
 
 The generator never retries, and it counts every rejection. A missing or unexpected response aborts the run with an
 error. The latency of a request is measured from the client's previous response to this response, so it includes the
@@ -53,9 +53,9 @@ def key_name(path: str, index: int) -> str:
 
 
 class RequestTemplates(NamedTuple):
-    """The parts of the requests: head, number, the client's middle, tail.
+    """The parts of the requests: head, request ID, the client's middle, tail.
 
-    A write has the number twice more before the tail.
+    A write has the ID twice more before the tail.
     """
 
     head: bytes
@@ -296,7 +296,7 @@ class LoadGenerator:
         return RunResult(group.latencies, now - started_at, group.error_count, group.first_error)
 
     def _reserve_request_ids(self, clients: int, per_client: int) -> int:
-        """The first number of a run: a multiple of `clients`, above all numbers of watches and earlier runs."""
+        """Return the first request ID of a run: a multiple of `clients`, above the IDs of watches and earlier runs."""
         first_request_id = (max(self._next_request_id, len(self.watchers.events)) // clients + 1) * clients
         self._next_request_id = first_request_id + clients * (per_client + 1)
         assert self._next_request_id < 1 << 32
@@ -310,7 +310,7 @@ class LoadGenerator:
 
 
 class ClientGroup:
-    """The clients of one run. The request numbers of client `c` are congruent to `c` modulo the number of clients."""
+    """The clients of one run. The request IDs of client `c` are congruent to `c` modulo the number of clients."""
 
     def __init__(self, templates: RequestTemplates, key_indexes: list[list[int]], first_request_id: int) -> None:
         self.latencies: list[float] = []
@@ -359,7 +359,8 @@ class ClientGroup:
             client = request_id % clients
             if in_flight_ids[client] != request_id:
                 raise DanubeRaftError(
-                    f"received a response to request {request_id}, but client {client} is waiting for request {in_flight_ids[client]}"
+                    f"received a response to request {request_id}, but client {client} is waiting for request "
+                    f"{in_flight_ids[client]}"
                 )
             if reply[2]:
                 self._record_error(reply)

@@ -93,7 +93,8 @@ def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None
     settings = parse_assignments(assignments, () if cluster_key_file is None else ("cluster_key_file",))
     if per_node := sorted(PER_NODE_SETTINGS & settings.keys()):
         raise typer.BadParameter(
-            f"--set {per_node[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and --etcd"
+            f"--set {per_node[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and "
+            "--etcd"
         )
     if not settings.keys() <= setting_descriptions().keys():
         # Reject an unknown setting now, because its name could match an argument of `running`.

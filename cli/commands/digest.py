@@ -60,7 +60,9 @@ def digest(
 
 
 def collect_reports(store: MetadataStore, members: Members, deadline: float) -> dict[int, dict[int, Report]]:
-    """Request digests until all members have reported for the same index or the deadline passes. Returns the reports by index and node ID.
+    """Request digests until all members have reported for the same index, or until the deadline.
+
+    Returns the reports by index and node ID.
 
     Every node collects the reports of all nodes but loses them on restart, and a diverged node restarts. The command
     therefore queries any node and accumulates the reports itself.

@@ -46,7 +46,8 @@ def new() -> None:
     cluster = ClusterKey(secrets.token_bytes(32), _public_key(secret))
     create_key_files({CLUSTER_FILE: [cluster], ADMIN_FILE: [_make_access_key(cluster, secret)]})
     print_line(
-        f"{CLUSTER_FILE} contains the cluster key: copy it to every host, and start each node with --cluster-key-file {CLUSTER_FILE}"
+        f"{CLUSTER_FILE} contains the cluster key: copy it to every host, and start each node with --cluster-key-file "
+        f"{CLUSTER_FILE}"
     )
     _print_admin_key_advice()
 
@@ -118,7 +119,8 @@ def add_next(file: ClusterFile) -> None:
         raise ConfigInvalid(f"{file} already contains a new cluster key: continue with `danube-raft key switch`")
     rewrite_key_file(file, [*keys, ClusterKey(secrets.token_bytes(32), keys[0].admin)])
     print_line(
-        f"added a new cluster key to {file}. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key file"
+        f"added a new cluster key to {file}. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key "
+        "file"
     )
 
 
@@ -136,8 +138,8 @@ def switch(file: ClusterFile) -> None:
         raise ConfigInvalid(f"{file} contains only one cluster key: run `danube-raft key next` first")
     rewrite_key_file(file, keys[::-1])
     print_line(
-        f"{file} now lists the new cluster key first. {RESTART_ADVICE}. Then delete the last line (the old cluster key), "
-        "restart the nodes again, and rerun `danube-raft key refresh`"
+        f"{file} now lists the new cluster key first. {RESTART_ADVICE}. Then delete the last line (the old cluster "
+        "key), restart the nodes again, and rerun `danube-raft key refresh`"
     )
 
 
@@ -160,8 +162,8 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
         rewrite_key_file(file, current_keys)
     elif len(current_keys) == 1:
         print_line(
-            f"{file} is unchanged because the node has no new cluster key. To rotate the cluster key, first restart the "
-            "nodes with the new key"
+            f"{file} is unchanged because the node has no new cluster key. To rotate the cluster key, first restart "
+            "the nodes with the new key"
         )
         return
     print_line(f"{file} is valid for the {'current' if len(current_keys) == 1 else 'old and the new'} cluster key")
@@ -177,15 +179,16 @@ def admin(file: ClusterFile) -> None:
     create_key_files({ADMIN_FILE: [_make_access_key(each, secret) for each in keys]})
     rewrite_key_file(file, keys)
     print_line(
-        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART_ADVICE}. The new {ADMIN_FILE} is then accepted, and the old one is rejected"
+        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART_ADVICE}. The new {ADMIN_FILE} is then accepted, and "
+        "the old one is rejected"
     )
     _print_admin_key_advice()
 
 
 def _print_admin_key_advice() -> None:
     print_line(
-        f"{ADMIN_FILE} contains your access key, which has all permissions: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, or move it to "
-        "~/.config/danube-raft/key"
+        f"{ADMIN_FILE} contains your access key, which has all permissions: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, "
+        "or move it to ~/.config/danube-raft/key"
     )
 
 

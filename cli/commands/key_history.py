@@ -32,7 +32,7 @@ def retained_changes(
     puts: bool = True,
     on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
-    """Yield the retained changes of `key` from revision `from_revision` on, oldest first, including deletes.
+    """Yield the retained changes of `key` from `from_revision` on, oldest first, including deletes.
 
     With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes
     the read after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the

@@ -80,8 +80,9 @@ def encode_value_argument(text: str) -> bytes:
     except (json.JSONDecodeError, NonFiniteNumberError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
             raise typer.BadParameter(
-                f"VALUE starts with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in single "
-                "quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store the bytes with --raw"
+                f"VALUE starts with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in "
+                "single quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store "
+                "the bytes with --raw"
             ) from None
         return encode_json(text)
     except (ValueError, RecursionError):
@@ -268,7 +269,7 @@ def put(
 def _warn_if_empty(
     settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int, *, is_leased: bool
 ) -> None:
-    """Warn about an empty value from stdin, which usually means that the previous command in the pipeline has failed."""
+    """Warn about an empty value from stdin, which usually means that the command before the pipe has failed."""
     if data == (b"" if raw else b'""'):
         options = f"--exact --revision {revision - 1} --endpoints {shell_quote(settings.endpoints)}"
         if is_leased:
@@ -278,7 +279,8 @@ def _warn_if_empty(
         argument = shell_quote(key)
         command = f"{options} -- {argument}" if argument.startswith("-") else f"{argument} {options}"
         warn(
-            f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft restore {command}"
+            f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft "
+            f"restore {command}"
         )
 
 

@@ -100,7 +100,8 @@ class _CommandRunner:
         _send_signal(processes, signal.SIGTERM)
         # Before Python 3.11.4, `asyncio.timeout` does not expire correctly in a task that is being cancelled.
         deadline = time.monotonic() + grace_period_s
-        while any(map(_is_running, processes)) and time.monotonic() < deadline:  # noqa: ASYNC110 -- a grandchild's exit cannot be awaited
+        # The exit of a grandchild cannot be awaited, so the processes are polled.
+        while any(map(_is_running, processes)) and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         _send_signal(processes, signal.SIGKILL)
 

@@ -48,7 +48,8 @@ ForceOption = Annotated[
     bool,
     typer.Option(
         "--force",
-        help="Proceed even if the remaining healthy voters are not a quorum. The cluster may then be unavailable until other voters return.",
+        help="Proceed even if the remaining healthy voters are not a quorum. The cluster may then be unavailable "
+        "until other voters return.",
     ),
 ]
 

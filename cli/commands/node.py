@@ -93,7 +93,8 @@ def status(settings: Settings) -> None:
 
 @app.command()
 @with_node_settings(
-    "data_dir", "raft_listen", "client_listen", "raft_advertise", "client_advertise", "seed_nodes", "cluster_key_file", "insecure"
+    "data_dir", "raft_listen", "client_listen", "raft_advertise", "client_advertise", "seed_nodes", "cluster_key_file",
+    "insecure",
 )  # fmt: skip
 def recover(
     options: Mapping[str, Any],
@@ -104,7 +105,8 @@ def recover(
             metavar="SNAPSHOT",
             dir_okay=False,
             readable=False,
-            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db, optionally in a gzip or zip file; `-` reads stdin. The data directory must be new or empty.",
+            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db, optionally in a gzip "
+            "or zip file; `-` reads stdin. The data directory must be new or empty.",
         ),
     ] = None,
     yes: Annotated[
@@ -122,7 +124,8 @@ def recover(
         bool,
         typer.Option(
             "--bump-revision",
-            help="Advance the revision and drop the history. Use this if etcd accepted writes after the snapshot was taken.",
+            help="Advance the revision and drop the history. Use this if etcd accepted writes after the snapshot was "
+            "taken.",
         ),
     ] = False,
 ) -> None:
@@ -205,7 +208,8 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
         directory.release()
     assert new_identity is not None, "a recovered directory has an identity"
     print_line(
-        f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster {new_identity.cluster_id}"
+        f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster "
+        f"{new_identity.cluster_id}"
     )
     if (directory.path / "set-aside").exists():
         print_line(f"the old files are in {directory.path / 'set-aside'}")
@@ -216,7 +220,8 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
         )
     print_line("next: 1. start this node")
     print_line(
-        "      2. on each other host, move the old data directory away and start the node: it logs the command that adds it"
+        "      2. on each other host, move the old data directory away and start the node: it logs the command that "
+        "adds it"
     )
 
 
@@ -229,9 +234,9 @@ def _reject_if_cluster_has_leader(node: Config) -> None:
     for address, info in probe_seeds(node, read_cluster_keys(node), SEEDS_WAIT_MS).items():
         if info.initialised and info.leader_id:
             raise ConfigInvalid(
-                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To add this node to that cluster, move its "
-                "data directory away and start the node, which logs the command that adds it. To replace that cluster with "
-                "this state, stop all its nodes first"
+                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To add this node to that "
+                "cluster, move its data directory away and start the node, which logs the command that adds it. To "
+                "replace that cluster with this state, stop all its nodes first"
             )
 
 
@@ -239,7 +244,8 @@ def _confirm(node_id: int, entered_id: str | None) -> None:
     """Prompt for the node ID unless it was given. Raises typer.BadParameter if it does not match."""
     if entered_id is None:
         print_line(
-            "Acknowledged writes that exist only on other nodes will be lost. If another node survives, compare its state first."
+            "Acknowledged writes that exist only on other nodes will be lost. If another node survives, compare its "
+            "state first."
         )
         print_line(f"To start a new cluster from this state, type the node ID, {node_id}:")
         entered_id = sys.stdin.readline()

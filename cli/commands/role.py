@@ -1,4 +1,4 @@
-"""`danube-raft role …` and `danube-raft auth …`: roles with their permissions, and whether the etcd port requires credentials.
+"""`danube-raft role …` and `danube-raft auth …`: roles, their permissions, and authentication on the etcd port.
 
 These are the roles and the switch of `etcdctl role` and `etcdctl auth`, so either tool may change what the other has
 created.

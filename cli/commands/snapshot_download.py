@@ -84,7 +84,8 @@ def _download(
         meta = verify(temp_path)
         if (meta.index, meta.term, meta.size, meta.sha256) != remote_meta:
             raise Corrupt(
-                f"the downloaded snapshot differs from the snapshot that the node announced for index {remote_meta.index}"
+                "the downloaded snapshot differs from the snapshot that the node announced for index "
+                f"{remote_meta.index}"
             )
         with guarded(file, "finish"):
             DISK.rename(temp_path, file)

@@ -38,7 +38,8 @@ def txn(
         bool,
         typer.Option(
             "--compare-bytes",
-            help='Compare values as stored bytes. Required to compare values with a "relation", across several keys, or in a nested txn.',
+            help='Compare values as stored bytes. Required to compare values with a "relation", across several keys, '
+            "or in a nested txn.",
         ),
     ] = False,
 ) -> None:
@@ -68,7 +69,8 @@ def txn(
       {"put": K, "value": V}           [lease, prev, keep_lease]
       {"delete": K}                    [prev]
       {"delete_prefix": P}             {"delete_range": START}  [end, prev]
-      {"get": K}                       {"range": P}  [limit, keys_only, start, end, order, descending, revision, total, …]
+      {"get": K}                       {"range": P}  [limit, keys_only, start, end, order, descending,
+                                                      revision, total, …]
       {"allocate_id": COUNTER}         [count]
       {"txn": {"then": [...]}}         a nested transaction with its own compare, then and else
 
@@ -239,7 +241,8 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tupl
             results.append({step.name: key_to_json(key), **fields})
             rows += [(step.name, *line) for line in cells]
         else:
-            nested_fields, nested_rows = _format_outcome(step.txn, result)  # type: ignore[attr-defined]  # only a Nested returns an Outcome
+            # Only a Nested returns an Outcome.
+            nested_fields, nested_rows = _format_outcome(step.txn, result)  # type: ignore[attr-defined]
             results.append({step.name: nested_fields})
             rows += [(step.name, "", "held" if result else "did not hold"), *nested_rows]
     return {"held": outcome.held, "results": results}, rows

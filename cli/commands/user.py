@@ -47,8 +47,8 @@ ReadOption = Annotated[
     typer.Option(
         "--read",
         metavar="PATH",
-        help="Grant read access to a path. /topics matches that key and all keys below it, '/topics*' every key that starts "
-        "with /topics, and '*' every key. Can be repeated.",
+        help="Grant read access to a path. /topics matches that key and all keys below it, '/topics*' every key that "
+        "starts with /topics, and '*' every key. Can be repeated.",
     ),
 ]
 WriteOption = Annotated[
@@ -327,9 +327,9 @@ def _add_key(
     own_keys, _ = load_keys(None, settings.key_file)
     if not own_keys:
         raise ConfigInvalid(
-            "adding an access key requires your own access key, and none was found. If the cluster has a cluster key, set "
-            "DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with cluster.key first. "
-            "`user add --password` needs no access key"
+            "adding an access key requires your own access key, and none was found. If the cluster has a cluster "
+            "key, set DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with "
+            "cluster.key first. `user add --password` needs no access key"
         )
     secret = secrets.token_bytes(32)
     create_key_files({path: [UserKey(each.port, secret) for each in own_keys]})

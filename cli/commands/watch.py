@@ -49,8 +49,9 @@ def watch(
         str | None,
         option_without_env(
             "COMMAND",
-            "Run this shell command for each change, one at a time. It receives the change as JSON on stdin, and the environment variables "
-            "DANUBE_RAFT_EVENT (put or delete), DANUBE_RAFT_EVENT_KEY and DANUBE_RAFT_EVENT_REVISION.",
+            "Run this shell command for each change, one at a time. It receives the change as JSON on stdin, and the "
+            "environment variables DANUBE_RAFT_EVENT (put or delete), DANUBE_RAFT_EVENT_KEY and "
+            "DANUBE_RAFT_EVENT_REVISION.",
             "--exec",
         ),
     ] = None,
@@ -92,7 +93,7 @@ def run_event_command(command: str, event: Event) -> None:
         "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    process = subprocess.run(  # noqa: S602 -- the user's own command; stored data is passed only in the environment and on stdin
+    process = subprocess.run(  # noqa: S602 -- the user's own command; stored data is never part of it
         command,
         shell=True,
         input=compact_json(event_to_json(event)).encode(),
@@ -103,7 +104,8 @@ def run_event_command(command: str, event: Event) -> None:
         from danube_raft.errors import Rejected
 
         raise Rejected(
-            f"the command exited with code {process.returncode} for {format_key(event.key)}: to resume at this change, use --from-revision {event.revision}"
+            f"the command exited with code {process.returncode} for {format_key(event.key)}: to resume at this "
+            f"change, use --from-revision {event.revision}"
         )
 
 

@@ -26,7 +26,10 @@ _CHECK_ADVERTISED = "check that its client_advertise address routes to its clien
 _PROBE_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
-        f"check the address, and start the node if it is stopped. A running node may be waiting for its seed nodes: {_READINESS_HINT}",
+        (
+            "check the address, and start the node if it is stopped. A running node may be waiting for its seed nodes: "
+            f"{_READINESS_HINT}"
+        ),
     ),
     PORT_OPEN: (
         "its port accepts connections, so the node may be paused or hung",
@@ -85,7 +88,8 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
         yield Finding(
             PROBLEM,
             f"{node.name} is running but partitioned from the leader {survey.leader_name}",
-            f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that all nodes use the same cluster key",
+            f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that all nodes use "
+            "the same cluster key",
         )
     else:
         yield Finding(
@@ -155,7 +159,10 @@ def _diagnose_quorum_loss(survey: Survey, health_text: str, unknown_count: int, 
 
     `is_quorum_possible` means that the `unknown_count` voters could complete a quorum.
     """
-    advice = "start the voters that are down, or repair the network between the hosts; the cluster then resumes automatically"
+    advice = (
+        "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
+        "automatically"
+    )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
     unknown_text = f"the state of {unknown_count} more is unknown"
@@ -201,6 +208,9 @@ def check_quorum(survey: Survey) -> list[Finding]:
     if healthy_count < voter_count:
         return [Finding(WARNING, text, "bring the other voters back before you stop any node")]
     if not spare_voters or voter_count % 2 == 0:
-        advice = f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft members add`"
+        advice = (
+            f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft "
+            "members add`"
+        )
         return [Finding(NOTE, text, advice)]
     return [Finding(OK, text)]

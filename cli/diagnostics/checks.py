@@ -134,7 +134,10 @@ def check_disk(survey: Survey) -> list[Finding]:
             means.append(latency[0])
             level = _severity_level(latency[0], FSYNC_THRESHOLDS_MS)
             if level != OK or latency[1] > FSYNC_STALL_MS:
-                text = f"fsync on {node.name} takes {format_duration(latency[0])} on average (max {format_duration(latency[1])})"
+                text = (
+                    f"fsync on {node.name} takes {format_duration(latency[0])} on average (max "
+                    f"{format_duration(latency[1])})"
+                )
                 findings.append(Finding(WARNING if level == OK else level, text, advice))
     ok_text = (
         f"mean fsync latency is {format_duration(max(means))} on the slowest node" if means else "no fsync measured yet"
@@ -171,7 +174,10 @@ def check_writes(survey: Survey) -> list[Finding]:
             rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
         latency = _recent_latency([row for row in rows if row[0] <= SAMPLE_WINDOW_MS])
         if latency is not None and (level := _severity_level(latency[0], WRITE_THRESHOLDS_MS)) != OK:
-            text = f"a write on {node.name} takes {format_duration(latency[0])} on average (max {format_duration(latency[1])})"
+            text = (
+                f"a write on {node.name} takes {format_duration(latency[0])} on average (max "
+                f"{format_duration(latency[1])})"
+            )
             findings.append(
                 Finding(
                     level,
@@ -217,7 +223,10 @@ def check_memory(survey: Survey) -> list[Finding]:
             continue
         available.append(free_bytes)
         if free_bytes < MIN_FREE_MEMORY_BYTES + used_bytes:
-            text = f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot may need {format_bytes(used_bytes)}"
+            text = (
+                f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot may need "
+                f"{format_bytes(used_bytes)}"
+            )
             findings.append(
                 Finding(
                     PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING,
@@ -294,7 +303,10 @@ def check_versions(survey: Survey) -> list[Finding]:
         blocking_keys = "the key /danube-raft/hold-feature-level"
         if level == 1:
             blocking_keys += " or a key below /danube-raft/counters/"
-        advice = f"the level rises automatically once all members are upgraded, unless {blocking_keys} exists; a downgrade is then impossible"
+        advice = (
+            f"the level rises automatically once all members are upgraded, unless {blocking_keys} exists; a downgrade "
+            "is then impossible"
+        )
         return [Finding(NOTE, text, advice)]
     return [Finding(OK, f"{version} on all responding nodes") for version in nodes_by_version]
 
@@ -343,7 +355,10 @@ def check_restarts(survey: Survey) -> list[Finding]:
         age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
         if age_ms < RECENT_MS:
             times = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
-            text = f"{node.name} has restarted a process {times}, most recently {format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
+            text = (
+                f"{node.name} has restarted a process {times}, most recently {format_duration(age_ms)} ago: "
+                f"{diagnostics['restart_reason']}"
+            )
             is_killed = "SIGKILL" in diagnostics["restart_reason"]
             findings.append(
                 Finding(

@@ -50,8 +50,8 @@ def _conflict_findings(survey: Survey) -> list[Finding]:
     return [
         Finding(
             PROBLEM,
-            f"{survey.node_name(node_id)} has exited because its log conflicts with the log of {leader} at entry {index}: "
-            "it may have the only copy of acknowledged writes",
+            f"{survey.node_name(node_id)} has exited because its log conflicts with the log of {leader} at entry "
+            f"{index}: it may have the only copy of acknowledged writes",
             _EXPORT_ADVICE + choice + _GUIDE,
         )
         for node_id, (leader, index) in conflicts.items()

@@ -42,9 +42,9 @@ class SurveyedNode:
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
     client_port_probe: str = ""
-    """For an unresponsive node, the result of probing its port: REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
+    """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or UNRESOLVED."""
     raft_port_probe: str = ""
-    """For a member whose client port refuses connections: the result of connecting to its Raft port, as in `client_port_probe`."""
+    """For a member whose client port refuses connections: the result of probing its Raft port."""
     advertised_port_probe: str = ""
     """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
     is_foreign: bool = False

@@ -145,7 +145,10 @@ def _print_summary(dump: Dump, written_count: int, output_format: Format) -> Non
 
 
 def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
-    """Write all keys, starting with the unranked keys in bulk. New leases are renewed until the last key is written."""
+    """Write all keys, starting with the unordered keys in bulk.
+
+    New leases are renewed until the last key is written.
+    """
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import to_key
     from danube_raft.wire.limits import MAX_EXPIRED_LEASES

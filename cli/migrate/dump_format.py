@@ -1,6 +1,7 @@
 """The dump format: the output of `danube-raft export` and `etcdctl get --prefix "" --write-out json`.
 
-    {"kvs": [{"key": "L2E=", "create_revision": 2, "mod_revision": 5, "version": 3, "value": "MQ==", "lease": 7587}, …], "count": 1}
+    {"kvs": [{"key": "L2E=", "create_revision": 2, "mod_revision": 5, "version": 3, "value": "MQ==",
+              "lease": 7587}, …], "count": 1}
 
 Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
 empty. With --limit, `count` is still the total number of keys.

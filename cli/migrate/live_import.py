@@ -147,10 +147,11 @@ class EtcdFollower:
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
                 raise EtcdFailed(
-                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired here before the import could renew them"
+                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired here before the "
+                    "import could renew them"
                     if copy.leases.has_lost_lease
-                    else "the copy differs from etcd because another client changed copied keys in this cluster. Those changes were "
-                    "kept; running the import again would overwrite them"
+                    else "the copy differs from etcd because another client changed copied keys in this cluster. "
+                    "Those changes were kept; running the import again would overwrite them"
                 )
             if copy.leases.has_lost_lease:
                 warn("copied leases expired in this cluster before the import could renew them; copying all keys again")
@@ -198,7 +199,7 @@ class EtcdFollower:
 
 
 class ImportReport:
-    """Prints the state of a copy, and each refused key once."""
+    """Prints the state of a copy, and each rejected key once."""
 
     def __init__(self, copy: KeyCopy, users: UserCopy, output_format: Format) -> None:
         self._users = users

@@ -4,9 +4,9 @@ Locks and elections rank their keys by `create_revision`, queues and read-write 
 written in one transaction share a revision, so two waiters would both hold their lock. One transaction per key would be
 too slow for a large store.
 
-So only *ranked* keys keep their order: keys with a lease, and the items of etcd's queue recipe, which are named after a
-time in nanoseconds. Keys of one lease have one owner, and may share a revision. All other keys fill up the
-transactions.
+Only the keys that have an *ordering group* keep their order: keys with a lease, and the items of etcd's queue recipe,
+which are named after a time in nanoseconds. Keys of one lease have one owner, and may share a revision. All other keys
+fill up the transactions.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def is_queue_item(key: bytes) -> bool:
 
 
 def ordering_group(change: KeyChange) -> tuple[str, int] | None:
-    """Ranked puts may share a transaction only if this is equal. None: the change may share any transaction."""
+    """Puts may share a transaction only if their groups are equal. A change without a group may share any."""
     if change.value is None:
         return None
     if is_queue_item(change.key):

@@ -79,9 +79,13 @@ class UserCopy:
             escape_controls(f"not copied: {subject}: {reason}") for subject, reason in report["not_copied"].items()
         )
         if names := escape_controls(", ".join(report["need_password"])):
-            yield f"users without a password: {names}; unless they use certificates, run `danube-raft user password set USER`"
+            yield (
+                f"users without a password: {names}; unless they use certificates, run `danube-raft user password set "
+                "USER`"
+            )
         yield {
-            True: "authentication is enabled in etcd; the import does not enable it here, `danube-raft auth enable` does",
+            True: "authentication is enabled in etcd; the import does not enable it here, `danube-raft auth enable` "
+            "does",
             False: "authentication is disabled in etcd",
             None: "etcd does not report whether authentication is enabled; the import does not enable it here",
         }[report["enabled_in_etcd"]]

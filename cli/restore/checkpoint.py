@@ -31,12 +31,13 @@ class Checkpoint:
     """The file for one restore, in `$XDG_STATE_HOME/danube-raft`."""
 
     def __init__(self, cluster_id: int, prefix: bytes, exact: bool, revision: int) -> None:
-        state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 -- `Path.home` raises for a user without a home
+        # `Path.home` raises for a user without a home directory.
+        state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111
         name = sha256(msgpack.packb((_FORMAT, cluster_id, prefix, exact))).hexdigest()[:16]
         self.path = Path(state_dir, "danube-raft", f"restore-{name}-{revision}")
 
     def load(self) -> tuple[list[KeyVersion], bool] | None:
-        """Return the saved keys and whether the checkpoint is a legacy checkpoint, or None if it is missing or corrupt."""
+        """Return the saved keys and whether the file has the legacy format, or None if it is missing or corrupt."""
         try:
             data = self.path.read_bytes()
         except OSError:
@@ -67,8 +68,8 @@ class Checkpoint:
                 os.link(file.name, self.path)
         except OSError as error:
             warn(
-                f"cannot write the checkpoint {self.path}: {error.strerror}. If this restore is interrupted, its revision may be "
-                "compacted before you run it again. Set XDG_STATE_HOME to a writable directory"
+                f"cannot write the checkpoint {self.path}: {error.strerror}. If this restore is interrupted, its "
+                "revision may be compacted before you run it again. Set XDG_STATE_HOME to a writable directory"
             )
 
     def delete(self) -> None:

@@ -53,8 +53,8 @@ def restore(
     """
     if revision is None and backup is None:
         raise typer.BadParameter(
-            "specify the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a whole "
-            "cluster, use `danube-raft node recover --from SNAPSHOT`"
+            "specify the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a "
+            "whole cluster, use `danube-raft node recover --from SNAPSHOT`"
         )
     from .procedure import RestoreOptions, run_restore
 

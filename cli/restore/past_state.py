@@ -69,7 +69,8 @@ class Backup:
             with path.open("rb") as content:
                 if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
                     raise typer.BadParameter(
-                        f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft import`"
+                        f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft "
+                        "import`"
                     )
             loaded = load_any(path, progress.set_done)
         for text in (*loaded.warnings, *(f"not read from the backup: {each}" for each in loaded.unsupported)):

@@ -1,4 +1,4 @@
-"""Compares the wanted state of a prefix with its current state, and lists the writes that make them equal. No I/O.
+"""Compares the target state of a prefix with its current state, and lists the writes that make them equal. No I/O.
 
 Rules:
 
@@ -136,7 +136,7 @@ def build_plan(
 ) -> RestorePlan:
     """Plan the restore of `target_versions` over `current_versions`. Both must be in key order.
 
-    The `unsupported_keys` keys exist in the source, but are too large to be in `target_versions`.
+    The `unsupported_keys` exist in the source, but are too large to be in `target_versions`.
     """
     plan = RestorePlan()
     for change in _join_by_key(target_versions, current_versions):

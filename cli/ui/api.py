@@ -96,7 +96,8 @@ class UiApi:
     def __init__(self, store: MetadataStore, endpoints: str) -> None:
         self.read_handlers: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
-            "me": self.whoami, "search": self.search, "history": self.history, "version": self.version, "deleted": self.deleted,
+            "me": self.whoami, "search": self.search, "history": self.history, "version": self.version,
+            "deleted": self.deleted,
         }  # fmt: skip
         self.write_handlers: dict[str, Callable[[Query], Any]] = {
             "put": self.put,
@@ -316,7 +317,7 @@ class UiApi:
         return {}
 
     def restore(self, fields: Query) -> dict[str, Any]:
-        """Write the value that a key had at the revision `at`, if its last change is still `revision` (0: it does not exist)."""
+        """Write the value of a key at revision `at` again, if its mod_revision is still `revision` (0: absent)."""
         key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
         old = version_at(self._store, key, parse_number(fields.get("at", "")))
         if revision:
@@ -345,13 +346,14 @@ class UiApi:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
             raise DanubeRaftError(
-                "another client has changed this key in the meantime, so nothing was written: copy any edits, then reload the key"
+                "another client has changed this key in the meantime, so nothing was written: copy any edits, then "
+                "reload the key"
                 if revision
                 else "this key already exists"
             )
 
     def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield (revision, batch) for the changes below `prefix` after revision `last_event_id`, or from now if it is empty."""
+        """Yield (revision, batch) for the changes below `prefix` after `last_event_id`, or from now if it is empty."""
         prefix = key_field(query, "prefix")
         from_revision = parse_number(last_event_id) + 1 if parse_number(last_event_id) else None
         with self._store.watch(

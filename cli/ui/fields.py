@@ -22,7 +22,7 @@ from ..output import format_key
 Query = Mapping[str, str]
 
 _CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
-"""Control characters other than whitespace and ESC. Binary formats such as protobuf are often valid UTF-8, but contain these."""
+"""Control characters other than whitespace and ESC. They reveal binary formats that are also valid UTF-8."""
 
 
 def key_field(query: Query, name: str) -> bytes:

@@ -1,6 +1,6 @@
 """Earlier versions of a key, and deleted keys, as far as the store's history retains them.
 
-A list of versions has only previews. Each entry names a revision, `revision`, at which the whole value can be read (0:
+A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0:
 the current one).
 
 Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a
@@ -70,7 +70,7 @@ def version_at(store: MetadataStore, key: str | bytes, revision: int) -> Record:
 
 
 def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], text: str) -> dict[str, Any]:
-    """The most recently deleted keys below the prefixes that contain `text` and have not been created again, and their total."""
+    """The latest deleted keys below the prefixes that contain `text` and are still absent, and their total."""
     deleted: dict[str | bytes, int] = {}
     for prefix in prefixes:
         for event in retained_changes(store, prefix, prefix=True, keys_only=True):

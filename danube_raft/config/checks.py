@@ -60,7 +60,8 @@ def validate_config(config: Config) -> None:
     _require(bool(config.data_dir), "data_dir must not be empty")
     _require(
         not (config.backup_dir and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())),
-        f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another disk",
+        f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another "
+        "disk",
     )
 
 
@@ -132,8 +133,9 @@ def _check_etcd(config: Config) -> None:
     host = split_address("etcd_listen", config.etcd_listen)[0]
     _require(
         not config.cluster_key_file or has_certificate or config.etcd_plaintext_passwords or is_loopback(host),
-        f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must authenticate: set "
-        "etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, or etcd_plaintext_passwords on a trusted network",
+        f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must "
+        "authenticate: set etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, "
+        "or etcd_plaintext_passwords on a trusted network",
     )
 
 
@@ -149,7 +151,8 @@ def _check_addresses(config: Config) -> None:
         else:
             _require(
                 host not in WILDCARDS,
-                f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which this node is reachable",
+                f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which this node is "
+                "reachable",
             )
     listen_addresses = {"health_listen": config.health_listen} if config.health_listen else {}
     listen_addresses |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}

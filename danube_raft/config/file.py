@@ -116,7 +116,7 @@ def _setting_lines(file: Path, text: str, root: Any) -> dict[str, int]:
 
 
 def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> str:
-    """Explain a syntax error in line `line_number`, where the parser stopped, or in the first malformed line before it."""
+    """Explain a syntax error at `line_number`, where the parser stopped, or in the first malformed line before it."""
     lines = text.splitlines()[:line_number]
     line_number = next((index for index, line in enumerate(lines, 1) if not _VALID_LINE.fullmatch(line)), line_number)
     if not line_number or not lines:

@@ -86,7 +86,7 @@ def expand_path(value: Any) -> str:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     # Release 0.1.0 did not expand `~`, so a node may have its data in a directory with that name.
-    if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110 -- Path.exists raises for odd names
+    if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110 -- Path.exists raises for invalid names
         return value
     text = _parse_text(value)
     if not text.startswith("~"):

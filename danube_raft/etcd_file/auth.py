@@ -69,7 +69,7 @@ def _path_permissions(user: User) -> tuple[Permission, ...]:
 
 
 def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
-    """All users as accounts whose roles include their paths and admin flags, and what `restore_paths_from_roles` needs to reverse that."""
+    """Return accounts whose roles include all paths and admin flags, and the records that reverse the conversion."""
     accounts, recorded_users = Accounts(), []
     accounts.by_name, accounts.roles = dict(users.accounts.by_name), dict(users.accounts.roles)
     accounts.is_enabled, accounts.revision = users.accounts.is_enabled, users.accounts.revision

@@ -1,6 +1,6 @@
 """Writes a bbolt file as a stream, with the SHA-256 that makes it a snapshot.
 
-    meta, meta, empty freelist | for each bucket: leaves, then branches up to its root | the tree of the buckets | SHA-256
+    meta, meta, empty freelist | for each bucket: leaves, then branches up to its root | bucket tree | SHA-256
 
 The meta pages come first but depend on all other pages. The pages are therefore generated twice, once to count them and
 once to emit them, so that the file needs neither disk space nor memory.

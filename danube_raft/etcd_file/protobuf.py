@@ -16,7 +16,7 @@ _LOW_64_BITS: Final = 2**64 - 1
 
 
 def decode(data: bytes, *defaults: int | bytes | list[bytes]) -> list[Any]:
-    """The fields 1, 2, … of a message. Each default gives the type of its field; a list is a repeated field and is filled.
+    """Decode the fields 1, 2, … of a message. Each default gives its field's type; a list collects a repeated field.
 
     Raises Corrupt, also for an unknown field: its meaning would be lost.
     """

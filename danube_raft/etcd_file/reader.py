@@ -62,7 +62,7 @@ class EtcdFile(NamedTuple):
 
 
 def read_etcd_file(descriptor: int, on_progress: Callable[[int], None] = lambda _: None) -> EtcdFile:
-    """Read an open file, which stays locked against etcd until it is closed. `on_progress` gets the progress in percent.
+    """Read an open file, which stays locked against etcd until it is closed. `on_progress` receives a percentage.
 
     Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
     """
@@ -162,8 +162,8 @@ class _MachineBuilder:
         for name, account in accounts.by_name.items():
             if account.password_hash and not is_usable(account.password_hash):
                 self._warnings.append(
-                    f"user {quote_name(name.encode())} cannot log in, because its password hash is not bcrypt with a cost of "
-                    f"at most {COST_MAX}; set a new password with `danube-raft user password set`"
+                    f"user {quote_name(name.encode())} cannot log in, because its password hash is not bcrypt with a "
+                    f"cost of at most {COST_MAX}; set a new password with `danube-raft user password set`"
                 )
 
     def _warn_about_large_values(self) -> None:
@@ -190,7 +190,7 @@ class _MachineBuilder:
         return history
 
     def _adjust_revisions(self, etcd_compaction: int) -> None:
-        """Apply etcd's compaction revision `etcd_compaction`.
+        """Apply etcd's compaction revision.
 
         For a node's file, this reverses `etcd_compaction_revision`.
         """

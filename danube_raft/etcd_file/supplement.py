@@ -90,12 +90,14 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
             section += codec.unpack(value[4:])
             if sections[0][0] > FORMAT:
                 raise NewerFormat(
-                    f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to {FORMAT}"
+                    f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to "
+                    f"{FORMAT}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
         _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id = header
         return Supplement(
-            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
+            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id,
+            list(dict(created_ms).items()), list(dict(counters).items()),
             list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)), sessions,
         )  # fmt: skip
     except (ValueError, TypeError, LookupError) as error:

@@ -98,7 +98,8 @@ def extract(source: IO[bytes], name: str, expected: ContentType) -> Iterator[byt
         return _decompress(source, name, file_format, expected)
     if file_format:
         raise InvalidArgument(
-            f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file first"
+            f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file "
+            "first"
         )
     if expected is DUMP and SNAPSHOT.matches(head):
         raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT.command}")
@@ -160,7 +161,8 @@ def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
         # Python decompresses the other methods without a bound on the output of one call.
         if entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise InvalidArgument(
-                f"{archive} uses compression method {entry.compress_type}, but only deflate is supported; unpack it first"
+                f"{archive} uses compression method {entry.compress_type}, but only deflate is supported; unpack it "
+                "first"
             )
         with zip_file.open(entry) as content:
             yield content

@@ -46,8 +46,8 @@ from danube_raft.wire.limits import MAX_INTEGER
 
 _ALTERNATIVES = "Use the data directory of another node, or a snapshot (--from)"
 _ACCESS_WARNING = (
-    "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants these permissions, "
-    "even if they were removed or replaced later. Repeat those changes after the node has started"
+    "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants "
+    "these permissions, even if they were removed or replaced later. Repeat those changes after the node has started"
 )
 
 
@@ -133,7 +133,7 @@ def _state_from_snapshot(loaded: LoadedSnapshot) -> SurvivingState:
 
 
 def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
-    """Read the latest usable state from the locked data directory of the stopped node `identity`.
+    """Read the latest usable state from the locked data directory of the stopped node with this identity.
 
     Corrupt parts are skipped. Raises Corrupt if no state remains. Also raises NewerFormat or DiskFailed.
     """

@@ -71,7 +71,7 @@ class LoadedSnapshot(NamedTuple):
 
 
 def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
-    """Read and verify a snapshot of danube-raft or etcd, or etcd's `member/snap/db`. `on_progress` gets the progress in percent.
+    """Read and verify a snapshot of danube-raft or etcd, or `member/snap/db`. `on_progress` receives a percentage.
 
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
     path.

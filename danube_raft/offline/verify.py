@@ -42,8 +42,8 @@ _PART_ERRORS = (Corrupt, DiskFailed, NewerFormat)
 """The errors that a part can have, most severe first."""
 
 _DIVERGED = (
-    "a digest found that the state of this node has diverged. Start the node: it ignores its snapshots and its log, and "
-    "loads the leader's snapshot"
+    "a digest found that the state of this node has diverged. Start the node: it ignores its snapshots and its log, "
+    "and loads the leader's snapshot"
 )
 
 
@@ -113,8 +113,8 @@ class _Verifier:
             self._report_error(
                 "boot epoch",
                 Corrupt(
-                    f"boot_epoch.json is stale: it has boot epoch {self._boot_epoch}, but the log was written in boot epoch "
-                    f"{self._max_logged_boot_epoch}"
+                    f"boot_epoch.json is stale: it has boot epoch {self._boot_epoch}, but the log was written in boot "
+                    f"epoch {self._max_logged_boot_epoch}"
                 ),
             )
         return self._reports
@@ -147,7 +147,8 @@ class _Verifier:
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",
-                    f"agreed to bootstrap cluster {bootstrap_record.cluster_id} with node {bootstrap_record.initialiser}",
+                    f"agreed to bootstrap cluster {bootstrap_record.cluster_id} with node "
+                    f"{bootstrap_record.initialiser}",
                 )
 
     def _check_snapshots(self) -> None:

@@ -118,7 +118,7 @@ def spawn_cli():
 
 @pytest.fixture
 def started_configs(monkeypatch):
-    """Those with which `node spawn_cli` was about to start a node. It ends with the exit code 7 instead."""
+    """The configurations that `node start` has loaded. The command exits with 7 instead of starting a node."""
     configs = []
 
     def run(config):

@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from danube_raft import MetadataStore
 
+from danube_raft import MetadataStore
 from danube_raft_cli.options import key_to_env_value, parse_text_argument
 from danube_raft_cli.output import configure_stdout_encoding, print_line
 

@@ -4,9 +4,9 @@ import io
 import sys
 
 import pytest
-from danube_raft.errors import NoLeader
 from real_node import until
 
+from danube_raft.errors import NoLeader
 from danube_raft_cli import progress
 from danube_raft_cli.progress import CLEAR_LINE, ProgressBar
 

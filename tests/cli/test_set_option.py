@@ -6,6 +6,7 @@ import pytest
 import typer
 import yaml
 from cluster_keys import ClusterKeys
+
 from danube_raft.config import Config
 from danube_raft.node.embed import local_cluster
 

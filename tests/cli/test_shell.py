@@ -9,13 +9,14 @@ import sys
 import time
 
 import pytest
-from danube_raft import __version__, errors
 from fake_node import LOST, FakeNode
 from real_node import ran
 
+from danube_raft import __version__, errors
+
 COMMANDS = [
-    "get", "ls", "put", "delete", "cas", "next-id", "txn", "watch", "lock", "elect", "lease", "import", "export", "members", "digest",
-    "bench", "node", "cluster", "snapshot",
+    "get", "ls", "put", "delete", "cas", "next-id", "txn", "watch", "lock", "elect", "lease", "import", "export",
+    "members", "digest", "bench", "node", "cluster", "snapshot",
 ]  # fmt: skip
 UNREACHABLE_OPTIONS = ("--endpoints", "127.0.0.1:1", "--timeout", "300ms")
 
@@ -39,7 +40,10 @@ def test_help_lists_every_command_quickly():
 
 
 def test_help_imports_no_heavy_modules():
-    code = "import sys, danube_raft_cli.main; print([m for m in ('zmq', 'socket', 'logging', 'rocksdict', 'pydantic', 'rich') if m in sys.modules])"
+    code = (
+        "import sys, danube_raft_cli.main; print([m for m in ('zmq', 'socket', 'logging', 'rocksdict', 'pydantic', "
+        "'rich') if m in sys.modules])"
+    )
     assert ran(sys.executable, "-c", code).stdout.strip() == "[]"
 
 
@@ -115,11 +119,17 @@ def test_missing_command_prints_help_and_exits_2(run, arguments, command):
         (("get",), "error: Missing argument 'KEY'; see danube-raft get --help\n"),
         (
             ("put", "/k", "{a:", "1}"),
-            "error: Got unexpected extra argument(s) (1}) (put a value that contains spaces in single quotes); see danube-raft put --help\n",
+            (
+                "error: Got unexpected extra argument(s) (1}) (put a value that contains spaces in single quotes); see "
+                "danube-raft put --help\n"
+            ),
         ),
         (
             ("bench", "foo"),
-            "error: Invalid value for 'MODE': 'foo' is not one of 'put', 'get', 'watch'; see danube-raft bench --help\n",
+            (
+                "error: Invalid value for 'MODE': 'foo' is not one of 'put', 'get', 'watch'; see danube-raft bench "
+                "--help\n"
+            ),
         ),
     ],
 )

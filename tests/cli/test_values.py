@@ -5,8 +5,8 @@ import json
 import sys
 
 import pytest
-from danube_raft.client.value import JSON, are_equal
 
+from danube_raft.client.value import JSON, are_equal
 from danube_raft_cli.commands.kv import encode_value_argument
 from danube_raft_cli.output import compact_json, format_value, value_to_json
 
@@ -44,8 +44,8 @@ def test_non_json_text_is_stored_as_string(argument):
 @pytest.mark.parametrize(
     "data",
     [
-        b'{ "b": 1.0,\r\n\t"a": [true, "\\u20ac"] }', '"a\x7fb\x85c\u2028d"'.encode(), b'"\\u0007\\n"', b"null", b'"5"', b'""',
-        b'{"a":1,"a":2}', '"5 €"'.encode(), b" 7 ", b'{"v":1.10,"n":-0}', b"[1e999]",
+        b'{ "b": 1.0,\r\n\t"a": [true, "\\u20ac"] }', '"a\x7fb\x85c\u2028d"'.encode(), b'"\\u0007\\n"', b"null",
+        b'"5"', b'""', b'{"a":1,"a":2}', '"5 €"'.encode(), b" 7 ", b'{"v":1.10,"n":-0}', b"[1e999]",
     ],
     ids=repr,
 )  # fmt: skip

@@ -3,10 +3,10 @@ set by Kubernetes do not interfere.
 """
 
 import pytest
-from danube_raft.config import unknown_variable_warnings
-from danube_raft.config.variables import PREFIX, is_service_variable
 from typer.main import get_command
 
+from danube_raft.config import unknown_variable_warnings
+from danube_raft.config.variables import PREFIX, is_service_variable
 from danube_raft_cli.main import CONTEXT_SETTINGS, app
 from danube_raft_cli.options import parse_duration_ms
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster_keys import ClusterKeys
+
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
@@ -135,7 +136,10 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
         ("log_format: text\nlog_level:debug\n", "line 2 (log_level:debug)"),
         ("log_format: text\nlog_level=debug\n", "line 2 (log_level=debug)"),
         ("log_level=debug\nlog_format: text\n", "line 1 (log_level=debug)"),
-        ("raft_listen: *:7650\n", "line 1 has a value that starts with a YAML special character: put the value in quotes"),
+        (
+            "raft_listen: *:7650\n",
+            "line 1 has a value that starts with a YAML special character: put the value in quotes",
+        ),
         ("log_level: info\nclient_listen: [::]:7750\n", "line 2 has a value that starts with a YAML special character"),
         ('data_dir: "C:\\data"\n', "line 1 contains a backslash in double quotes"),
         ("raft_listen: host1: 7650\n", "line 1 contains a second colon: write addresses as host:port"),
@@ -158,7 +162,8 @@ def test_syntax_error_names_line_and_cause(tmp_path, content, message):
         ("node: {log_level: info}", "unknown setting 'node' in line 1 of node.yaml: settings cannot be nested"),
         (
             "# a\nheartbeat_ms: 5",
-            "heartbeat_ms = '5': expected 10 to 10,000 ms (interval between the leader's heartbeats; line 2 of node.yaml)",
+            ("heartbeat_ms = '5': expected 10 to 10,000 ms (interval between the leader's heartbeats; line 2 of "
+            "node.yaml)"),
         ),
         ("\n\nlog_level: loud", "log_level = 'loud': expected debug, info, warning or error (line 3 of node.yaml)"),
     ],

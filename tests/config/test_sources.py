@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from cluster_keys import ClusterKeys
+
 from danube_raft import Node
 from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
@@ -161,8 +162,8 @@ def test_flags_accept_compatible_python_types(name, flag_value, value):
 
 @pytest.mark.parametrize(
     ("name", "flag_value"),
-    [("heartbeat_ms", 50.5), ("heartbeat_ms", [50]), ("heartbeat_ms", float("nan")), ("expect_data", 2), ("data_dir", 5),
-     ("seed_nodes", {"a": 1}), ("seed_nodes", b"a:1")],
+    [("heartbeat_ms", 50.5), ("heartbeat_ms", [50]), ("heartbeat_ms", float("nan")), ("expect_data", 2),
+     ("data_dir", 5), ("seed_nodes", {"a": 1}), ("seed_nodes", b"a:1")],
 )  # fmt: skip
 def test_flags_reject_incompatible_python_types(name, flag_value):
     with pytest.raises(ConfigInvalid, match=f"^{name} = .*: expected "):

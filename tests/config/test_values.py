@@ -1,6 +1,7 @@
 """Parsing of setting values: each is interpreted as written, or the error explains what to write instead."""
 
 import pytest
+
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 

@@ -1,6 +1,7 @@
 """Unrecognized environment variables are reported, except those that Kubernetes sets for services."""
 
 import pytest
+
 from danube_raft.config import Config, load, setting_descriptions, unknown_variable_warnings
 from danube_raft.config.variables import CLI_VARIABLES, is_service_variable
 from danube_raft.errors import ConfigInvalid

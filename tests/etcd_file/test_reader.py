@@ -5,6 +5,10 @@ import os
 import random
 
 import pytest
+from etcd_files import NAMES, Edited, real, written
+from kv_driver import dump
+from kv_snapshots import whole
+
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH, HASH_BYTES, META_BYTES, PAGE, BoltMeta
@@ -16,9 +20,6 @@ from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
-from etcd_files import NAMES, Edited, real, written
-from kv_driver import dump
-from kv_snapshots import whole
 
 LEASE = 2**64 - 2
 FUZZ_ROUNDS = 300

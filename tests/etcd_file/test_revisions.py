@@ -2,6 +2,8 @@
 
 import etcd_files
 import pytest
+from kv_driver import Driver
+
 from danube_raft.errors import Compacted
 from danube_raft.etcd_file import protobuf, revisions
 from danube_raft.etcd_file.buckets import TOMBSTONE, pack_revision
@@ -9,7 +11,6 @@ from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.saved_snapshot import load_any
-from kv_driver import Driver
 
 
 def put(key, create_revision, revision, version, value=b"v"):

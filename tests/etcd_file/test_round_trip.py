@@ -4,10 +4,11 @@
 """
 
 import pytest
-from danube_raft.etcd_file import buckets, revisions, supplement
-from danube_raft.offline.saved_snapshot import load_any
 from etcd_files import Edited, real, written
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
+
+from danube_raft.etcd_file import buckets, revisions, supplement
+from danube_raft.offline.saved_snapshot import load_any
 
 SEEDS = range(40)
 

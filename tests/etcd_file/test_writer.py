@@ -1,6 +1,11 @@
 """A state round-trips through etcd's format, and access that was revoked in etcd stays revoked."""
 
 import pytest
+from etcd_files import CLUSTER_ID, Edited, written
+from kv_driver import Driver, dump
+from kv_replica import entries
+from kv_snapshots import whole
+
 from danube_raft.etcd_file import buckets, protobuf, writer
 from danube_raft.etcd_file.auth import convert_paths_to_roles
 from danube_raft.etcd_file.bolt_reader import BoltReader
@@ -11,10 +16,6 @@ from danube_raft.kv.results import without_records
 from danube_raft.kv.users import User, login_key
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.passwords import hash_password
-from etcd_files import CLUSTER_ID, Edited, written
-from kv_driver import Driver, dump
-from kv_replica import entries
-from kv_snapshots import whole
 
 HASH = hash_password(b"secret")
 SECRET = bytes(range(100, 132))

@@ -1,4 +1,4 @@
-"""`run_bench` reports accurate figures: what it counts, what it excludes, and that it never hangs."""
+"""`bench` reports accurate figures: what it counts, what it excludes, and that it never hangs."""
 
 import contextlib
 import os
@@ -8,13 +8,13 @@ import signal
 from pathlib import Path
 
 import pytest
+from fake_node import HOLD, LOST, OK, FakeNode, put_event, refuse
+
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import REQUEST_BYTES
-from fake_node import HOLD, LOST, OK, FakeNode, put_event, refuse
-
 from danube_raft_cli.bench.command import TargetNodes, _select_endpoints
 from danube_raft_cli.bench.load import LoadGenerator
 

@@ -11,10 +11,11 @@ import tempfile
 import zipfile
 
 import pytest
-from danube_raft.errors import Corrupt, InvalidArgument
-from danube_raft.offline import archive
 from etcd_files import real
 from saved_snapshots import saved
+
+from danube_raft.errors import Corrupt, InvalidArgument
+from danube_raft.offline import archive
 
 DUMP = b'{"kvs": [{"key": "L2FyY2hpdmU=", "value": "MQ=="}]}'
 

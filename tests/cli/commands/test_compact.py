@@ -1,8 +1,8 @@
 """`compact` discards old revisions, keeps the keys, and does not block any node for long."""
 
 import pytest
-from danube_raft import MetadataStore
 
+from danube_raft import MetadataStore
 from danube_raft_cli.commands import compact
 
 

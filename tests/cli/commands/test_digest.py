@@ -1,9 +1,9 @@
 """`danube-raft digest` prints one line per member, and its exit code shows whether all states agree."""
 
 import pytest
+
 from danube_raft.client.core.operation import NodeDigest
 from danube_raft.errors import NoLeader, Overloaded
-
 from danube_raft_cli.commands import digest
 from danube_raft_cli.options import Settings
 

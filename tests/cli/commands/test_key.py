@@ -3,10 +3,11 @@ line.
 """
 
 import pytest
-from danube_raft.wire import credentials
-from danube_raft.wire.credentials import ClusterKey, UserKey
 from fake_node import FakeNode
 from zmq.utils import z85
+
+from danube_raft.wire import credentials
+from danube_raft.wire.credentials import ClusterKey, UserKey
 
 
 @pytest.fixture(autouse=True)
@@ -143,7 +144,9 @@ def test_commands_read_access_key_from_option_or_environment(run, key_dir, monke
         assert run("put", "/a", "1", *endpoint_option, "--key-file", "admin.key").code == 0
         assert run("--key-file", "admin.key", "get", "/a", *endpoint_option).out == "1\n"
         with monkeypatch.context() as patch:
-            patch.setattr("danube_raft_cli.bench.cpu_time.node_processes", lambda _: None)  # a fake node has no processes
+            patch.setattr(
+                "danube_raft_cli.bench.cpu_time.node_processes", lambda _: None
+            )  # a fake node has no processes
             assert run("bench", "put", "--total", "10", *endpoint_option, "--key-file", "admin.key").code == 0
         result = run("get", "/a", *endpoint_option)
         assert (result.code, result.out) == (4, "")

@@ -4,6 +4,7 @@ import io
 import sys
 
 import pytest
+
 from danube_raft.wire import client as wire
 
 

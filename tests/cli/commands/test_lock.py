@@ -6,9 +6,10 @@ from contextlib import ExitStack
 
 import psutil
 import pytest
-from danube_raft import MetadataStore, Node
 from ports import free_ports
 from real_node import runs, until
+
+from danube_raft import MetadataStore, Node
 
 TIMEOUT_S = 30
 

@@ -7,6 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from data_dirs import CLUSTER, ENTRIES, NODE, history, made
+from disk_calls import Calls
+from saved_snapshots import CHAIN, old_machine, saved
+from snapshot_store import spoil
+
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
@@ -23,10 +28,6 @@ from danube_raft.storage.recovery import Point
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
-from disk_calls import Calls
-from saved_snapshots import CHAIN, old_machine, saved
-from snapshot_store import spoil
 
 RAFT, CLIENT = "10.9.9.9:7650", "10.9.9.9:7750"
 OLD_IDENTITY = SavedIdentity(NODE, CLUSTER)

@@ -1,10 +1,11 @@
 """`node recover --from` and `snapshot status` with files in etcd's format."""
 
 import pytest
-from danube_raft.kv.relocation import RECOVERY_BUMP
-from danube_raft.offline.saved_snapshot import load_native
 from etcd_files import Edited, real, written
 from kv_driver import Driver
+
+from danube_raft.kv.relocation import RECOVERY_BUMP
+from danube_raft.offline.saved_snapshot import load_native
 
 
 @pytest.fixture

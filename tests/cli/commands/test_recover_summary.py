@@ -6,13 +6,14 @@ from pathlib import Path
 
 import data_dirs
 import pytest
+from etcd_files import Edited, real, written
+from kv_driver import Driver
+from saved_snapshots import saved
+
 from danube_raft.kv.record import CREATED_AT_MS
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
 from danube_raft.wire.passwords import hash_password
-from etcd_files import Edited, real, written
-from kv_driver import Driver
-from saved_snapshots import saved
 
 RELEASES = Path(__file__).parents[2] / "data"
 CREATED_AT, UPDATED_AT = "2023-11-14T22:13:21Z", "2023-11-14T22:14:21Z"

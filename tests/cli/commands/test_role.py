@@ -6,9 +6,9 @@ import sys
 
 import pytest
 from cluster_keys import ClusterKeys
-from danube_raft import AsyncMetadataStore, MetadataStore
 from real_node import own_node
 
+from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft_cli.commands import user
 from danube_raft_cli.ui.api import UiApi
 

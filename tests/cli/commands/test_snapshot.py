@@ -3,9 +3,10 @@
 import hashlib
 
 import pytest
+from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, saved
+
 from danube_raft.kv.snapshot import encode
 from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
-from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, saved
 
 
 def test_status_shows_snapshot_contents_and_checksum(run, tmp_path):

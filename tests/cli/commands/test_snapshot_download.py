@@ -1,11 +1,11 @@
 """`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
+from saved_snapshots import saved
+
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
 from danube_raft.storage.snapshot_file import glance
-from saved_snapshots import saved
-
 from danube_raft_cli.commands import snapshot_download
 
 

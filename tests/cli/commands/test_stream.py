@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from danube_raft.errors import DiskFailed
-from danube_raft.storage.snapshot_file import glance
 from saved_snapshots import saved
 
+from danube_raft.errors import DiskFailed
+from danube_raft.storage.snapshot_file import glance
 from danube_raft_cli.commands import snapshot_download, stream
 
 

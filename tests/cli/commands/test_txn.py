@@ -5,6 +5,7 @@ import json
 import sys
 
 import pytest
+
 from danube_raft import MetadataStore
 
 

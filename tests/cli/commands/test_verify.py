@@ -5,6 +5,8 @@ import shutil
 import tempfile
 
 import pytest
+from data_dirs import CLUSTER, ENTRIES, NODE, history, made
+
 from danube_raft.errors import DiskFailed
 from danube_raft.offline import verify
 from danube_raft.storage import inspection
@@ -13,7 +15,6 @@ from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_file import MAGIC, SnapshotMeta, SnapshotWriter, read
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
 
 
 @pytest.fixture(scope="module")

@@ -7,11 +7,11 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from danube_raft import MetadataStore
-from danube_raft.errors import NoConnection
 from ports import free_ports
 from real_node import own_node, until
 
+from danube_raft import MetadataStore
+from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
 from danube_raft_cli.diagnostics.survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, Surveyor
 
@@ -245,9 +245,7 @@ def assert_no_destructive_advice(survey):
 
 @pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
 @pytest.mark.parametrize("silent_indexes", [(1, 2), (0, 1)], ids=["followers", "leader"])
-def test_voters_reached_only_by_leader_count_towards_quorum(
-    healthy_survey, probe_result, silent_indexes
-):
+def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, probe_result, silent_indexes):
     for index in silent_indexes:
         make_unresponsive(healthy_survey.nodes[index], probe_result, reachable=True)
     assert [(each.check, "client_advertise" in each.step) for each in problems_and_warnings(healthy_survey)] == [
@@ -307,8 +305,10 @@ def test_ambiguous_states_get_no_destructive_advice(healthy_survey):
     healthy_survey.nodes[1].status |= {
         "leader_id": 0,
         "missing": "host3:7650 (node 3)",
-        "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, run `node recover`",
-        "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move the data directories",
+        "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, "
+        "run `node recover`",
+        "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move "
+        "the data directories",
     }
     healthy_survey.nodes[2].member["kind"] = "learner"
     for node in healthy_survey.nodes:

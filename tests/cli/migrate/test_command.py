@@ -6,6 +6,7 @@ import json
 import sys
 
 import pytest
+
 from danube_raft import MetadataStore
 from danube_raft.kv.users import User
 

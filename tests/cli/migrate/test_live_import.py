@@ -6,10 +6,10 @@ import threading
 from contextlib import closing
 
 import pytest
-from danube_raft import MetadataStore
 from ports import free_ports
 from real_node import own_node, until
 
+from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import
 from danube_raft_cli.migrate.etcd_server import EtcdFailed
 from danube_raft_cli.migrate.etcd_source import EtcdSource

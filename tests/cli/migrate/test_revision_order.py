@@ -4,7 +4,6 @@ import base64
 import json
 
 from danube_raft import MetadataStore
-
 from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order, split_into_batches
 
 QUEUE_ITEM = b"/order/queue/17000000000000000%02d"

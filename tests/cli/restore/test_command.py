@@ -13,12 +13,12 @@ from itertools import count, islice
 import etcd_files
 import msgpack
 import pytest
+from real_node import own_node
+
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.byte_key import key_bytes
-from real_node import own_node
-
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
 

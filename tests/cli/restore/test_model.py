@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from real_node import own_node, until
+from restore_model import TTL_S, Model, contents
+
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
 from danube_raft.offline.recover import create_cluster, read_snapshot
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.wire.byte_key import key_bytes
-from real_node import own_node, until
-from restore_model import TTL_S, Model, contents
-
 from danube_raft_cli.restore import procedure
 
 SEEDS = int(os.environ.get("RESTORE_SEEDS", "8"))

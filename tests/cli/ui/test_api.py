@@ -9,12 +9,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
-
 from danube_raft_cli.diagnostics.checks import CheckResult
 from danube_raft_cli.ui import api as api_module
 from danube_raft_cli.ui import search
