@@ -86,7 +86,7 @@ def _parse(file: Path, text: str) -> FileSettings:
             # The start of the unterminated construct.
             mark = getattr(error, "context_mark", None) or mark
         problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
-        cause = _explain_syntax_error(text, problem, mark and mark.describe + 1)
+        cause = _explain_syntax_error(text, problem, mark and mark.line + 1)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
     return FileSettings({normalize_setting_name(name): value for name, value in content.items()}, lines)
 
@@ -103,7 +103,7 @@ def _setting_lines(file: Path, text: str, root: Any) -> dict[str, int]:
     for key, _ in pairs:
         if key.tag.endswith(":merge"):
             continue
-        name, line = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.describe + 1
+        name, line = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
         if root.id != "mapping" or not name.isidentifier():
             cause = _explain_syntax_error(text, "unexpected syntax", line)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
