@@ -47,8 +47,8 @@ impl Store {
 
 /// The work of a run. Responses count if they arrive between `begin` and `end`.
 #[derive(Clone, Copy)]
-struct Work {
-    reads: bool,
+struct Workload {
+    is_read: bool,
     clients: usize,
     keys: &'static [String],
     value: &'static [u8],
@@ -66,50 +66,52 @@ async fn fill(store: &Store, keys: &'static [String], value: &'static [u8]) -> R
 }
 
 /// Sends one request at a time, and returns the latencies and the number of requests that count.
-async fn client(mut store: Store, number: usize, work: Work) -> Result<(Vec<Duration>, f64)> {
-    let (mut latencies, mut next, mut sent) = (Vec::new(), number, Instant::now());
+async fn run_client(mut store: Store, number: usize, workload: Workload) -> Result<(Vec<Duration>, f64)> {
+    let (mut latencies, mut key_index, mut sent_at) = (Vec::new(), number, Instant::now());
     let mut requests = 0.0;
     loop {
-        let key = &work.keys[next % work.keys.len()];
-        if work.reads {
+        let key = &workload.keys[key_index % workload.keys.len()];
+        if workload.is_read {
             store.get(key).await?;
         } else {
-            store.put(key, work.value).await?;
+            store.put(key, workload.value).await?;
         }
         let now = Instant::now();
-        let inside = now.min(work.end).saturating_duration_since(sent.max(work.begin));
-        requests += inside.div_duration_f64(now - sent);
-        if now >= work.end {
+        let overlap = now
+            .min(workload.end)
+            .saturating_duration_since(sent_at.max(workload.begin));
+        requests += overlap.div_duration_f64(now - sent_at);
+        if now >= workload.end {
             return Ok((latencies, requests));
         }
-        if now >= work.begin {
-            latencies.push(now - sent);
+        if now >= workload.begin {
+            latencies.push(now - sent_at);
         }
-        (next, sent) = (next + work.clients, now);
+        (key_index, sent_at) = (key_index + workload.clients, now);
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let load: Value = serde_json::from_str(&std::env::args().nth(1).ok_or("the load is missing")?)?;
-    let text = |name: &str| load[name].as_str().ok_or(format!("{name} is missing"));
+    let string_field = |name: &str| load[name].as_str().ok_or(format!("{name} is missing"));
     let number = |name: &str| load[name].as_f64().ok_or(format!("{name} is missing"));
-    let mut store = Store::connect(text("store")?, text("endpoints")?).await?;
+    let mut store = Store::connect(string_field("store")?, string_field("endpoints")?).await?;
     let keys: Vec<String> = (0..number("keys")? as usize)
         .map(|key| format!("/bench/{key}"))
         .collect();
     let (keys, value) = (&*keys.leak(), &*vec![b'v'; number("value_bytes")? as usize].leak());
-    let reads = text("mode")? == "get";
+    let is_read = string_field("mode")? == "get";
     store.put(&keys[0], value).await?;
-    if reads {
+    if is_read {
         fill(&store, keys, value).await?;
     }
 
     let begin = Instant::now() + Duration::from_secs_f64(number("warm_up_s")?);
     let end = begin + Duration::from_secs_f64(number("seconds")?);
     let clients = number("clients")? as usize;
-    let work = Work {
-        reads,
+    let workload = Workload {
+        is_read,
         clients,
         keys,
         value,
@@ -118,16 +120,16 @@ async fn main() -> Result<()> {
     };
     let mut tasks = JoinSet::new();
     for number in 0..clients {
-        tasks.spawn(client(store.clone(), number, work));
+        tasks.spawn(run_client(store.clone(), number, workload));
     }
-    for (moment, line) in [(begin, "begin"), (end, "end")] {
-        tokio::time::sleep_until(moment.into()).await;
+    for (deadline, line) in [(begin, "begin"), (end, "end")] {
+        tokio::time::sleep_until(deadline.into()).await;
         println!("{line}");
     }
     let (mut latencies, mut requests) = (Vec::new(), 0.0);
     for result in tasks.join_all().await {
-        let (own, count) = result?;
-        latencies.extend(own);
+        let (client_latencies, count) = result?;
+        latencies.extend(client_latencies);
         requests += count;
     }
     if latencies.is_empty() {
