@@ -26,7 +26,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "At least half of the nodes of {{ $labels.job }} are down or unreachable"
-          description: Run `danube-raft doctor`, because the nodes may be unreachable only from Prometheus. Start the nodes that are down.
+          description: >-
+            Run `danube-raft doctor`, because the nodes may be unreachable only from Prometheus.
+            Start the nodes that are down.
 
       - alert: DanubeRaftNodeCutOff
         expr: danube_raft_has_leader == 0 and on (job) max by (job) (danube_raft_has_leader) == 1
@@ -109,11 +111,14 @@ groups:
       - alert: DanubeRaftRestarts
         # Nodes before 0.3.0 do not export the cause.
         expr: >-
-          (increase(danube_raft_restarts_total[15m]) > 2) * on (job, instance) group_left (process, cause) danube_raft_last_restart_info
+          (increase(danube_raft_restarts_total[15m]) > 2)
+          * on (job, instance) group_left (process, cause) danube_raft_last_restart_info
           or on (job, instance) increase(danube_raft_restarts_total[15m]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is restarting its processes repeatedly{{ if $labels.cause }} ({{ $labels.process }}: {{ $labels.cause }}){{ end }}"
+          summary: >-
+            {{ $labels.instance }} is restarting its processes
+            repeatedly{{ if $labels.cause }} ({{ $labels.process }}: {{ $labels.cause }}){{ end }}
           description: "`danube-raft doctor` and the node's log show the full error."
 
       - alert: DanubeRaftEtcdPortDown

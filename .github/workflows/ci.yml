@@ -15,7 +15,8 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    # The tests run as root in a privileged container, because some of them mount file systems, create namespaces or trace processes.
+    # The tests run as root in a privileged container, because some of them mount file systems, create namespaces or
+    # trace processes.
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
