@@ -62,11 +62,11 @@ groups:
           description: Find out what is consuming the disk space.
 
       - alert: DanubeRaftStoreNearlyFull
-        expr: max by (job) (danube_raft_state_bytes) > 0.8 * 2 ^ 31
+        expr: max by (job) (danube_raft_state_bytes / etcd_server_quota_backend_bytes) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} uses {{ $value | humanize1024 }}B of its 2 GiB quota"
+          summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
           description: Save a backup, then delete unused keys or compact the history that you no longer need.
 
       - alert: DanubeRaftSlowDisk

@@ -178,9 +178,15 @@ def test_promtool_accepts_all_queries(tmp_path):
             ["BackupIsOld"],
         ),
         (
-            {"danube_raft_low_space": (0, 1), "danube_raft_state_bytes": (1.8e9, 1.8e9)},
+            {
+                "danube_raft_low_space": (0, 1),
+                "danube_raft_state_bytes": (1.8e9, 1.8e9),
+                "etcd_server_quota_backend_bytes": (1 << 31, 1 << 31),
+            },
             ["DiskFull", "StoreNearlyFull"],
         ),
+        ({"danube_raft_state_bytes": (1.8e9,), "etcd_server_quota_backend_bytes": (1 << 33,)}, []),
+        ({"danube_raft_state_bytes": (900,), "etcd_server_quota_backend_bytes": (1_000,)}, ["StoreNearlyFull"]),
     ],
 )
 def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
