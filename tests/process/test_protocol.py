@@ -1,7 +1,10 @@
 """Checks docs/protocol.md against a real node, with plain REQ sockets and the example bytes from the page."""
 
 import ast
+import os
 import re
+import subprocess
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -116,6 +119,15 @@ def test_unary_operations_work_with_req_socket(node):
                 assert responses.pop()[client.R_STATUS] == InvalidArgument.code
             if op != "snapshot_chunk":  # The node may still be taking its first snapshot.
                 assert {response[client.R_STATUS] for response in responses} == {expected}, (op, responses)
+
+
+def test_minimal_client_works_without_authentication(node):
+    """tests/test_readme.py runs the same program against a cluster with authentication."""
+    program = re.search(r"## Minimal client.*?```python\n(.*?)```", PROTOCOL_DOC.read_text(), re.DOTALL)[1]
+    command = sys.executable, "-c", program.replace("host1:7750", node.endpoint)
+    environment = os.environ | {"PATH": str(Path(sys.executable).parent)}
+    output = subprocess.check_output(command, env=environment, text=True, timeout=60)
+    assert output.splitlines() == re.findall(r"print\(.*\)  # (.*)", program)
 
 
 def test_poll_after_future_revision_waits_for_it(node):
