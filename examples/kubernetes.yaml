@@ -61,7 +61,7 @@ spec:
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
           # Sized for one million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
-          # Memory is twice the size of the data plus 300 MiB, rounded up; a full store needs 6Gi.
+          # Memory is twice the size of the data plus 300 MiB, rounded up.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
