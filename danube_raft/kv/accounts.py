@@ -15,11 +15,12 @@ users whose permissions may have changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
-from typing import ClassVar, NamedTuple
+from collections.abc import Container, Iterable
+from typing import NamedTuple
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv import limits
+from danube_raft.wire import user_operations as user_ops
 
 ROOT = "root"
 UNBOUNDED_END = b"\0"
@@ -144,7 +145,9 @@ class Accounts:
 
     def _other_permissions(self, role: str, key: bytes, range_end: bytes) -> list[Permission]:
         _require(role in self.roles, NO_ROLE)
-        return [permission for permission in self.roles[role] if permission[:2] != (key, range_end)]
+        return [
+            permission for permission in self.roles[role] if (permission.key, permission.range_end) != (key, range_end)
+        ]
 
     def _grant_permission(self, role: str, key: bytes, range_end: bytes, access: str) -> AffectedUsers:
         _require(key and (range_end in (b"", UNBOUNDED_END) or key < range_end), EMPTY_RANGE)
@@ -170,19 +173,30 @@ class Accounts:
         self.is_enabled = False
         return ()
 
-    COMMANDS: ClassVar[dict[str, Callable[..., AffectedUsers]]] = {
-        "user_create": _create_user,
-        "user_password": _set_password,
-        "user_grant_role": _grant_role,
-        "user_revoke_role": _revoke_role,
-        "role_add": _add_role,
-        "role_remove": _remove_role,
-        "role_grant": _grant_permission,
-        "role_revoke": _revoke_permission,
-        "auth_enable": _enable_auth,
-        "auth_disable": _disable_auth,
-    }
-    """The method that applies each operation."""
+    def apply(self, op: user_ops.AccountOp) -> AffectedUsers:
+        """Apply an operation, and return the users whose permissions may have changed. Raises InvalidArgument."""
+        match op:
+            case user_ops.UserCreateOp():
+                return self._create_user(name=op.name, password_hash=op.password_hash, secret=op.secret)
+            case user_ops.UserPasswordOp():
+                return self._set_password(name=op.name, password_hash=op.password_hash, secret=op.secret)
+            case user_ops.UserGrantRoleOp():
+                return self._grant_role(name=op.name, role=op.role)
+            case user_ops.UserRevokeRoleOp():
+                return self._revoke_role(name=op.name, role=op.role)
+            case user_ops.RoleAddOp():
+                return self._add_role(op.role)
+            case user_ops.RoleRemoveOp():
+                return self._remove_role(op.role)
+            case user_ops.RoleGrantOp():
+                return self._grant_permission(role=op.role, key=op.key, range_end=op.range_end, access=op.access)
+            case user_ops.RoleRevokeOp():
+                return self._revoke_permission(role=op.role, key=op.key, range_end=op.range_end)
+            case user_ops.AuthEnableOp():
+                return self._enable_auth()
+            case user_ops.AuthDisableOp():
+                return self._disable_auth()
+        raise AssertionError(f"{op.declaration.name} has no handler")
 
 
 def _without_role(account: Account, role: str) -> Account:

@@ -18,14 +18,10 @@ from danube_raft.errors import InvalidArgument, Rejected
 from danube_raft.kv.limits import MAX_ALARMS
 from danube_raft.kv.results import ALARM, TOO_MANY_ALARMS
 from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
+from danube_raft.wire.declarations import Declaration
 
 Alarm = tuple[int, str]
 """(member ID, kind)"""
-
-_WRITE_OPERATIONS = frozenset((
-    "put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock", "lease_grant",
-    "lease_revoke",
-))  # fmt: skip
 
 
 class Alarms:
@@ -55,7 +51,7 @@ class Alarms:
         self._set_active(set(self.active) ^ {alarm})
         return True
 
-    def check_operation(self, operation: str) -> None:
+    def check_operation(self, declaration: Declaration) -> None:
         """Raise Rejected if the alarm `corrupt` blocks this operation."""
-        if self._is_corrupt and operation in _WRITE_OPERATIONS:
+        if self._is_corrupt and declaration.writes_data:
             raise Rejected(details=ALARM)

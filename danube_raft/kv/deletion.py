@@ -9,34 +9,44 @@ as the chunk size allows:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from danube_raft.kv.history import History
 from danube_raft.kv.record import CREATE_REVISION
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
+from danube_raft.wire.declarations import WireStep
+from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
 from danube_raft.wire.limits import MAX_STEPS
-from danube_raft.wire.transactions import Step
+from danube_raft.wire.transactions import (
+    SINGLE_KEY_STEPS,
+    STEP_NAME,
+    Branch,
+    DeleteRangeStep,
+    TxnOp,
+    WireCondition,
+    parse_step,
+    short_condition,
+)
 
-Condition = tuple[str, AnyKey, int]
 
-
-def max_deleted_keys(history: History, reserved: ReservedKeys, steps: Sequence[Step]) -> int:
+def max_deleted_keys(history: History, reserved: ReservedKeys, steps: Branch) -> int:
     """Return an upper bound on the keys that a transaction's steps delete by range or prefix."""
     count = 0
-    for name, *arguments in steps:
-        if name == "delete_prefix":
-            count += reserved.count_unreserved(history, *prefix_range(arguments[0]))
-        elif name == "delete_range":
-            count += reserved.count_unreserved(history, arguments[0], arguments[1] if arguments[1:] else None)
-        elif name == "txn":
-            count += max([max_deleted_keys(history, reserved, branch) for branch in arguments[1:]])
+    for step in steps:
+        if step[STEP_NAME] in SINGLE_KEY_STEPS:
+            continue
+        op = parse_step(step)
+        if isinstance(op, DeletePrefixOp):
+            count += reserved.count_unreserved(history, *prefix_range(op.prefix))
+        elif isinstance(op, DeleteRangeStep):
+            count += reserved.count_unreserved(history, op.start, op.end)
+        elif isinstance(op, TxnOp):
+            count += max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
     return count
 
 
 def next_delete_chunk(
     history: History, reserved: ReservedKeys, prefix: AnyKey, max_keys: int
-) -> tuple[Condition, tuple[Step, ...]]:
+) -> tuple[WireCondition, Branch]:
     """Return the condition and steps of a transaction that deletes the first keys under a non-empty `prefix`.
 
     The condition is that the chunk's last key still has its current `create_revision`. If that key was deleted in the
@@ -50,23 +60,24 @@ def next_delete_chunk(
         return next((key for key in history.keys(start, range_end) if not reserved.covers(history, key)), None)
 
     key = last_key = first_key_from(prefix)
-    steps: list[Step] = []
+    steps: list[WireStep] = []
     remaining_keys = max_keys
     while key is not None and remaining_keys > 0 and len(steps) < MAX_STEPS:
         subprefix = _shortest_prefix(history, reserved, key, len(prefix) + 1, remaining_keys)
         if subprefix is None:
-            steps.append(("delete", key))
+            steps.append(DeleteOp(key).to_step(0))
             remaining_keys -= 1
             last_key = key
             key = first_key_from(next_key(key))
         else:
-            steps.append(("delete_prefix", subprefix))
+            steps.append(DeletePrefixOp(subprefix).to_step())
             end = prefix_end(subprefix)
             remaining_keys -= reserved.count_unreserved(history, subprefix, end)
             last_key = next(key for key in history.keys(subprefix, end, True) if not reserved.covers(history, key))
             key = None if end is None else first_key_from(end)
     assert last_key is not None, "the prefix is not empty"
-    return ("create_revision", last_key, history.records[last_key][CREATE_REVISION]), tuple(steps)
+    create_revision = history.records[last_key][CREATE_REVISION]
+    return short_condition(field="create_revision", key=last_key, expected=create_revision), tuple(steps)
 
 
 def _shortest_prefix(

@@ -24,6 +24,7 @@ from danube_raft.kv.spans import Span, contains, intersect
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
+from danube_raft.wire.records import EVENT_RECORD
 
 MAX_SCANNED_EVENTS = 50_000
 """Maximum number of past events that one call visits. The next call resumes after them."""
@@ -127,7 +128,7 @@ def event_bytes(event: WireEvent) -> int:
 
 def event_revision(event: WireEvent) -> int:
     """The revision of a wire event."""
-    return event[1][MOD_REVISION]
+    return event[EVENT_RECORD][MOD_REVISION]
 
 
 def fit_frame(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:

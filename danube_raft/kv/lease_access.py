@@ -20,8 +20,10 @@ from danube_raft.errors import LeaseNotFound, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS
-from danube_raft.kv.sessions import SessionId
 from danube_raft.kv.users import UserCredential, Users
+from danube_raft.wire.commands import SESSION_KEY, SessionId
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
 
 KEY_CHECK_FEATURE_LEVEL = 4
@@ -39,7 +41,7 @@ class LeaseAccess:
         self._should_check_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
         self._report_progress = report_progress
         self._leases = leases
-        credential = users.by_key[session[0]] if isinstance(session, tuple) else None
+        credential = users.by_key[session[SESSION_KEY]] if isinstance(session, tuple) else None
         self._credential: UserCredential | None = (
             None if credential is None or credential.permissions.admin else credential
         )
@@ -86,15 +88,15 @@ class LeaseAccess:
         if self._credential is None or lease.writable_with is not self._credential.permissions:
             lease.writable_with = None
 
-    def check_request(self, op: str, arguments: tuple[Any, ...]) -> None:
+    def check_request(self, op: Operation[Any]) -> None:
         """Raise PermissionDenied if the keys of a lease forbid renewing it, revoking it or listing them."""
-        if op == "lease_keep_alive":
-            for lease_id in arguments[0]:
+        if isinstance(op, LeaseKeepAliveOp):
+            for lease_id in op.leases:
                 self.find(lease_id)
-        elif op == "lease_revoke":
-            self.find(arguments[0])
-        elif op == "lease_time_to_live" and arguments[1]:
-            self.find(arguments[0], READ)
+        elif isinstance(op, LeaseRevokeOp):
+            self.find(op.lease)
+        elif isinstance(op, LeaseTimeToLiveOp) and op.keys:
+            self.find(op.lease, READ)
 
     def list_page(self, first_id: int) -> Iterator[LeaseState]:
         """Yield one page of the leases that the sender may list, starting at ID `first_id`. Raises PermissionDenied."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
-from typing import NamedTuple
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv import limits
@@ -23,6 +22,7 @@ from danube_raft.kv.leases import Leases
 from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, Record
 from danube_raft.kv.results import TOO_MANY_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
+from danube_raft.wire.lease_operations import LockRow
 
 MAX_LIST_WORK = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
@@ -55,17 +55,7 @@ def read_queue(history: History, name: str) -> Sequence[Record]:
     return sorted([history.records[key] for key in waiters], key=queue_order)
 
 
-class LockSummary(NamedTuple):
-    """A lock that is currently held."""
-
-    name: str
-    holder: Record
-    remaining_ms: int
-    """Remaining TTL of the holder's lease, or 0 if its key has no lease."""
-    waiter_count: int
-
-
-def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockSummary], int]:
+def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockRow], int]:
     """Return the held locks whose keys all start with `prefix`, sorted by name, and the number of keys visited.
 
     If that number exceeds `MAX_LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
@@ -84,7 +74,7 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
             holder = min(waiters, key=queue_order)
             lease = leases.get(holder[LEASE])
             remaining_ms = 0 if lease is None else max(0, lease.deadline_ms - now_ms)
-            held_locks.append(LockSummary(name, holder, remaining_ms, len(waiters) - 1))
+            held_locks.append(LockRow(name, holder, remaining_ms, len(waiters) - 1))
     return held_locks, work + keys_visited
 
 

@@ -20,10 +20,10 @@ recorded, as in `created_at_ms`, and never affects a decision.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from danube_raft.errors import (
     Compacted,
@@ -36,7 +36,6 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.kv import limits
-from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.history import History
@@ -44,37 +43,44 @@ from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_queue_capacity, waiter_key
 from danube_raft.kv.quota import find_renewed_lease, steps_need_space
-from danube_raft.kv.record import (
-    CREATE_REVISION,
-    KEY,
-    LEASE,
-    MOD_REVISION,
-    VALUE,
-    VERSION,
-    Record,
-    next_version,
-)
+from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, Record, next_version
 from danube_raft.kv.reserved import reserved_keys_at
-from danube_raft.kv.results import ALARM, RESERVED_KEY, Result, iter_records, rejection_result, without_records
+from danube_raft.kv.results import (
+    ALARM,
+    RESERVED_KEY,
+    RESULT_FIELDS,
+    Result,
+    iter_records,
+    rejection_result,
+    without_records,
+)
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.transaction import Draft, allocate_id_block, read_limits
 from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
+from danube_raft.wire import cluster_operations as cluster_ops
+from danube_raft.wire import key_operations as key_ops
+from danube_raft.wire import lease_operations as lease_ops
+from danube_raft.wire import user_operations as user_ops
 from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, prefix_range, to_key
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import (
     ARGUMENTS,
-    NAME,
+    NO_SESSION,
     SERIAL,
     SESSION,
+    SESSION_KEY,
     Command,
+    SessionId,
     unpack_batch,
 )
+from danube_raft.wire.declarations import EmptyResult, Handlers, RemovedResult
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
 from danube_raft.wire.limits import MAX_KEY_BYTES
+from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
-from danube_raft.wire.transactions import Step
+from danube_raft.wire.transactions import TxnOp, TxnResult
 
 
 @lru_cache(maxsize=1)
@@ -84,6 +90,9 @@ def _member_ids(packed: bytes) -> frozenset[int]:
 
 class Machine:
     """The whole replicated state of a node. Reads and watches use its `history`."""
+
+    _handlers: ClassVar[Handlers[Machine]] = {}
+    """The handler of each write. Bound methods would put every state in a reference cycle (`gc_tuning.py`)."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -113,6 +122,8 @@ class Machine:
         self.wall_ms = 0
         """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
         self._origin_node = 0
+        self._session: SessionId = NO_SESSION
+        """The sender of the current command."""
         self._is_full = False
         """Whether the state was at its size limit before the current entry. Computed once per entry, not per put."""
 
@@ -171,16 +182,18 @@ class Machine:
             if serial:
                 cached_result = self.sessions.deduplicate(session, serial, low_water, self.cluster_ms)
                 if cached_result is not None:
-                    return cached_result if type(session) is int else self._redact_result(cached_result, command)
+                    return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)
         except (Rejected, StaleSerial) as error:
             return rejection_result(error, self.history.revision)
+        op = OPERATIONS[name].parse(command[ARGUMENTS:])
+        self._session = session
         result: Result
         try:
             if type(session) is tuple:
-                self.users.authorize(session[0], name, command[ARGUMENTS:])
+                self.users.authorize(session[SESSION_KEY], op)
             if self.alarms.active:
-                self.alarms.check_operation(name)
-            fields = self._handlers[name](self, command)
+                self.alarms.check_operation(op.declaration)
+            fields = op.result_to_wire(self._handlers[name](self, op))
             result = (STATUS_OK, self.history.revision, fields)
         except Rejected as error:
             result = rejection_result(error, self.history.revision)
@@ -192,75 +205,73 @@ class Machine:
         """Return the cached result of a write that was already applied, if there is one."""
         session = command[SESSION]
         cached_result = self.sessions.cached_result(session, command[SERIAL])
-        return (
-            cached_result
-            if cached_result is None or type(session) is int
-            else self._redact_result(cached_result, command)
-        )
+        if cached_result is None or isinstance(session, int):
+            return cached_result
+        return self._redact_result(cached_result, session)
 
-    def _redact_result(self, cached_result: Result, command: Command) -> Result:
+    def _redact_result(self, cached_result: Result, session: tuple[str, int]) -> Result:
         """Return a cached result, with all records removed unless the sender may still read every one of them.
 
         The keys are taken from the records, because the retried command could name different keys.
         """
-        public_key = command[SESSION][0]
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
-        keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[2]))
-        return (
-            cached_result
-            if all(self.users.can_read(public_key, key) for key in keys)
-            else without_records(cached_result)
-        )
+        keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[RESULT_FIELDS]))
+        is_readable = all(self.users.can_read(session[SESSION_KEY], key) for key in keys)
+        return cached_result if is_readable else without_records(cached_result)
 
     # ---------------------------------------------------------------- commands
 
-    def _put(self, command: Command) -> tuple[Any, ...]:
-        key, value, prev, lease = command[ARGUMENTS:]
+    @key_ops.PutOp.handler(_handlers)
+    def _put(self, op: key_ops.PutOp) -> key_ops.PutResult:
+        key, lease = op.key, op.lease
         self._check_not_reserved(key)
         self._check_space()
         if lease:
-            self._lease_access(command).check_attachable(lease)
+            self._lease_access().check_attachable(lease)
         old = self.history.records.get(key)
         if lease or (old is not None and old[LEASE]):
             self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
-        revision, version = self._write_record(key, old, value, lease)
-        return revision, version, old if prev else None
+        revision, version = self._write_record(key, old, op.value, lease)
+        return key_ops.PutResult(revision, version, old if op.prev else None)
 
-    def _put_with_ttl(self, command: Command) -> tuple[Any, ...]:
-        key, value, ttl_ms, prev = command[ARGUMENTS:]
+    @key_ops.PutWithTtlOp.handler(_handlers)
+    def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:
+        key, value, ttl_ms = op.key, op.value, op.ttl_ms
         self._check_not_reserved(key)
         old = self.history.records.get(key)
         lease = find_renewed_lease(self.history, self.leases, key, value)
         if old is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
-            return old[MOD_REVISION], old[VERSION], old if prev else None, True
+            return key_ops.PutWithTtlResult(old[MOD_REVISION], old[VERSION], old if op.prev else None, renewed=True)
         self._check_space()
         lease_id = self.leases.set_key_ttl(key, 0 if old is None else old[LEASE], ttl_ms, self.cluster_ms)
         revision, version = self._write_record(key, old, value, lease_id)
-        return revision, version, old if prev else None, False
+        return key_ops.PutWithTtlResult(revision, version, old if op.prev else None, renewed=False)
 
-    def _delete(self, command: Command) -> tuple[Any, ...]:
-        key, prev = command[ARGUMENTS:]
-        self._check_not_reserved(key)
-        if key not in self.history.records:
-            return 0, None
-        (old,) = self._delete_keys((key,), self.history.revision + 1)
-        return 1, old if prev else None
+    @key_ops.DeleteOp.handler(_handlers)
+    def _delete(self, op: key_ops.DeleteOp) -> key_ops.DeleteResult:
+        self._check_not_reserved(op.key)
+        if op.key not in self.history.records:
+            return key_ops.DeleteResult(0, None)
+        (old,) = self._delete_keys((op.key,), self.history.revision + 1)
+        return key_ops.DeleteResult(1, old if op.prev else None)
 
-    def _delete_prefix(self, command: Command) -> tuple[Any, ...]:
-        keys = self.reserved.unreserved_keys(self.history, *prefix_range(command[ARGUMENTS]))
+    @key_ops.DeletePrefixOp.handler(_handlers)
+    def _delete_prefix(self, op: key_ops.DeletePrefixOp) -> RemovedResult:
+        keys = self.reserved.unreserved_keys(self.history, *prefix_range(op.prefix))
         self._delete_keys(keys, self.history.revision + 1)
-        return (len(keys),)
+        return RemovedResult(len(keys))
 
-    def _compare_and_swap(self, command: Command) -> tuple[Any, ...]:
-        key, expected, new, ttl_ms = command[ARGUMENTS:]
+    @key_ops.CompareAndSwapOp.handler(_handlers)
+    def _compare_and_swap(self, op: key_ops.CompareAndSwapOp) -> key_ops.CompareAndSwapResult:
+        key, expected, ttl_ms = op.key, op.expected, op.ttl_ms
         self._check_not_reserved(key)
         old = self.history.records.get(key)
         if old is None:
             if expected is not None:
-                return False, 0, 0, None
+                return key_ops.CompareAndSwapResult(False, 0, 0, None)
         elif expected is None or expected != old[VALUE if type(expected) is bytes else MOD_REVISION]:
-            return False, old[MOD_REVISION], old[VERSION], old
+            return key_ops.CompareAndSwapResult(False, old[MOD_REVISION], old[VERSION], old)
         self._check_space()
         lease_id = 0 if old is None else old[LEASE]
         if ttl_ms is not None:
@@ -268,44 +279,32 @@ class Machine:
         elif lease_id:
             self.leases.detach(lease_id, key)
             lease_id = 0
-        revision, version = self._write_record(key, old, new, lease_id)
-        return True, revision, version, None
+        revision, version = self._write_record(key, old, op.new, lease_id)
+        return key_ops.CompareAndSwapResult(True, revision, version, None)
 
-    def _allocate_id(self, command: Command) -> tuple[Any, ...]:
-        counter, count = command[ARGUMENTS:]
-        key, mark, records = (
-            arguments.COUNTERS_PREFIX + counter,
-            self.reserved.mark_key(counter),
-            self.history.records,
-        )
+    @key_ops.AllocateIdOp.handler(_handlers)
+    def _allocate_id(self, op: key_ops.AllocateIdOp) -> key_ops.AllocateIdResult:
+        key, mark, records = op.key, self.reserved.mark_key(op.counter), self.history.records
         if mark is not None and mark not in records:
             # A new counter writes two keys: the counter and its mark.
-            _, (result,) = self._apply_transaction(command, (), ((command[NAME], counter, count),), ())
-            return tuple(result)
+            (step_result,) = self._txn(TxnOp(compare=(), then=(op.to_step(),))).step_results or ()
+            return op.read_result(step_result)
         self._check_space()
         old = records.get(key)
-        first_id, value = allocate_id_block(old, count)
+        first_id, value = allocate_id_block(old, op.count)
         self._write_record(key, old, value, 0)
-        return (first_id,)
+        return key_ops.AllocateIdResult(first_id)
 
-    def _txn(self, command: Command) -> tuple[Any, ...]:
-        return self._apply_transaction(command, *command[ARGUMENTS:])
-
-    def _apply_transaction(
-        self,
-        command: Command,
-        conditions: tuple[Step, ...],
-        then: tuple[Step, ...],
-        otherwise: tuple[Step, ...],
-    ) -> tuple[bool, tuple[Any, ...]]:
+    @TxnOp.handler(_handlers)
+    def _txn(self, op: TxnOp) -> TxnResult:
         draft = Draft(self.history, self.feature_level, self.wall_ms)
-        succeeded = draft.evaluate_conditions(conditions)
-        steps = then if succeeded else otherwise
+        succeeded = draft.evaluate_conditions(op.compare)
+        steps = op.then if succeeded else op.else_
         if steps_need_space(steps):
             self._check_space()
         results = draft.execute_steps(steps)
         for lease in draft.leases:
-            self._lease_access(command).check_attachable(lease)
+            self._lease_access().check_attachable(lease)
         # No rejection is possible from here on.
         revision = self.history.revision + 1
         for change, record in draft.changes.items():
@@ -315,12 +314,13 @@ class Machine:
                 old = self.history.records.get(record[KEY])
                 self.leases.move_key(record[KEY], 0 if old is None else old[LEASE], record[LEASE])
                 self.history.put(old, record)
-        return succeeded, results
+        return TxnResult(succeeded, results)
 
-    def _lock(self, command: Command) -> tuple[Any, ...]:
+    @lease_ops.LockOp.handler(_handlers)
+    def _lock(self, op: lease_ops.LockOp) -> lease_ops.LockResult:
         """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
-        name, lease, _, value, seen_revision = command[ARGUMENTS:]
-        self._lease_access(command).check_attachable(lease)
+        name, lease, value, seen_revision = op.name, op.lease, op.value, op.seen
+        self._lease_access().check_attachable(lease)
         key = waiter_key(name, lease)
         if key_size(key) > MAX_KEY_BYTES:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
@@ -336,63 +336,71 @@ class Machine:
                 check_queue_capacity(self.history, name)
             self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
             self._write_record(key, old, value, lease)
-        return (self.history.records[key][CREATE_REVISION],)
+        return lease_ops.LockResult(fencing_token=self.history.records[key][CREATE_REVISION])
 
-    def _compact(self, command: Command) -> tuple[Any, ...]:
-        revision, *strict = command[ARGUMENTS:]
-        self.history.check_uncompacted(revision)
-        if any(strict) and revision == self.history.compaction_revision:
-            raise Compacted(details=revision)
-        self.history.compact(revision)
-        return (revision,)
+    @key_ops.CompactOp.handler(_handlers)
+    def _compact(self, op: key_ops.CompactOp) -> key_ops.CompactResult:
+        self.history.check_uncompacted(op.revision)
+        if op.strict and op.revision == self.history.compaction_revision:
+            raise Compacted(details=op.revision)
+        self.history.compact(op.revision)
+        return key_ops.CompactResult(op.revision)
 
-    def _alarm(self, command: Command) -> tuple[Any, ...]:
-        return (self.alarms.set_alarm(*command[ARGUMENTS:]),)
+    @cluster_ops.AlarmOp.handler(_handlers)
+    def _alarm(self, op: cluster_ops.AlarmOp) -> cluster_ops.AlarmResult:
+        return cluster_ops.AlarmResult(self.alarms.set_alarm(op.member, op.kind, op.active))
 
-    def _user_set(self, command: Command) -> tuple[Any, ...]:
-        name, read, write, admin = command[ARGUMENTS:]
-        return (self._write_user(name, self.users.with_permissions(name, read, write, admin)),)
+    @user_ops.UserSetOp.handler(_handlers)
+    def _user_set(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:
+        user = self.users.with_permissions(op.name, read=op.read, write=op.write, admin=op.admin)
+        return user_ops.UserRecordResult(self._write_user(op.name, user))
 
-    def _user_remove(self, command: Command) -> tuple[Any, ...]:
-        name = command[ARGUMENTS]
+    @user_ops.UserRemoveOp.handler(_handlers)
+    def _user_remove(self, op: user_ops.UserRemoveOp) -> RemovedResult:
+        name = op.name
         had_account = self.users.accounts.remove(name)
         if name in self.users.by_name:
             self._delete_keys(self._user_record_keys(name), self.history.revision + 1)
         elif not had_account:
-            return (0,)
+            return RemovedResult(0)
         self.users.replace(name, None)
-        return (1,)
+        return RemovedResult(1)
 
-    def _change_accounts(self, command: Command) -> tuple[Any, ...]:
-        self.users.change_accounts(command[NAME], command[ARGUMENTS:])
-        return ()
+    def _change_accounts(self, op: user_ops.AccountOp) -> EmptyResult:
+        self.users.change_accounts(op)
+        return EmptyResult()
 
-    def _user_key_add(self, command: Command) -> tuple[Any, ...]:
-        name, key_owner, key = command[ARGUMENTS:]
+    _handlers.update(dict.fromkeys(user_ops.ACCOUNT_OPERATIONS, _change_accounts))
+
+    @user_ops.UserKeyAddOp.handler(_handlers)
+    def _user_key_add(self, op: user_ops.UserKeyAddOp) -> user_ops.UserRecordResult:
         self._check_space()
-        return (self._write_user(name, self.users.with_key(name, key_owner, key)),)
+        user = self.users.with_key(op.name, key_owner=op.holder, key=op.key)
+        return user_ops.UserRecordResult(self._write_user(op.name, user))
 
-    def _user_key_remove(self, command: Command) -> tuple[Any, ...]:
-        name, key_owner = command[ARGUMENTS:]
-        user = self.users.without_key(name, key_owner)
+    @user_ops.UserKeyRemoveOp.handler(_handlers)
+    def _user_key_remove(self, op: user_ops.UserKeyRemoveOp) -> RemovedResult:
+        user = self.users.without_key(op.name, key_owner=op.holder)
         if user is None:
-            return (0,)
-        self._write_user(name, user)
-        return (1,)
+            return RemovedResult(0)
+        self._write_user(op.name, user)
+        return RemovedResult(1)
 
-    def _user_copies(self, command: Command) -> tuple[Any, ...]:
+    @user_ops.UserCopiesOp.handler(_handlers)
+    def _user_copies(self, op: user_ops.UserCopiesOp) -> user_ops.UserCopiesResult:
         history, names = self.history, self.users.by_name
-        if command[ARGUMENTS]:
+        if op.enabled:
             self._check_space()
             self.has_user_copies = True
-            return (create_copies(history, names, self.wall_ms),)
+            return user_ops.UserCopiesResult(create_copies(history, names, self.wall_ms))
         copies = find_copies(history, names) if self.has_user_copies else []
         self.has_user_copies = False
-        return (len(self._delete_keys(copies, history.revision + 1)),)
+        return user_ops.UserCopiesResult(len(self._delete_keys(copies, history.revision + 1)))
 
-    def _expire(self, command: Command) -> tuple[Any, ...]:
+    @lease_ops.ExpireOp.handler(_handlers)
+    def _expire(self, op: lease_ops.ExpireOp) -> lease_ops.ExpireResult:
         expired_count = 0
-        for lease_id, generation in command[ARGUMENTS]:
+        for lease_id, generation in op.leases:
             lease = self.leases.get(lease_id)
             # The expiry is stale if the lease was renewed or removed since the leader proposed it. It is premature if
             # the leader's estimate of cluster time was ahead.
@@ -400,51 +408,53 @@ class Machine:
                 continue
             self._delete_lease(lease)
             expired_count += 1
-        return (expired_count,)
+        return lease_ops.ExpireResult(expired_count)
 
     # ---------------------------------------------------------------- leases
 
-    def _lease_grant(self, command: Command) -> tuple[Any, ...]:
+    @lease_ops.LeaseGrantOp.handler(_handlers)
+    def _lease_grant(self, op: lease_ops.LeaseGrantOp) -> lease_ops.LeaseGrantResult:
         self._check_space()
-        ttl_ms, *requested_id = command[ARGUMENTS:]
-        lease_id = requested_id[0] if requested_id else 0
-        if lease_id and self.leases.get(lease_id) is not None:
-            raise LeaseExists(details=lease_id)
-        return (self.leases.grant(ttl_ms, self.cluster_ms, self._lease_access(command).owner, lease_id),)
+        if op.id and self.leases.get(op.id) is not None:
+            raise LeaseExists(details=op.id)
+        lease_id = self.leases.grant(op.ttl_ms, self.cluster_ms, self._lease_access().owner, op.id)
+        return lease_ops.LeaseGrantResult(lease_id)
 
-    def _lease_keep_alive(self, command: Command) -> tuple[Any, ...]:
-        leases = list(map(self._lease_access(command).find, command[ARGUMENTS]))
+    @lease_ops.LeaseKeepAliveOp.handler(_handlers)
+    def _lease_keep_alive(self, op: lease_ops.LeaseKeepAliveOp) -> lease_ops.LeaseKeepAliveResult:
+        leases = list(map(self._lease_access().find, op.leases))
         for lease in filter(None, leases):
             self.leases.renew(lease, lease.ttl_ms, self.cluster_ms)
-        return (tuple([0 if lease is None else lease.ttl_ms for lease in leases]),)
+        return lease_ops.LeaseKeepAliveResult(tuple([0 if lease is None else lease.ttl_ms for lease in leases]))
 
-    def _lease_revoke(self, command: Command) -> tuple[Any, ...]:
-        lease = self._lease_access(command).get(command[ARGUMENTS])
+    @lease_ops.LeaseRevokeOp.handler(_handlers)
+    def _lease_revoke(self, op: lease_ops.LeaseRevokeOp) -> RemovedResult:
+        lease = self._lease_access().get(op.lease)
         key_count = len(lease.keys)
         self._delete_lease(lease)
-        return (key_count,)
+        return RemovedResult(key_count)
 
-    def _lease_time_to_live(self, command: Command) -> tuple[Any, ...]:
+    @lease_ops.LeaseTimeToLiveOp.handler(_handlers)
+    def _lease_time_to_live(self, op: lease_ops.LeaseTimeToLiveOp) -> lease_ops.LeaseTimeToLiveResult:
         """Return a lease's TTL. This read goes through the log, because only entries carry the current cluster time."""
-        lease_id, *with_keys = command[ARGUMENTS:]
-        lease = self._lease_access(command).get(lease_id, READ if any(with_keys) else None)
-        fields = self._lease_fields(lease)
-        if not any(with_keys):
-            return fields
+        lease = self._lease_access().get(op.lease, READ if op.keys else None)
+        keys = lease.keys if op.keys else ()
         _, max_bytes = read_limits(self.feature_level)
-        if any(size > max_bytes for size in accumulate(map(key_size, lease.keys))):
+        if any(size > max_bytes for size in accumulate(map(key_size, keys))):
             raise RequestTooLarge
-        return *fields, tuple(sorted(lease.keys))
+        row = self._describe_lease(lease)
+        return lease_ops.LeaseTimeToLiveResult(row.ttl_ms, row.remaining_ms, row.key_count, tuple(sorted(keys)))
 
-    def _lease_list(self, command: Command) -> tuple[Any, ...]:
-        leases = self._lease_access(command).list_page(command[ARGUMENTS])
-        return (tuple([(lease.id, *self._lease_fields(lease)) for lease in leases]),)
+    @lease_ops.LeaseListOp.handler(_handlers)
+    def _lease_list(self, op: lease_ops.LeaseListOp) -> lease_ops.LeaseListResult:
+        leases = self._lease_access().list_page(op.first)
+        return lease_ops.LeaseListResult(tuple([tuple(self._describe_lease(lease)) for lease in leases]))
 
-    def _lease_fields(self, lease: LeaseState) -> tuple[int, int, int]:
-        return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
+    def _describe_lease(self, lease: LeaseState) -> lease_ops.LeaseRow:
+        return lease_ops.LeaseRow(lease.id, lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys))
 
-    def _lease_access(self, command: Command) -> LeaseAccess:
-        return LeaseAccess(self.leases, self.users, command[SESSION], self.feature_level, self.history.report_progress)
+    def _lease_access(self) -> LeaseAccess:
+        return LeaseAccess(self.leases, self.users, self._session, self.feature_level, self.history.report_progress)
 
     def _delete_lease(self, lease: LeaseState) -> None:
         """Delete a lease, and all of its keys in one revision."""
@@ -453,34 +463,36 @@ class Machine:
 
     # ---------------------------------------------------------------- internal commands of the nodes
 
-    def _digest(self, _command: Command) -> tuple[Any, ...]:
+    @cluster_ops.DigestOp.handler(_handlers)
+    def _digest(self, _op: cluster_ops.DigestOp) -> cluster_ops.DigestResult:
         self.digests.record_request(self.applied_index)
-        return (self.applied_index,)
+        return cluster_ops.DigestResult(self.applied_index)
 
-    def _digest_report(self, command: Command) -> tuple[Any, ...]:
+    @cluster_ops.DigestReportOp.handler(_handlers)
+    def _digest_report(self, op: cluster_ops.DigestReportOp) -> EmptyResult:
         """Record a digest report. It is attributed to the batch's origin, because a node reports only its own state."""
-        index, version, sha256, feature_level = command[ARGUMENTS:]
-        self.digests.record_report(index, self._origin_node, Report(version, sha256), feature_level)
-        return ()
+        self.digests.record_report(op.index, self._origin_node, Report(op.format, op.sha256), op.feature_level)
+        return EmptyResult()
 
-    def _announce(self, command: Command) -> tuple[Any, ...]:
+    @cluster_ops.AnnounceOp.handler(_handlers)
+    def _announce(self, op: cluster_ops.AnnounceOp) -> EmptyResult:
         """Record the etcd client URL of the batch's origin node, and whether that node is exposed."""
-        url, *is_exposed = command[ARGUMENTS:]
         self.etcd_urls.pop(self._origin_node, None)
-        if url:
-            self.etcd_urls[self._origin_node] = url
+        if op.etcd_url:
+            self.etcd_urls[self._origin_node] = op.etcd_url
         self.users.accounts.exposed_members.discard(self._origin_node)
-        if any(is_exposed):
+        if op.exposed:
             self.users.accounts.exposed_members.add(self._origin_node)
-        return ()
+        return EmptyResult()
 
-    def _raise_feature_level(self, command: Command) -> tuple[Any, ...]:
+    @cluster_ops.RaiseFeatureLevelOp.handler(_handlers)
+    def _raise_feature_level(self, op: cluster_ops.RaiseFeatureLevelOp) -> EmptyResult:
         """Raise the cluster's feature level.
 
         Later entries may use features of the new level, so a node whose release does not support it stops here.
         """
-        self.upgrade_feature_level(command[ARGUMENTS])
-        return ()
+        self.upgrade_feature_level(op.level)
+        return EmptyResult()
 
     def upgrade_feature_level(self, level: int) -> None:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
@@ -493,9 +505,10 @@ class Machine:
                 self.unconfirmed_members = set(self.member_ids)
             self.set_feature_level(level)
 
-    def _confirm_feature_level(self, _command: Command) -> tuple[Any, ...]:
+    @cluster_ops.ConfirmFeatureLevelOp.handler(_handlers)
+    def _confirm_feature_level(self, _op: cluster_ops.ConfirmFeatureLevelOp) -> EmptyResult:
         self.unconfirmed_members.discard(self._origin_node)
-        return ()
+        return EmptyResult()
 
     def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
@@ -515,7 +528,7 @@ class Machine:
         if self.alarms.is_out_of_space:
             raise NoSpace(details=ALARM)
 
-    def _write_record(self, key: str, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
+    def _write_record(self, key: AnyKey, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""
         history = self.history
         record = next_version(old, key, value, history.revision + 1, lease, self.wall_ms)
@@ -542,35 +555,3 @@ class Machine:
             if old[LEASE]:
                 self.leases.detach(old[LEASE], old[KEY])
         return old_records
-
-    _handlers: ClassVar[dict[str, Callable[[Machine, Command], tuple[Any, ...]]]] = {
-        "put": _put,
-        "put_with_ttl": _put_with_ttl,
-        "delete": _delete,
-        "delete_prefix": _delete_prefix,
-        "compare_and_swap": _compare_and_swap,
-        "allocate_id": _allocate_id,
-        "txn": _txn,
-        "lease_grant": _lease_grant,
-        "lease_keep_alive": _lease_keep_alive,
-        "lease_revoke": _lease_revoke,
-        "lease_time_to_live": _lease_time_to_live,
-        "lease_list": _lease_list,
-        "lock": _lock,
-        "compact": _compact,
-        "alarm": _alarm,
-        "user_set": _user_set,
-        "user_remove": _user_remove,
-        "user_key_add": _user_key_add,
-        "user_key_remove": _user_key_remove,
-        "user_copies": _user_copies,
-        **dict.fromkeys(Accounts.COMMANDS, _change_accounts),
-        "expire": _expire,
-        "digest": _digest,
-        "digest_report": _digest_report,
-        "announce": _announce,
-        "raise_feature_level": _raise_feature_level,
-        "confirm_feature_level": _confirm_feature_level,
-    }
-    """The handler of each command. Bound methods would put every state in a reference cycle, which only a garbage
-    collection over all records could free."""

@@ -7,43 +7,47 @@ their locks while the store is full.
 
 from __future__ import annotations
 
-from danube_raft.kv.accounts import Accounts
+from typing import Any
+
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import waiter_key
 from danube_raft.kv.record import LEASE, VALUE
-from danube_raft.wire.commands import ARGUMENTS, NAME, Command
-from danube_raft.wire.transactions import TXN, Step
-
-_QUOTA_EXEMPT_OPERATIONS = (
-    "delete", "delete_prefix", "compact", "alarm", "digest", "user_set", "user_remove", "user_key_remove",
-    "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", *Accounts.COMMANDS,
-)  # fmt: skip
-"""Operations that are accepted when space is short. A new operation needs space unless it is listed here."""
-_GROWING_STEPS = ("put", "allocate_id")
+from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import PutWithTtlOp
+from danube_raft.wire.lease_operations import LockOp
+from danube_raft.wire.transactions import STEP_NAME, STEPS, TXN, Branch, TxnOp, parse_nested_txn
+from danube_raft.wire.user_operations import UserCopiesOp
 
 
-def needs_space(history: History, leases: Leases, command: Command) -> bool:
-    """Whether the command needs more space, according to this replica's state."""
-    op = command[NAME]
-    if op == "put_with_ttl":
-        key, value = command[ARGUMENTS : ARGUMENTS + 2]
-        return find_renewed_lease(history, leases, key, value) is None
-    if op == "txn":
-        return steps_need_space(command[ARGUMENTS + 1] + command[ARGUMENTS + 2])
-    if op == "user_copies":
-        return bool(command[ARGUMENTS])
-    if op == "lock":
-        return waiter_key(*command[ARGUMENTS : ARGUMENTS + 2]) not in history.records
-    return op not in _QUOTA_EXEMPT_OPERATIONS
+def needs_space(history: History, leases: Leases, op: Operation[Any]) -> bool:
+    """Whether a write needs more space, according to this replica's state."""
+    match op:
+        case PutWithTtlOp():
+            return find_renewed_lease(history, leases, op.key, op.value) is None
+        case TxnOp():
+            return steps_need_space(op.then + op.else_)
+        case UserCopiesOp():
+            return op.enabled
+        case LockOp():
+            return waiter_key(op.name, op.lease) not in history.records
+    return op.declaration.needs_space
 
 
-def steps_need_space(steps: tuple[Step, ...]) -> bool:
+def steps_need_space(steps: Branch) -> bool:
     """Whether any of these transaction steps needs more space."""
-    return any(step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(steps_need_space, step[2:]))) for step in steps)
+    for step in steps:
+        if step[STEP_NAME] == TXN:
+            txn = parse_nested_txn(step)
+            if steps_need_space(txn.then + txn.else_):
+                return True
+        elif STEPS[step[STEP_NAME]].needs_space:
+            return True
+    return False
 
 
-def find_renewed_lease(history: History, leases: Leases, key: str, value: bytes) -> LeaseState | None:
+def find_renewed_lease(history: History, leases: Leases, key: AnyKey, value: bytes) -> LeaseState | None:
     """Return the private lease that a `put_with_ttl` merely renews because the value is unchanged, or None."""
     old = history.records.get(key)
     lease = None if old is None or old[VALUE] != value else leases.get(old[LEASE])

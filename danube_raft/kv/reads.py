@@ -17,20 +17,33 @@ uses `counts.py` for past revisions. Consistency levels belong in `node/kv_serve
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
-from danube_raft.kv.spans import contains, prefix_span
+from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadDraft
-from danube_raft.wire import codec, transactions
+from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, next_key, to_key
-from danube_raft.wire.client import ARGS, OP, Request
-from danube_raft.wire.permissions import children_prefix
+from danube_raft.wire.client import Request, parse_operation, replace_operation
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.key_operations import (
+    GetBulkOp,
+    GetBulkResult,
+    GetChildrenOp,
+    GetChildrenResult,
+    GetOp,
+    GetResult,
+    PagedOp,
+    RangeOp,
+    RangePageResult,
+)
+from danube_raft.wire.transactions import ReadTxnOp, count_items
 
 
 class RangeQuery(NamedTuple):
@@ -42,6 +55,11 @@ class RangeQuery(NamedTuple):
     token: bytes | None = None
     revision: int | None = None
     reverse: bool = False
+
+    @property
+    def span(self) -> Span:
+        """The start and the end."""
+        return self.start, self.end
 
 
 class PageLimits(NamedTuple):
@@ -68,7 +86,7 @@ class ReadPage(NamedTuple):
     """Bytes of the records."""
 
 
-ReadOutcome = tuple[tuple[Any, ...], int, int, bytes | None]
+ReadOutcome = tuple[WireArray, int, int, bytes | None]
 """(result fields, number of keys visited, bytes of the records, resume token).
 
 The resume token is set if none of the visited keys matched. The read must then be resumed before responding."""
@@ -120,7 +138,7 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
     if query.token is None and query.limit is None:
         revision = history.revision if query.revision is None else query.revision
         history.check_revision(revision)
-        total, work = count_keys_at(history, query[:2], revision, page_limits.max_count_keys)
+        total, work = count_keys_at(history, query.span, revision, page_limits.max_count_keys)
         if total is not None:
             return ReadPage([], None, revision, total, work)
     revision, keys = _start_scan(history, query)
@@ -156,8 +174,6 @@ def _start_scan(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyK
 
 _TOKEN_FORMAT = 1
 _TOKEN_FIELDS = 4
-_TOKEN_POSITION = ARGS + 2
-"""Position of the continue token in every paginated request."""
 
 
 def _encode_token(revision: int, key: AnyKey, reverse: bool) -> bytes:
@@ -170,20 +186,19 @@ def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
         fields = codec.unpack(query.token, _TOKEN_FIELDS)
     except codec.Malformed:
         fields = None
-    if (
-        type(fields) is not tuple
-        or len(fields) != _TOKEN_FIELDS
-        or type(fields[0]) is not int
-        or fields[0] != _TOKEN_FORMAT
-        or type(fields[1]) is not int
-        or fields[1] < 1
-        or not isinstance(fields[2], (str, bytes))
-        or fields[3] is not query.reverse
-        or query.revision not in (None, fields[1])
-        or not contains(query[:2], key := _decode_key(fields[2]))
-    ):
-        raise InvalidArgument("the continue token is not from an earlier page of this read")
-    return fields[1], key
+    if type(fields) is tuple and len(fields) == _TOKEN_FIELDS:
+        token_format, revision, packed_key, reverse = fields
+        if (
+            type(token_format) is type(revision) is int
+            and token_format == _TOKEN_FORMAT
+            and revision >= 1
+            and isinstance(packed_key, (str, bytes))
+            and reverse is query.reverse
+            and query.revision in (None, revision)
+            and contains(query.span, key := _decode_key(packed_key))
+        ):
+            return revision, key
+    raise InvalidArgument("the continue token is not from an earlier page of this read")
 
 
 def _decode_key(field: str | bytes) -> AnyKey:
@@ -194,69 +209,70 @@ def _decode_key(field: str | bytes) -> AnyKey:
 
 
 def execute_read(history: History, request: Request, page_limits: PageLimits) -> ReadOutcome:
-    """Execute a validated READ request. Returns its result fields, as listed in `wire.operations`, and its cost."""
-    return _HANDLERS[request[OP]](history, request[ARGS:], page_limits)
+    """Execute a validated read of the key space. Returns its result fields and its cost."""
+    op = parse_operation(request)
+    if isinstance(op, GetOp):
+        return _get(history, op)
+    if isinstance(op, RangeOp):
+        return _range(history, op, page_limits)
+    if isinstance(op, ReadTxnOp):
+        return _read_txn(history, op, page_limits)
+    if isinstance(op, GetChildrenOp):
+        return _get_children(history, op, page_limits)
+    assert isinstance(op, GetBulkOp), f"{op.declaration.name} has no handler"
+    return _get_bulk(history, op, page_limits)
 
 
 def with_continue_token(request: Request, token: bytes) -> Request:
     """Return a copy of a paginated request that continues at `token`."""
-    return *request[:_TOKEN_POSITION], token, *request[_TOKEN_POSITION + 1 :]
+    op = parse_operation(request)
+    assert isinstance(op, PagedOp)
+    return replace_operation(request, op._replace(token=token))
 
 
-def _page_outcome(page: ReadPage, fields: tuple[Any, ...]) -> ReadOutcome:
-    return fields, page.keys_visited, page.size_bytes, None if page.count else page.token
+def _page_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) -> ReadOutcome:
+    return op.result_to_wire(result), page.keys_visited, page.size_bytes, None if page.count else page.token
 
 
-def _get(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:  # noqa: ARG001 -- common signature
-    key, revision, watchable = arguments
-    if watchable and revision is not None:
-        history.check_revision(revision, watchable)
-    record = get(history, key, revision)
+def _get(history: History, op: GetOp) -> ReadOutcome:
+    if op.watchable and op.revision is not None:
+        history.check_revision(op.revision, op.watchable)
+    record = get(history, op.key, op.revision)
     if record is None:
-        return (None,), 1, 0, None
+        return GetResult(None), 1, 0, None
     value = record[VALUE]
-    return (record if value else client_view(history, record),), 1, len(value or b""), None
+    return GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
 
 
-def _read_txn(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
+def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
     draft = ReadDraft(history, page_limits.max_count_keys)
-    fields = draft.execute_txn(*arguments)
-    return fields, draft.records_visited + sum(map(transactions.count_items, arguments[1:])), draft.bytes_returned, None
+    result = draft.execute_txn(op)
+    return result, draft.records_visited + count_items(op.then + op.else_), draft.bytes_returned, None
 
 
-def _range(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
-    prefix, limit, token, revision, keys_only, count_only, reverse, start, end, total, watchable = arguments
-    if watchable and revision is not None:
-        history.check_revision(revision, watchable)
-    query = RangeQuery(*prefix_span(prefix, start, end), limit, token, revision, reverse)
-    page = count_page(history, query, page_limits) if count_only else read_page(history, query, page_limits, keys_only)
-    fields = page.records, page.token, page.revision, page.count
-    if not total:
-        return _page_outcome(page, fields)
-    if token is None and page.token is None:
-        return _page_outcome(page, (*fields, page.count))
-    count, work = count_keys_at(history, query[:2], page.revision, page_limits.max_count_keys)
-    return _page_outcome(page._replace(keys_visited=page.keys_visited + work), (*fields, count))
+def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcome:
+    if op.watchable and op.revision is not None:
+        history.check_revision(op.revision, op.watchable)
+    query = RangeQuery(*prefix_span(op.prefix, op.start, op.end), op.limit, op.token, op.revision, op.reverse)
+    if op.count_only:
+        page = count_page(history, query, page_limits)
+    else:
+        page = read_page(history, query, page_limits, op.keys_only)
+    total: int | None = page.count
+    if op.total and (op.token is not None or page.token is not None):
+        total, work = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
+        page = page._replace(keys_visited=page.keys_visited + work)
+    return _page_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
 
 
-def _get_children(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
-    path, limit, token, revision = arguments
-    query = RangeQuery(*prefix_span(children_prefix(path)), limit, token, revision)
+def _get_children(history: History, op: GetChildrenOp, page_limits: PageLimits) -> ReadOutcome:
+    query = RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision)
     page = read_page(history, query, page_limits, keys_only=True)
-    return _page_outcome(page, ([record[KEY] for record in page.records], page.token, page.revision))
+    keys = [record[KEY] for record in page.records]
+    return _page_outcome(page, op, GetChildrenResult(keys, page.token, page.revision))
 
 
-def _get_bulk(history: History, arguments: tuple[Any, ...], page_limits: PageLimits) -> ReadOutcome:
-    prefix, limit, token, revision = arguments
-    page = read_page(history, RangeQuery(*prefix_span(prefix), limit, token, revision), page_limits)
-    records = [(record[KEY], record[VALUE], record[VERSION]) for record in page.records]
-    return _page_outcome(page, (records, page.token, page.revision))
-
-
-_HANDLERS: dict[str, Callable[[History, tuple[Any, ...], PageLimits], ReadOutcome]] = {
-    "get": _get,
-    "read_txn": _read_txn,
-    "range": _range,
-    "get_children": _get_children,
-    "get_bulk": _get_bulk,
-}
+def _get_bulk(history: History, op: GetBulkOp, page_limits: PageLimits) -> ReadOutcome:
+    page = read_page(history, RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision), page_limits)
+    rows = [(record[KEY], record[VALUE], record[VERSION]) for record in page.records]
+    return _page_outcome(page, op, GetBulkResult(rows, page.token, page.revision))

@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Final, TypeAlias
 
 from danube_raft.wire.byte_key import AnyKey, key_size
+from danube_raft.wire.records import WireRecord
 
 Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 """(key, value, create_revision, mod_revision, version, lease, created_at_ms)"""
@@ -54,7 +55,7 @@ def record_cost(record: Record) -> int:
     return OVERHEAD_BYTES + len(record[KEY]) + (0 if value is None else len(value))
 
 
-def wire_bytes(record: Record) -> int:
+def wire_bytes(record: WireRecord) -> int:
     """Upper bound of the size of `record` in a message."""
     key, value = record[KEY], record[VALUE]
     size = len(key) if key.isascii() else key_size(key)
@@ -63,4 +64,4 @@ def wire_bytes(record: Record) -> int:
 
 def without_value(record: Record) -> Record:
     """The record without its value, for a reader that requested keys only."""
-    return (record[0], None, *record[2:])
+    return (record[KEY], None, *record[CREATE_REVISION:])

@@ -20,7 +20,7 @@ from typing import Final
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, LEASE, VALUE, Record, next_version
+from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, VALUE, Record, next_version
 from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import (
     COUNTER_MARKS_PREFIX,
@@ -129,7 +129,7 @@ def client_view(history: History, record: Record) -> Record:
     if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKS_PREFIX):
         return record
     return (
-        (key, b"{}", *record[2:])
+        (key, b"{}", *record[CREATE_REVISION:])
         if COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKS_PREFIX) in history.records
         else record
     )

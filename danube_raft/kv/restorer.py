@@ -24,7 +24,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import KEY, Record, tombstone
+from danube_raft.kv.record import KEY, VALUE, Record, tombstone
 from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
@@ -32,15 +32,17 @@ from danube_raft.kv.snapshot import (
     FORMAT,
     MAX_ITEM_BYTES,
     SECTIONS,
+    ClusterSection,
     SnapshotHeader,
+    cluster_item_count,
     section_count,
 )
 from danube_raft.kv.users import Users
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, unpacked_key
-from danube_raft.wire.codec import Malformed, expect
+from danube_raft.wire.codec import Malformed, WireArray, expect
 
-_Block = tuple[Any, ...]
+_Block = WireArray
 """Up to `BLOCK_ITEMS` items of one section."""
 
 
@@ -105,7 +107,7 @@ def _restore_machine(objects: list[Any], report_progress: Callable[[int], None])
         alarms,
         accounts,
         roles,
-        cluster,
+        cluster_items,
     ) = (chain.from_iterable(with_progress(section_blocks)) for section_blocks in sections)
     records = {record[KEY]: record for record in map(_restore_record, current_records)}
     machine = Machine()
@@ -114,13 +116,13 @@ def _restore_machine(objects: list[Any], report_progress: Callable[[int], None])
     machine.configuration = header.configuration
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
-    cluster_fields = list(cluster)
-    gap_revision = cluster_fields.pop() if header.feature_level >= 4 else 0
+    cluster = _read_cluster(list(cluster_items), header.feature_level) if header.feature_level >= 3 else None
+    gap_revision = 0 if cluster is None else cluster.oldest_revision
     machine.history = _restore_history(header, records, past_versions, events, gap_revision)
     machine.reserved = reserved_keys_at(header.feature_level)
     machine.users = Users.from_history(machine.history, machine.reserved.user_prefix)
-    if header.feature_level >= 3:
-        _restore_cluster(machine, accounts, roles, cluster_fields)
+    if cluster is not None:
+        _restore_cluster(machine, accounts, roles, cluster)
     machine.leases = _restore_leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _restore_sessions(sessions, results)
     machine.alarms = Alarms(alarms)
@@ -131,14 +133,19 @@ def _restore_machine(objects: list[Any], report_progress: Callable[[int], None])
     return machine
 
 
-def _restore_cluster(machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], items: list[Any]) -> None:
+def _read_cluster(items: list[Any], feature_level: int) -> ClusterSection:
+    expected_count = cluster_item_count(feature_level)
+    expect(len(items) == expected_count, f"section 'cluster' has {len(items)} items, not {expected_count}")
+    return ClusterSection(*items)
+
+
+def _restore_cluster(machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], cluster: ClusterSection) -> None:
     """Restore the accounts, the roles and the items of the section CLUSTER."""
-    if machine.feature_level >= 4:
-        *items, unconfirmed_members, machine.has_user_copies = items
-        machine.unconfirmed_members = set(unconfirmed_members)
-    *auth, etcd_urls, machine.wall_ms = items
-    machine.etcd_urls = dict(etcd_urls)
-    machine.users.attach_accounts(_restore_accounts(accounts, roles, auth))
+    machine.etcd_urls = dict(cluster.etcd_urls)
+    machine.wall_ms = cluster.wall_ms
+    machine.unconfirmed_members = set(cluster.unconfirmed_members)
+    machine.has_user_copies = cluster.has_user_copies
+    machine.users.attach_accounts(_restore_accounts(accounts, roles, cluster))
 
 
 def _restore_record(fields: Any) -> Record:
@@ -165,14 +172,14 @@ def _restore_history(
     chains: dict[AnyKey, list[Record]] = {}
     for version in past_versions:
         key = intern_key(version[KEY])
-        chains[key] = [(key, *version[1:])]
+        chains[key] = [(key, *version[VALUE:])]
     events: list[Record] = []
     for item in items:
         if type(item) is not tuple:
             events.append(records[item])
             continue
         key = intern_key(item[KEY])
-        event = tombstone(key, item[1]) if len(item) == 2 else (key, *item[1:])
+        event = tombstone(key, item[1]) if len(item) == 2 else (key, *item[VALUE:])
         events.append(event)
         chains.setdefault(key, []).append(event)
     return History.restore(header.revision, header.compaction_revision, records, chains, events, gap_revision)
@@ -187,12 +194,12 @@ def _restore_leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], rec
     return Leases.restore(next_id, leases)
 
 
-def _restore_accounts(items: Iterable[Any], roles: Iterable[Any], auth: Iterable[Any]) -> Accounts:
+def _restore_accounts(items: Iterable[Any], roles: Iterable[Any], cluster: ClusterSection) -> Accounts:
     accounts = Accounts()
     accounts.by_name = {name: Account(*fields) for name, *fields in items}
     accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}
-    accounts.is_enabled, accounts.revision, exposed_members = auth
-    accounts.exposed_members = set(exposed_members)
+    accounts.is_enabled, accounts.revision = cluster.is_auth_enabled, cluster.auth_revision
+    accounts.exposed_members = set(cluster.exposed_members)
     return accounts
 
 

@@ -11,19 +11,22 @@ excluded from results for the same reason: a node whose release words a message 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from danube_raft import errors
 from danube_raft.kv import accounts, limits, users
-from danube_raft.kv.record import Record
+from danube_raft.kv.record import KEY, Record
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.limits import MAX_READ_BYTES, MAX_READ_RECORDS
 
-Result: TypeAlias = tuple[int, int, tuple[Any, ...]]
+Result: TypeAlias = tuple[int, int, WireArray]
 """(status, store revision after the command, result fields)
 
 The only field of an error is its details. Fields are plain values, or tuples of them to any depth, such as a record."""
+RESULT_STATUS: Final = 0
+RESULT_FIELDS: Final = 2
 
 VALUE_BYTES = 40
 """Memory charged for each value in a nested field, in addition to the length of a string. It is chosen so that a record
@@ -87,7 +90,7 @@ def rejection_result(error: errors.DanubeRaftError, revision: int) -> Result:
     return error.code, revision, (error.details,)
 
 
-def nested_bytes(fields: tuple[Any, ...]) -> int:
+def nested_bytes(fields: WireArray) -> int:
     """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none."""
     return sum([_value_bytes(field) for field in fields if type(field) is tuple])
 
@@ -98,11 +101,11 @@ def without_records(result: Result) -> Result:
     return status, revision, tuple([None if type(field) is tuple else field for field in fields])
 
 
-def iter_records(fields: tuple[Any, ...]) -> Iterator[Record]:
+def iter_records(fields: WireArray) -> Iterator[Record]:
     """Yield the records in a result's fields, at any depth. No other tuple starts with a str or bytes."""
     for field in fields:
         if type(field) is tuple and field:
-            if isinstance(field[0], (str, bytes)):
+            if isinstance(field[KEY], (str, bytes)):
                 yield field
             else:
                 yield from iter_records(field)

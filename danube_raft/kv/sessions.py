@@ -27,16 +27,14 @@ from __future__ import annotations
 import gc
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from typing import final
+from typing import Final, final
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
-from danube_raft.kv.results import Result, nested_bytes, without_records
+from danube_raft.kv.results import RESULT_FIELDS, Result, nested_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
-
-SessionId = int | tuple[str, int]
-"""The identity of a session: a client ID, or the pair (user's public key, client ID)."""
+from danube_raft.wire.commands import SESSION_KEY, SessionId
 
 PER_KEY_LIMIT = "share"
 """Rejection details for an access key that has reached its session limit. Must never change."""
@@ -48,6 +46,9 @@ serial, and the result contains no records.
 Between commands, a session is a tuple if and only if `_to_compact` converts it to one. Its form therefore depends only
 on its content, and is the same on a replica that has loaded a snapshot. This matters because the two forms free the
 previous result at different points, which can determine whether a put still fits into a full store."""
+_USED_MS: Final = 0
+_SERIAL: Final = 1
+_RESULT: Final = 2
 
 
 @final
@@ -96,7 +97,7 @@ class Sessions:
                 self._add_result(session, serial, result)
             self._by_id[session_id] = _to_compact(session)
             if type(session_id) is tuple:
-                self._counts_by_key[session_id[0]] += 1
+                self._counts_by_key[session_id[SESSION_KEY]] += 1
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -148,7 +149,7 @@ class Sessions:
         Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
         """
         existing = self._by_id.get(session_id)
-        if type(existing) is tuple and existing[1] < serial == low_water:
+        if type(existing) is tuple and existing[_SERIAL] < serial == low_water:
             return None
         session = self._create(session_id, now_ms) if existing is None else _to_full(self._by_id.pop(session_id))
         session.used_ms = now_ms
@@ -169,21 +170,21 @@ class Sessions:
         """Return the cached result of a write, if there is one. Unlike `deduplicate`, this changes nothing."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return session[2] if session[1] == serial else None
+            return session[_RESULT] if session[_SERIAL] == serial else None
         return None if session is None else session.results.get(serial)
 
     def has_seen(self, session_id: SessionId, serial: int) -> bool:
         """Whether the write with this serial was or may have been applied: its result is cached or below the mark."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return serial <= session[1]
+            return serial <= session[_SERIAL]
         return session is not None and (serial < session.low_water or serial in session.results)
 
     def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
         """Cache the result of a write for which `deduplicate` returned None."""
         session = self._by_id.pop(session_id)
         if type(session) is not SessionState:
-            if tuple not in map(type, result[2]):
+            if tuple not in map(type, result[RESULT_FIELDS]):
                 self._by_id[session_id] = (now_ms, serial, result)
                 return
             session = _to_full(session)
@@ -194,7 +195,7 @@ class Sessions:
 
     def _add_result(self, session: SessionState, serial: int, result: Result) -> None:
         self.cached_bytes += limits.CACHED_RESULT_BYTES
-        size = nested_bytes(result[2])
+        size = nested_bytes(result[RESULT_FIELDS])
         if size > limits.MAX_CACHED_RESULT_BYTES:
             result = without_records(result)
         elif size:
@@ -203,7 +204,7 @@ class Sessions:
         session.results[serial] = result
 
     def _create(self, session_id: SessionId, now_ms: int) -> SessionState:
-        if type(session_id) is tuple and self._counts_by_key[session_id[0]] >= limits.MAX_SESSIONS_PER_KEY:
+        if type(session_id) is tuple and self._counts_by_key[session_id[SESSION_KEY]] >= limits.MAX_SESSIONS_PER_KEY:
             raise Overloaded(details=PER_KEY_LIMIT)
         if len(self._by_id) >= limits.MAX_SESSIONS:
             if now_ms < self._evictable_at_ms:
@@ -214,7 +215,7 @@ class Sessions:
                 raise Overloaded
             self._drop(oldest)
         if type(session_id) is tuple:
-            self._counts_by_key[session_id[0]] += 1
+            self._counts_by_key[session_id[SESSION_KEY]] += 1
         return SessionState(now_ms)
 
     def _discard_results(self, session: SessionState, low_water: int) -> None:
@@ -231,13 +232,13 @@ class Sessions:
         session = _to_full(self._by_id.pop(session_id))
         self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_BYTES + sum(session.sizes.values())
         if type(session_id) is tuple:
-            self._counts_by_key[session_id[0]] -= 1
-            if not self._counts_by_key[session_id[0]]:
-                del self._counts_by_key[session_id[0]]
+            self._counts_by_key[session_id[SESSION_KEY]] -= 1
+            if not self._counts_by_key[session_id[SESSION_KEY]]:
+                del self._counts_by_key[session_id[SESSION_KEY]]
 
 
 def _used_ms(session: CompactSession | SessionState) -> int:
-    return session[0] if isinstance(session, tuple) else session.used_ms
+    return session[_USED_MS] if isinstance(session, tuple) else session.used_ms
 
 
 def _to_compact(session: SessionState) -> CompactSession | SessionState:

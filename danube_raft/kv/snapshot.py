@@ -22,10 +22,7 @@ From feature level 3 on, these follow:
     ALARMS       [member id, kind], sorted
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
-    CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members,
-                 the members' [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the
-                 sorted ids of the unconfirmed members, whether user records are copied, and the oldest readable
-                 revision
+    CLUSTER      the fields of `ClusterSection`
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
@@ -41,7 +38,7 @@ heap) is omitted.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from danube_raft.kv.machine import Machine
@@ -111,6 +108,27 @@ class SnapshotHeader(NamedTuple):
     header with this field corrupt."""
 
 
+class ClusterSection(NamedTuple):
+    """The items of the section CLUSTER. Feature level 4 adds the fields that have defaults.
+
+    A new piece of replicated state that is small and not a key belongs at the end.
+    """
+
+    is_auth_enabled: bool
+    auth_revision: int
+    exposed_members: Sequence[int]
+    etcd_urls: Sequence[tuple[int, str]]
+    wall_ms: int
+    unconfirmed_members: Sequence[int] = ()
+    has_user_copies: bool = True
+    oldest_revision: int = 0
+
+
+def cluster_item_count(feature_level: int) -> int:
+    """The number of fields of `ClusterSection` that a snapshot of feature level 3 or higher contains."""
+    return len(ClusterSection._fields) - (len(ClusterSection._field_defaults) if feature_level < 4 else 0)
+
+
 def encode(machine: Machine) -> Iterator[bytes]:
     """Encode the current state in chunks of 512 KiB to 1 MiB (or one larger item).
 
@@ -144,7 +162,16 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
     records, compaction_revision = history.records, history.compaction_revision
     accounts = machine.users.accounts
     oldest_versions = [(key, chain[0]) for key, chain in history.chains.items()]
-    level_4_items = sorted(machine.unconfirmed_members), machine.has_user_copies, history.oldest_revision
+    cluster = ClusterSection(
+        is_auth_enabled=accounts.is_enabled,
+        auth_revision=accounts.revision,
+        exposed_members=sorted(accounts.exposed_members),
+        etcd_urls=sorted(machine.etcd_urls.items()),
+        wall_ms=machine.wall_ms,
+        unconfirmed_members=sorted(machine.unconfirmed_members),
+        has_user_copies=machine.has_user_copies,
+        oldest_revision=history.oldest_revision,
+    )
     sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],
         [version for _, version in sorted(oldest_versions) if version[MOD_REVISION] <= compaction_revision],
@@ -160,14 +187,7 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
         list(machine.alarms.active),
         [(name, *account) for name, account in sorted(accounts.by_name.items())],
         sorted(accounts.roles.items()),
-        [
-            accounts.is_enabled,
-            accounts.revision,
-            sorted(accounts.exposed_members),
-            sorted(machine.etcd_urls.items()),
-            machine.wall_ms,
-            *(level_4_items if machine.feature_level >= 4 else ()),
-        ],
+        list(cluster[: cluster_item_count(machine.feature_level)]),
     ]
     return sections[: section_count(machine.feature_level)]
 
@@ -177,7 +197,7 @@ def section_count(feature_level: int) -> int:
     return ALARMS if feature_level < 3 else len(SECTIONS)
 
 
-def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[Any, ...]:
+def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[AnyKey, int] | Record:
     if event[VALUE] is None:
         return event[KEY], event[MOD_REVISION]
     return event[KEY] if records.get(event[KEY]) is event else event

@@ -8,7 +8,7 @@ revision.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
 from typing import Any, ClassVar
@@ -35,17 +35,41 @@ from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import level_2
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import Handlers, RemovedResult
+from danube_raft.wire.key_operations import (
+    AllocateIdOp,
+    AllocateIdResult,
+    DeleteOp,
+    DeletePrefixOp,
+    DeleteResult,
+    GetResult,
+    PutResult,
+)
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
-from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, full, iter_steps
-
-_FIELD_POSITIONS = {
-    "key": KEY,
-    "value": VALUE,
-    "version": VERSION,
-    "mod_revision": MOD_REVISION,
-    "create_revision": CREATE_REVISION,
-    "lease": LEASE,
-}
+from danube_raft.wire.records import RECORD_FIELDS
+from danube_raft.wire.transactions import (
+    EMPTY,
+    EXISTS,
+    LONG_FORM,
+    RELATIONS,
+    SINGLE_KEY_STEPS,
+    STEP_NAME,
+    Branch,
+    DeleteRangeResult,
+    DeleteRangeStep,
+    GetStep,
+    PutStep,
+    RangeStep,
+    RangeStepResult,
+    ReadTxnOp,
+    TxnOp,
+    TxnResult,
+    WireCondition,
+    parse_condition,
+    parse_step,
+    walk_steps,
+)
 
 _CHANGES_PER_RECORD = 16
 """A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
@@ -60,35 +84,44 @@ def read_limits(feature_level: int) -> tuple[int, int]:
     return MAX_READ_RECORDS, MAX_READ_BYTES
 
 
-def estimate_visited_records(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
+def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
     """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
-    steps = list(iter_steps(*branches))
-    all_conditions = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
-    spans = [
-        (condition[2], condition[3] or None)
-        for condition in all_conditions
-        if len(condition) > SHORT and condition[3] is not None
-    ]
-    counts = [history.count(*span) for span in spans]
-    for step in steps:
-        if step[0] in ("delete_range", "delete_prefix") and len(steps) > 1:
-            # Each later range has to count the keys that this step deletes.
-            counts.append(_RECORDS_PER_SPAN * len(steps))
-        if step[0] == "delete_range" and full(step)[3]:
-            counts.append(history.count(*step[1:3]))
-        elif step[0] == "range":
-            _, prefix, limit, _, start, end, revision, order, _, *filters = full(step)[:13]
-            if start is not None and end == next_key(start):
-                continue
-            count = history.count(*prefix_span(prefix, start, end))
-            if revision is not None:
-                count += len(history.events) - history.event_position(revision)
-            elif limit is not None and order == "key" and not any(filters):
-                count = min(count, limit + 1)
-            counts.append(count)
-    if len(steps) > MAX_STEPS:
-        counts.append(len(steps) ** 2 // _CHANGES_PER_RECORD)
+    conditions = txn.compare
+    counts = []
+    step_count = len(txn.then) + len(txn.else_)
+    if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
+        steps = list(walk_steps(txn.then, txn.else_))
+        step_count = len(steps)
+        for step in steps:
+            if isinstance(step, TxnOp):
+                conditions += step.compare
+            elif isinstance(step, RangeStep):
+                if step.start is None or step.end != next_key(step.start):
+                    counts.append(_estimate_range(history, step))
+            elif isinstance(step, (DeleteRangeStep, DeletePrefixOp)):
+                if step_count > 1:
+                    # Each later range has to count the keys that this step deletes.
+                    counts.append(_RECORDS_PER_SPAN * step_count)
+                if isinstance(step, DeleteRangeStep) and step.prev:
+                    counts.append(history.count(step.start, step.end))
+    for wire_condition in conditions:
+        if len(wire_condition) == LONG_FORM:
+            condition = parse_condition(wire_condition)
+            if condition.end is not None:
+                counts.append(history.count(condition.key, condition.end or None))
+    if step_count > MAX_STEPS:
+        counts.append(step_count**2 // _CHANGES_PER_RECORD)
     return min(sum(counts), MAX_READ_RECORDS) if counts else None
+
+
+def _estimate_range(history: History, step: RangeStep) -> int:
+    count = history.count(*prefix_span(step.prefix, step.start, step.end))
+    if step.revision is not None:
+        return count + len(history.events) - history.event_position(step.revision)
+    has_filter = step.min_mod_revision or step.max_mod_revision or step.min_create_revision or step.max_create_revision
+    if step.limit is not None and step.order == "key" and not has_filter:
+        return min(count, step.limit + 1)
+    return count
 
 
 def allocate_id_block(counter: Record | None, count: int) -> tuple[int, bytes]:
@@ -107,7 +140,7 @@ def _satisfies(record: Record | None, field: str, relation: str, expected: Any) 
     """Whether a record satisfies a condition. An absent key has no value, and zero in all other fields."""
     if record is None and field == "value":
         return False
-    actual: Any = 0 if record is None else record[_FIELD_POSITIONS[field]]
+    actual: Any = 0 if record is None else record[RECORD_FIELDS[field]]
     if field == "lease":
         # Flipping the sign bit orders the IDs as etcd's signed ones.
         actual, expected = actual ^ FIRST_NEGATIVE_LEASE, expected ^ FIRST_NEGATIVE_LEASE
@@ -116,6 +149,9 @@ def _satisfies(record: Record | None, field: str, relation: str, expected: Any) 
 
 class Draft:
     """The accumulated changes of a transaction while its steps are evaluated."""
+
+    _handlers: ClassVar[Handlers[Draft]] = {}
+    """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
     def __init__(self, history: History, feature_level: int, wall_ms: int) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
@@ -138,24 +174,18 @@ class Draft:
         self._next_progress_at = PROGRESS_INTERVAL_KEYS
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
-    def evaluate_conditions(self, conditions: Iterable[Step]) -> bool:
+    def evaluate_conditions(self, conditions: Iterable[WireCondition]) -> bool:
         """Whether the state before the transaction satisfies all conditions."""
         return all(map(self._evaluate_condition, conditions))
 
-    def _evaluate_condition(self, condition: Step) -> bool:
-        if len(condition) == SHORT:
-            field, key, expected = condition
-            if field == EMPTY:
-                return (next(self._history.keys(*prefix_range(key)), None) is None) is expected
-            record = self._records.get(key)
-            return (record is not None) is expected if field == EXISTS else _satisfies(record, field, EQUAL, expected)
-        field, relation, key, end, expected = condition
+    def _evaluate_condition(self, condition: WireCondition) -> bool:
+        field, relation, key, end, expected = parse_condition(condition)
+        if field == EMPTY:
+            return (next(self._history.keys(*prefix_range(key)), None) is None) is expected
+        if field == EXISTS:
+            return (key in self._records) is expected
         if end is None:
-            return (
-                self._evaluate_condition((field, key, expected))
-                if relation == EQUAL
-                else _satisfies(self._records.get(key), field, relation, expected)
-            )
+            return _satisfies(self._records.get(key), field, relation, expected)
         range_key = None
         for range_key in self._history.keys(key, end or None):
             self._charge(0)
@@ -163,16 +193,20 @@ class Draft:
                 return False
         return range_key is not None or _satisfies(None, field, relation, expected)
 
-    def execute_steps(self, steps: Iterable[Step]) -> tuple[Any, ...]:
+    def execute_steps(self, steps: Branch) -> tuple[WireArray, ...]:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
-        return tuple([self._STEP_HANDLERS[step[0]](self, *full(step)[1:]) for step in steps])
+        results = []
+        for step in steps:
+            op = parse_step(step)
+            results.append(op.result_to_wire(self._handlers[step[STEP_NAME]](self, op)))
+        return tuple(results)
 
-    def execute_txn(
-        self, conditions: tuple[Step, ...], then: tuple[Step, ...], otherwise: tuple[Step, ...]
-    ) -> tuple[Any, ...]:
-        """Evaluate one of two branches. Returns whether the conditions held, and the results of the steps."""
-        succeeded = self.evaluate_conditions(conditions)
-        return succeeded, self.execute_steps(then if succeeded else otherwise)
+    def execute_txn(self, txn: TxnOp | ReadTxnOp) -> TxnResult:
+        """Evaluate the branch that the conditions select."""
+        succeeded = self.evaluate_conditions(txn.compare)
+        return TxnResult(succeeded, self.execute_steps(txn.then if succeeded else txn.else_))
+
+    TxnOp.handler(_handlers)(execute_txn)
 
     def deleted_keys(self, change: AnyKey | Span) -> Sequence[AnyKey]:
         """Return the keys that an item of `changes` deletes. All earlier items must already be applied."""
@@ -182,36 +216,40 @@ class Draft:
 
     # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
 
-    def _put(
-        self, key: AnyKey, value: bytes, prev: bool, lease: int, keep_value: bool, keep_lease: bool
-    ) -> tuple[Any, ...]:
+    @PutStep.handler(_handlers)
+    def _put(self, step: PutStep) -> PutResult:
+        key, value, lease = step.key, step.value, step.lease
         self._check_not_reserved(key)
-        if lease and not keep_lease:
+        if lease and not step.keep_lease:
             self.leases.append(lease)
-        if keep_value or keep_lease:
+        if step.keep_value or step.keep_lease:
             current = self._records.get(key)
             if current is None or current[VALUE] is None:
                 raise InvalidArgument(details=NO_SUCH_KEY)
-            value = current[VALUE] if keep_value else value
-            lease = current[LEASE] if keep_lease else lease
+            value = current[VALUE] if step.keep_value else value
+            lease = current[LEASE] if step.keep_lease else lease
         old, record = self._write(key, value, lease)
-        return self._revision, record[VERSION], self._charge_and_render(old) if prev and old is not None else None
+        previous = self._charge_and_render(old) if step.prev and old is not None else None
+        return PutResult(self._revision, record[VERSION], previous)
 
-    def _delete(self, key: AnyKey, prev: bool) -> tuple[Any, ...]:
-        self._check_not_reserved(key)
-        old = self._current_record(key)
+    @DeleteOp.handler(_handlers)
+    def _delete(self, step: DeleteOp) -> DeleteResult:
+        self._check_not_reserved(step.key)
+        old = self._current_record(step.key)
         if old is None:
-            return 0, None
-        self.changes[key] = None
-        return 1, self._charge_and_render(old) if prev and old is not None else None
+            return DeleteResult(0, None)
+        self.changes[step.key] = None
+        return DeleteResult(1, self._charge_and_render(old) if step.prev else None)
 
-    def _delete_prefix(self, prefix: AnyKey) -> tuple[Any, ...]:
-        return (self._delete_span(prefix_range(prefix)),)
+    @DeletePrefixOp.handler(_handlers)
+    def _delete_prefix(self, step: DeletePrefixOp) -> RemovedResult:
+        return RemovedResult(self._delete_span(prefix_range(step.prefix)))
 
-    def _delete_range(self, start: AnyKey, end: AnyKey | None, prev: bool) -> tuple[Any, ...]:
-        span = start, end
-        old = tuple(self._deletable_records(span)) if prev else None
-        return self._delete_span(span), old
+    @DeleteRangeStep.handler(_handlers)
+    def _delete_range(self, step: DeleteRangeStep) -> DeleteRangeResult:
+        span = step.start, step.end
+        previous_records = tuple(self._deletable_records(span)) if step.prev else None
+        return DeleteRangeResult(self._delete_span(span), previous_records)
 
     def _deletable_records(self, span: Span) -> Iterator[Record]:
         """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
@@ -242,16 +280,17 @@ class Draft:
                 count += not self._is_in_deleted_span(key)
         return count
 
-    def _allocate_id(self, counter: str, count: int) -> tuple[Any, ...]:
-        key, mark = COUNTERS_PREFIX + counter, self._reserved.mark_key(counter)
+    @AllocateIdOp.handler(_handlers)
+    def _allocate_id(self, step: AllocateIdOp) -> AllocateIdResult:
+        key, mark = step.key, self._reserved.mark_key(step.counter)
         old = self._records.get(key)
         if mark is not None and mark not in self._records:
             if old is not None or self.changes.get(key) is not None:
                 raise InvalidArgument(details=NO_COUNTER)
             self._write(mark, b"", 0)
-        first_id, value = allocate_id_block(old, count)
+        first_id, value = allocate_id_block(old, step.count)
         self._write(key, value, 0)
-        return (first_id,)
+        return AllocateIdResult(first_id)
 
     def _check_not_reserved(self, key: AnyKey) -> None:
         if self._is_reserved(key):
@@ -274,29 +313,27 @@ class Draft:
 
     # ---------------------------------------------------------------- reading
 
-    def _get(self, key: AnyKey) -> tuple[Any, ...]:
-        record = self._current_record(key)
-        return (None if record is None else self._charge_and_render(record),)
+    @GetStep.handler(_handlers)
+    def _get(self, step: GetStep) -> GetResult:
+        record = self._current_record(step.key)
+        return GetResult(None if record is None else self._charge_and_render(record))
 
-    def _range(
-        self, prefix: AnyKey, limit: int | None, keys_only: bool, start: AnyKey | None, end: AnyKey | None,
-        revision: int | None, order: str, descending: bool, min_mod: int, max_mod: int | None, min_create: int,
-        max_create: int | None, total: bool, watchable: bool,
-    ) -> tuple[Any, ...]:  # fmt: skip
+    @RangeStep.handler(_handlers)
+    def _range(self, step: RangeStep) -> RangeStepResult:
+        revision, limit, keys_only = step.revision, step.limit, step.keys_only
         if revision is not None and self._feature_level >= 4:
-            self._history.check_revision(revision, watchable)
+            self._history.check_revision(revision, step.watchable)
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
-            self._history.check_uncompacted(revision, watchable)
+            self._history.check_uncompacted(revision, step.watchable)
         self._charge_for_changes()
-        span = prefix_span(prefix, start, end)
-        by_key, more = order == "key", False
+        span = prefix_span(step.prefix, step.start, step.end)
+        by_key, more = step.order == "key", False
+        min_mod, max_mod = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
+        min_create, max_create = step.min_create_revision, step.max_create_revision or MAX_INTEGER
         records: list[Record] = []
-        for record in self._iter_records(span, revision, descending and by_key):
-            if not (
-                min_mod <= record[MOD_REVISION] <= (max_mod or MAX_INTEGER)
-                and min_create <= record[CREATE_REVISION] <= (max_create or MAX_INTEGER)
-            ):
+        for record in self._iter_records(span, revision, step.descending and by_key):
+            if not (min_mod <= record[MOD_REVISION] <= max_mod and min_create <= record[CREATE_REVISION] <= max_create):
                 self._charge(0)
             elif by_key and len(records) == limit:
                 more = True
@@ -307,11 +344,11 @@ class Draft:
                 self._charge(0)
                 records.append(record)
         if not by_key:
-            records.sort(key=itemgetter(_FIELD_POSITIONS[order]), reverse=descending)
+            records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             more = limit is not None and len(records) > limit
             records = [without_value(record) if keys_only else self._client_view(record) for record in records[:limit]]
             self._charge(sum(map(wire_bytes, records)), 0)
-        return (tuple(records), more, self._count(span, revision)) if total else (tuple(records), more)
+        return RangeStepResult(tuple(records), more, self._count(span, revision) if step.total else None)
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""
@@ -375,18 +412,6 @@ class Draft:
             self._history.report_progress()
         if self.records_visited > self._max_records or self.bytes_returned > self._max_bytes:
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
-
-    _STEP_HANDLERS: ClassVar[dict[str, Callable[..., tuple[Any, ...]]]] = {
-        "put": _put,
-        "delete": _delete,
-        "delete_prefix": _delete_prefix,
-        "delete_range": _delete_range,
-        "allocate_id": _allocate_id,
-        "get": _get,
-        "range": _range,
-        TXN: execute_txn,
-    }
-    """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
 
 class ReadDraft(Draft):

@@ -28,9 +28,9 @@ from danube_raft.kv.record import VALUE
 from danube_raft.wire import permissions
 from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.commands import ANONYMOUS
-from danube_raft.wire.declarations import INTERNAL
-from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.declarations import INTERNAL, Operation
 from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.user_operations import AccountOp
 
 OWNER_HAS_KEY = "holder has key"
 KEY_IN_USE = "key in use"
@@ -98,14 +98,11 @@ class UserCredential(NamedTuple):
     has_etcd_lease_rules: bool = False
     """Whether etcd's rules for leases apply (`lease_access.py`): a certificate or a token, from feature level 3 on."""
 
-    def find_missing_permission(self, op: str, arguments: tuple[Any, ...]) -> RequiredPermission | None:
+    def find_missing_permission(self, op: Operation[Any]) -> RequiredPermission | None:
         """Return the first permission that a client operation requires and this credential lacks, or None."""
-        operation = OPERATIONS[op]
-        if self.permissions.admin and operation.kind != INTERNAL:
+        if self.permissions.admin and op.declaration.kind != INTERNAL:
             return None
-        return self.permissions.find_missing(
-            operation.parse(arguments).required_permissions(), self.has_etcd_lease_rules
-        )
+        return self.permissions.find_missing(op.required_permissions(), self.has_etcd_lease_rules)
 
 
 class Users:
@@ -152,9 +149,9 @@ class Users:
             self.by_name[name] = user
         self._reindex((name,))
 
-    def change_accounts(self, op: str, arguments: tuple[Any, ...]) -> None:
-        """Apply one of `Accounts.COMMANDS`. Raises InvalidArgument."""
-        self._reindex(Accounts.COMMANDS[op](self.accounts, *arguments))
+    def change_accounts(self, op: AccountOp) -> None:
+        """Change the accounts or roles, and update the index. Raises InvalidArgument."""
+        self._reindex(self.accounts.apply(op))
 
     def _reindex(self, names: Iterable[str]) -> None:
         self.change_count += 1
@@ -219,12 +216,12 @@ class Users:
 
     # ---------------------------------------------------------------- checks
 
-    def authorize(self, key: str, op: str, arguments: tuple[Any, ...]) -> None:
+    def authorize(self, key: str, op: Operation[Any]) -> None:
         """Raise Unauthenticated if the credential is unknown, or PermissionDenied if it does not permit `op`."""
         credential = self.by_key.get(key)
         if credential is None:
             raise Unauthenticated(details=unauthenticated_details(key))
-        if credential.find_missing_permission(op, arguments) is not None:
+        if credential.find_missing_permission(op) is not None:
             raise PermissionDenied
 
     def can_read(self, public_key: str, key: AnyKey) -> bool:

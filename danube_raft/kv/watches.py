@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.event_index import EventIndex
@@ -45,6 +45,7 @@ from danube_raft.kv.prefixes import PrefixTable
 from danube_raft.kv.record import KEY, MOD_REVISION
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.records import EVENT_RECORD
 
 MAX_DISTRIBUTED_EVENTS = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
@@ -52,6 +53,8 @@ MIN_ADVANCE_WORK = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
 
 Cursor: TypeAlias = tuple[int, int]
+_NEXT_REVISION: Final = 0
+_SENT_EVENTS: Final = 1
 """(next revision, number of events of that revision that the watch has passed)"""
 
 
@@ -186,7 +189,7 @@ class Watches:
         if watch is None:
             return None
         if watch.cursor is not None:
-            return min(watch.cursor[0] - 1, self._history.revision)
+            return min(watch.cursor[_NEXT_REVISION] - 1, self._history.revision)
         pending = watch.group.pending
         return event_revision(pending[0]) - 1 if pending else self._frontier
 
@@ -309,7 +312,7 @@ class Watches:
     def _cursor_at(self, event: WireEvent) -> Cursor:
         """The cursor of a watch whose next event is `event`."""
         history = self._history
-        revision, key = event_revision(event), event[1][KEY]
+        revision, key = event_revision(event), event[EVENT_RECORD][KEY]
         start = history.event_position(revision)
         for position in range(start, history.event_position(revision + 1)):
             if history.events[position][KEY] == key:
@@ -342,12 +345,12 @@ class Watches:
         history = self._history
         more = False
         for cursor in list(group.unsynced):
-            if cursor[0] <= history.compaction_revision:
+            if cursor[_NEXT_REVISION] <= history.compaction_revision:
                 output.compacted.extend(group.unsynced[cursor])
-            elif cursor[0] == history.revision + 1 and self._is_distributed():
+            elif cursor[_NEXT_REVISION] == history.revision + 1 and self._is_distributed():
                 self._move(list(group.unsynced[cursor]), None)
-            elif cursor[0] > history.revision:
-                self._stalled_until = min(self._stalled_until, cursor[0] - 1)
+            elif cursor[_NEXT_REVISION] > history.revision:
+                self._stalled_until = min(self._stalled_until, cursor[_NEXT_REVISION] - 1)
             elif budget <= 0 or self._byte_budget <= 0:
                 more = True
             else:
@@ -365,7 +368,7 @@ class Watches:
         if not ready_keys:
             return 0, False
         has_skipped = False
-        start = history.event_position(cursor[0]) + cursor[1]
+        start = history.event_position(cursor[_NEXT_REVISION]) + cursor[_SENT_EVENTS]
         events, position, more, work = scan(self.index, group.selection, start, budget, max_bytes)
         work = max(work, MIN_ADVANCE_WORK)
         if events:

@@ -59,7 +59,7 @@ def key_bytes(key: str | bytes) -> bytes:
     return key.encode() if isinstance(key, str) else bytes(key)
 
 
-def key_size(key: AnyKey) -> int:
+def key_size(key: str | bytes) -> int:
     """The size of a key in bytes."""
     return len(key.encode()) if isinstance(key, str) and not key.isascii() else len(key)
 

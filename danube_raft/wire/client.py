@@ -38,7 +38,18 @@ from danube_raft.wire.records import WireEvent
 
 VERSION = 1
 
-Request: TypeAlias = tuple[Any, ...]
+Request: TypeAlias = tuple[
+    int,
+    str,
+    int,
+    int | None,
+    str | None,
+    tuple[int, int] | None,
+    int | None,
+    int | None,
+    int | None,
+    *tuple[object, ...],
+]
 """A validated request. It has all fields and arguments, with defaults for those that the sender left out."""
 
 OP: Final = 1
@@ -50,6 +61,10 @@ CLIENT_ID: Final = 6
 SERIAL: Final = 7
 LOW_WATER: Final = 8
 ARGS: Final = 9
+
+MIN_REVISION_CLUSTER_ID: Final = 0
+MIN_REVISION_NUMBER: Final = 1
+"""The indexes within `request[MIN_REVISION]`."""
 
 WireReply: TypeAlias = tuple[int, int, int, int, int, int, int, *tuple[object, ...]]
 """A reply. `reply[R_RESULT:]` is its result, which is an `ErrorResult` unless the status is STATUS_OK."""
@@ -158,7 +173,7 @@ def check(request: Any) -> Request:
     return checked
 
 
-def _check_header(request: Request) -> None:
+def _check_header(request: WireArray) -> None:
     _, _, request_id, timeout_ms, consistency, min_revision, client_id, serial, low_water = request[:ARGS]
     if type(request_id) is not int or not 0 <= request_id <= MAX_INTEGER:
         raise InvalidArgument("request ID must be an integer from 0 to 2^53")
@@ -169,8 +184,8 @@ def _check_header(request: Request) -> None:
     if min_revision is not None:
         if type(min_revision) is not tuple or len(min_revision) != 2:
             raise InvalidArgument("min_revision must be [cluster id, revision]")
-        arguments.check_non_negative("cluster id", min_revision[0])
-        arguments.check_non_negative("min_revision", min_revision[1])
+        arguments.check_non_negative("cluster id", min_revision[MIN_REVISION_CLUSTER_ID])
+        arguments.check_non_negative("min_revision", min_revision[MIN_REVISION_NUMBER])
     if client_id is not None or serial is not None or low_water is not None:
         low_water_or_zero = 0 if low_water is None else low_water
         if not (
@@ -193,6 +208,12 @@ def check_call(op: str, args: WireArray, timeout_ms: int | None = None, consiste
 def parse_operation(request: Request) -> Operation[Any]:
     """Give names to the arguments of a validated request."""
     return tuple.__new__(OPERATIONS[request[OP]].operation_type, request[ARGS:])
+
+
+def replace_operation(request: Request, operation: Operation[Any]) -> Request:
+    """Return a copy of a request with other arguments for the same operation."""
+    fields: WireArray = (*request[:ARGS], *operation)
+    return fields
 
 
 def operation_kind(op: Any) -> str | None:

@@ -20,15 +20,22 @@ replica and changes nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from danube_raft.errors import Rejected
 from danube_raft.wire import client, codec
-from danube_raft.wire.declarations import INTERNAL, WRITE
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import INTERNAL, WRITE, Operation
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
 
-Command = tuple[Any, ...]
+SessionId: TypeAlias = int | tuple[str, int]
+"""The identity of a session: a client ID, or the pair (user's public key, client ID)."""
+SESSION_KEY: Final = 0
+SESSION_CLIENT_ID: Final = 1
+
+Command: TypeAlias = tuple[str, SessionId, int, int, *tuple[object, ...]]
+"""A validated command. Its declaration's `parse` gives names to `command[ARGUMENTS:]`."""
 
 NAME: Final = 0
 SESSION: Final = 1
@@ -44,25 +51,39 @@ ANONYMOUS: Final = "~"
 Such a client is unrestricted unless authentication is enabled.
 """
 
-_WRITES = {name: each for name, each in OPERATIONS.items() if each.kind in (WRITE, INTERNAL)}
-_EXTENDED = {name: each for name, each in _WRITES.items() if each.added_arguments}
+_WRITES = {name: declaration for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
+_WRITES_WITH_ADDED_ARGUMENTS = {
+    name: declaration for name, declaration in _WRITES.items() if declaration.added_arguments
+}
 
 
 def command_of_key(request: client.Request, key: str) -> Command:
     """Convert a validated request that was sent with the user access key `key` to a command."""
-    op, session, *rest = command_of(request)
-    return op, (key, session), *rest
+    command = command_of(request)
+    return command[NAME], (key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
 
 
 def command_of(request: client.Request) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
-    session, serial, low_water = request[client.CLIENT_ID : client.ARGS]
-    op, arguments = request[client.OP], request[client.ARGS :]
-    if op in _EXTENDED:
-        arguments = _EXTENDED[op].omit_defaults(arguments)
-    if session is None:
-        return op, NO_SESSION, 0, 0, *arguments
-    return op, session, serial, serial if low_water is None else low_water, *arguments
+    name, arguments = request[client.OP], request[client.ARGS :]
+    if name in _WRITES_WITH_ADDED_ARGUMENTS:
+        arguments = _WRITES[name].omit_defaults(arguments)
+    client_id, serial, low_water = request[client.CLIENT_ID], request[client.SERIAL], request[client.LOW_WATER]
+    if client_id is None or serial is None:
+        return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
+    return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
+
+
+def build_command(
+    operation: Operation[Any],
+    *,
+    session: SessionId = NO_SESSION,
+    serial: int = 0,
+    low_water: int = 0,
+    min_count: int | None = None,
+) -> Command:
+    """Build a command that a node proposes without a request. See `Operation.to_wire` for `min_count`."""
+    return operation.declaration.name, session, serial, low_water, *operation.to_wire(min_count)
 
 
 def pack_batch(commands: Sequence[Command]) -> bytes:
@@ -86,32 +107,32 @@ def _validate_command(command: Any) -> Command | None:
     if type(command) is not tuple or len(command) < ARGUMENTS:
         return None
     name, session, serial, low_water = command[:ARGUMENTS]
-    operation = _WRITES.get(name) if type(name) is str else None
-    if operation is None:
+    declaration = _WRITES.get(name) if type(name) is str else None
+    if declaration is None:
         return None
-    missing = ARGUMENTS + len(operation.checks) - len(command)
-    if missing and not 0 < missing <= operation.added_arguments:
+    omitted_count = ARGUMENTS + len(declaration.checks) - len(command)
+    if omitted_count and not 0 < omitted_count <= declaration.added_arguments:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
         if not (_is_keyed_session(session) and type(serial) is type(low_water) is int):
             return None
-        session = session[1]
+        session = session[SESSION_CLIENT_ID]
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
         return None
-    checked: Command = command
-    checks = operation.checks[:-missing] if missing else operation.checks
+    validated: WireArray = command
+    checks = declaration.checks[:-omitted_count] if omitted_count else declaration.checks
     try:
         for position, (argument, check, default) in enumerate(checks, ARGUMENTS):
             if command[position] is not default:
                 replacement = check(argument, command[position])
                 if replacement is not None:
-                    checked = (*checked[:position], replacement, *checked[position + 1 :])
+                    validated = (*validated[:position], replacement, *validated[position + 1 :])
     except Rejected:
         return None
-    return checked
+    return validated
 
 
 def _is_keyed_session(session: Any) -> bool:
     if type(session) is not tuple or tuple(map(type, session)) != (str, int):
         return False
-    return len(session[0]) == PUBLIC_KEY_CHARS or session[0] == ANONYMOUS
+    return len(session[SESSION_KEY]) == PUBLIC_KEY_CHARS or session[SESSION_KEY] == ANONYMOUS

@@ -210,6 +210,9 @@ class Operation(tuple[object, ...], Generic[ResultT]):
         return register
 
 
+OperationT = TypeVar("OperationT", bound=Operation[Any])
+
+
 class AdminWrite(Operation[ResultT], kind=WRITE, requires=permissions.ADMIN_ONLY):
     """A write that only admins may send."""
 

@@ -198,11 +198,20 @@ STEPS: dict[str, Declaration] = {
     for step in (PutStep, DeleteOp, DeletePrefixOp, DeleteRangeStep, AllocateIdOp, GetStep, RangeStep)
 }
 """All steps except the nested transaction, by name."""
+SINGLE_KEY_STEPS = frozenset(step.declaration.name for step in (PutStep, DeleteOp, AllocateIdOp, GetStep))
+"""The names of the steps whose cost does not depend on the state. Cost estimates skip them without parsing."""
 
 
 def parse_step(step: WireStep) -> Operation[Any]:
     """Give names to the arguments of a validated step. A nested transaction becomes a `TxnOp`."""
     return STEPS.get(step[STEP_NAME], TxnOp.declaration).parse(step[1:])
+
+
+def parse_nested_txn(step: WireStep) -> "TxnOp":
+    """Like `parse_step`, for a step whose name is TXN."""
+    txn = parse_step(step)
+    assert isinstance(txn, TxnOp)
+    return txn
 
 
 def walk_steps(*branches: Branch) -> Iterator[Operation[Any]]:
@@ -217,7 +226,8 @@ def count_items(branch: Branch) -> int:
     """The number of steps, including the conditions and steps of nested transactions."""
     count = len(branch)
     for step in branch:
-        if step[STEP_NAME] == TXN and isinstance(nested := parse_step(step), TxnOp):
+        if step[STEP_NAME] == TXN:
+            nested = parse_nested_txn(step)
             count += len(nested.compare) + count_items(nested.then) + count_items(nested.else_)
     return count
 

@@ -147,6 +147,9 @@ class AuthDisableOp(AccountOp, name="auth_disable"):
     """Disable authentication. Result: nothing."""
 
 
+ACCOUNT_OPERATIONS = tuple(op.declaration.name for op in AccountOp.__subclasses__())
+
+
 # ---------------------------------------------------------------- reads
 
 
@@ -203,7 +206,7 @@ class UserLoginResult(NamedTuple):
 
     auth_enabled: bool
     password_hash: bytes | None
-    token: str | None
+    token: bytes | None
 
 
 class UserLoginOp(Operation[UserLoginResult], name="user_login", kind=READ, requires=permissions.ADMIN_ONLY):

@@ -12,6 +12,7 @@ from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec, level_2
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.transactions import TxnOp
 
 MARK = "/danube-raft/counters/ids"
 LONGEST = "k" * MAX_KEY_BYTES
@@ -81,7 +82,9 @@ def test_counting_around_deleted_spans_counts_towards_the_read_limit():
     deletes = [("delete_range", f"/{number}/", f"/{number}0") for number in range(100, 200)]
     count = "range", "", 1, True, None, None, None, "key", False, 0, None, 0, None, True
     steps = (*deletes, *[("txn", (), (count,) * 100)] * 20)
-    assert transaction.estimate_visited_records(Driver().machine.history, (), steps) == transaction.MAX_READ_RECORDS
+    assert (
+        transaction.estimate_visited_records(Driver().machine.history, TxnOp((), steps)) == transaction.MAX_READ_RECORDS
+    )
     with pytest.raises(errors.RequestTooLarge):
         Driver().do("txn", (), steps)
 
@@ -90,11 +93,12 @@ def test_the_estimate_of_a_transaction_counts_ranges_but_no_single_keys():
     history = filled(300).machine.history
     one_key = "range", "", None, False, "/k/1", "/k/1\0"
     assert (
-        transaction.estimate_visited_records(history, (("version", "/k/1", 0),), (one_key, ("delete", "/k/"))) is None
+        transaction.estimate_visited_records(history, TxnOp((("version", "/k/1", 0),), (one_key, ("delete", "/k/"))))
+        is None
     )
-    assert transaction.estimate_visited_records(history, (), (("range", "/k/", 1),)) == 2
+    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/", 1),))) == 2
     inner = "txn", (("version", "=", "/k/", "", 1),), (("delete_range", "/k/", "/k/001", True),)
-    assert transaction.estimate_visited_records(history, (), (("range", "/k/"),), (inner,)) == 712
+    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/"),), (inner,))) == 712
 
 
 def test_a_read_only_transaction_is_a_read_at_any_level():

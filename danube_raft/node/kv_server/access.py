@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
 from danube_raft.kv.lease_access import KEY_CHECK_FEATURE_LEVEL, LeaseAccess
@@ -40,11 +41,13 @@ from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.readiness import NOT_CAUGHT_UP
 from danube_raft.node.system.logs import LINES_MAX, LogRateLimiter
 from danube_raft.wire import permissions
-from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
+from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_serial, parse_operation
 from danube_raft.wire.commands import ANONYMOUS, Command, command_of, command_of_key
 from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.user_operations import WhoamiResult
 
 MAX_LISTED_PATHS = 5
 """Maximum number of a user's paths or roles that a permission error lists."""
@@ -179,7 +182,7 @@ class Access(Service):
             "client_port": self._client_ports,
         }
         roles = key_owner.permissions.roles
-        self._replica.respond(request, ({**identity, "roles": roles} if roles else identity,))
+        self._replica.respond(request, WhoamiResult({**identity, "roles": roles} if roles else identity))
 
     def _user_record(self, key_owner: UserCredential) -> User:
         if key_owner.user:
@@ -191,33 +194,33 @@ class Access(Service):
     def check(self, request: ClientRequest) -> None:
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
         key_owner, fields = self.authenticate(request.key), request.fields
-        op = fields[OP]
-        missing_permission = key_owner.find_missing_permission(op, fields[ARGS:])
+        op, name = parse_operation(fields), fields[OP]
+        missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
-            if op in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
-                self._check_lease_keys(request, key_owner)
+            if name in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
+                self._check_lease_keys(op, request, key_owner)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
-        session, serial = (request.key, fields[CLIENT_ID]), fields[SERIAL]
-        if needs_serial(op) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
+        session, serial = (request.key, fields[CLIENT_ID] or 0), fields[SERIAL]
+        if needs_serial(name) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
             return
         raise self._record_denial(
             "permission_denied",
-            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), op, missing_permission)),
+            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), name, missing_permission)),
             key_owner,
         )
 
-    def _check_lease_keys(self, request: ClientRequest, key_owner: UserCredential) -> None:
-        """Check the keys of a lease on arrival, because the state machine does so only from `KEY_CHECK_FEATURE_LEVEL` on."""
+    def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
+        """Check a lease's keys on arrival, because replicas check them only from `KEY_CHECK_FEATURE_LEVEL` on."""
         if key_owner.permissions.admin:
             return
-        machine, fields = self._replica.machine, request.fields
+        machine = self._replica.machine
         leases = LeaseAccess(
             machine.leases, machine.users, (request.key, 0), KEY_CHECK_FEATURE_LEVEL, machine.history.report_progress
         )
         try:
-            leases.check_request(fields[OP], fields[ARGS:])
+            leases.check_request(op)
         except PermissionDenied as error:
             raise self._record_denial("permission_denied", error, key_owner) from None
 
@@ -268,7 +271,8 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
         return f"{subject} may not use {op}: admin permission is required"
     if key_owner.permissions.roles:
         target = f"the key range [{span[0]!r}, {span[1]!r})" if span else f"the prefix {key}" if is_prefix else key
-        return f"{subject} may not {permission} {target}; its roles are {_format_paths(tuple(key_owner.permissions.roles))}"
+        roles = _format_paths(tuple(key_owner.permissions.roles))
+        return f"{subject} may not {permission} {target}; its roles are {roles}"
     if (
         is_prefix
         and key_owner.permissions.find_missing(

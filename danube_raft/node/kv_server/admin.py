@@ -6,9 +6,9 @@ None of these requests reads the key space. `Announcement` also publishes this n
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
@@ -18,7 +18,7 @@ from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service
+from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service, route
 from danube_raft.node.kv_server.usage import Usage
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
@@ -27,6 +27,18 @@ from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.arguments import USER_COPIES_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP
+from danube_raft.wire.cluster_operations import (
+    AnnounceOp,
+    DiagnosticsResult,
+    LeadershipPollOp,
+    LeadershipPollResult,
+    MembersOp,
+    MembersResult,
+    StatusResult,
+    UsageResult,
+)
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import build_command
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
 from danube_raft.wire.status import (
@@ -142,7 +154,7 @@ class StatusService(Service):
                 "requests": self._samples.report(now),
             }
             for request in requests:
-                self._replica.respond(request, (diagnostics,))
+                self._replica.respond(request, DiagnosticsResult(diagnostics))
         else:
             self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
 
@@ -171,9 +183,9 @@ class StatusService(Service):
             "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
         # Consensus omits most fields until the log-writer has read the log.
-        user_status = {name: result[name] for name in USER_STATUS_FIELDS if name in result}
+        user_status = cast("NodeStatus", {name: result[name] for name in USER_STATUS_FIELDS if name in result})
         for request in requests:
-            self._replica.respond(request, (result if self._access.is_admin(request) else user_status,))
+            self._replica.respond(request, StatusResult(result if self._access.is_admin(request) else user_status))
 
 
 class UsageService(Service):
@@ -195,7 +207,7 @@ class UsageService(Service):
         self._collect_until = now + USAGE_IDLE_MS
         watches = [watch_request.origin for watch_request in self._watches.requests()]
         self._queue.spend(len(watches) + USAGE_WORK, 0)
-        self._replica.respond(request, (usage.report(watches, now),))
+        self._replica.respond(request, UsageResult(usage.report(watches, now)))
 
     def finish_iteration(self, now: int) -> None:
         """Call this at the end of each event-loop iteration while counting is active."""
@@ -223,14 +235,14 @@ class MemberService(Service):
             Quota(replica.config, "{} membership requests are already pending; retry shortly")
         )
         self._request_ids = itertools.count(1)
-        self._unsent: dict[tuple[Any, ...], LeaderRequest] = {}
+        self._unsent: dict[WireArray, LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""
         self._retry_at = 0
 
     def _queue_request(self, request: ClientRequest, now: int) -> None:
         query = (request.fields[OP], *request.fields[ARGS:])
         leader_request = self._unsent.get(query) or LeaderRequest(next(self._request_ids), query)
-        if query[0] == "change_members":
+        if request.fields[OP] == "change_members":
             request = request._replace(deadline=min(request.deadline, now + CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
         self._waiting.add(leader_request, request)
@@ -242,17 +254,16 @@ class MemberService(Service):
             code, result = message.response
             if code:
                 self._replica.reject(request, from_wire(code, result))
+            elif request.fields[OP] == "members":
+                self._replica.respond(request, self._add_etcd_urls(MembersOp.read_result(result)))
             else:
-                self._replica.respond(
-                    request, self._add_etcd_urls(result) if request.fields[OP] == "members" else (result,)
-                )
+                self._replica.respond(request, (result,))
 
-    def _add_etcd_urls(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _add_etcd_urls(self, result: MembersResult) -> MembersResult:
         """Add each member's etcd client URL to a `members` result."""
-        rows: Sequence[MemberStatus] = result[0]
         urls = self._replica.machine.etcd_urls
-        members: list[MemberStatus] = [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in rows]
-        return members, *result[1:]
+        members: list[MemberStatus] = [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in result.members]
+        return result._replace(members=members)
 
     def tick(self, now: int) -> None:
         for _, request in self._waiting.pop_overdue(now):
@@ -279,7 +290,7 @@ class LeadershipService(Service):
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = {"leadership_poll": self._poll}
+        self.operations = route(LeadershipPollOp, self._poll)
         self._replica = replica
         self._waiting: PendingRequests[tuple[int, int]] = PendingRequests(
             Quota(replica.config, "{} leadership polls are already pending; retry shortly")
@@ -289,10 +300,9 @@ class LeadershipService(Service):
     def _term_and_leader(self) -> tuple[int, int]:
         return self._replica.role.term, self._replica.role.leader_id
 
-    def _poll(self, request: ClientRequest, now: int) -> None:
-        known_term, known_leader, wait_ms = request.fields[ARGS:]
-        request = request._replace(deadline=now + min(wait_ms, REQUEST_MS))
-        if (known_term, known_leader) != self._term_and_leader or request.deadline <= now:
+    def _poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
+        request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
+        if (op.known_term, op.known_leader) != self._term_and_leader or request.deadline <= now:
             self._respond(request)
             return
         self._waiting.add(self._term_and_leader, request)
@@ -310,7 +320,7 @@ class LeadershipService(Service):
 
     def _respond(self, request: ClientRequest) -> None:
         role = self._replica.role
-        self._replica.respond(request, (role.leader_id, role.term, role.role))
+        self._replica.respond(request, LeadershipPollResult(leader_id=role.leader_id, term=role.term, role=role.role))
 
 
 class Announcement(Service):
@@ -341,7 +351,7 @@ class Announcement(Service):
             return
         if role.is_member and role.leader_id:
             if machine.feature_level > 2:
-                self._writes.propose("announce", self._url, is_exposed)
+                self._writes.propose_command(build_command(AnnounceOp(self._url, is_exposed), min_count=2))
             elif machine.feature_level == 2 and not has_url:
-                self._writes.propose("announce", self._url)
+                self._writes.propose(AnnounceOp(self._url))
         self.wake(now + ANNOUNCE_MS)

@@ -40,8 +40,8 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import level_1, level_2, level_3
-from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
-from danube_raft.wire.commands import ANONYMOUS, command_of
+from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
+from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
@@ -91,10 +91,10 @@ class Admission(Service):
         if self._shutdown_deadline != NEVER:
             raise NoLeader("this node is shutting down; try another node")
         min_revision, cluster_id = request.fields[MIN_REVISION], self._replica.identity.cluster_id
-        if min_revision is not None and min_revision[0] != cluster_id:
+        if min_revision is not None and min_revision[MIN_REVISION_CLUSTER_ID] != cluster_id:
             raise ClusterIdMismatch(
-                f"this node belongs to cluster {cluster_id}, but the request is for cluster {min_revision[0]}: "
-                "use endpoints of one cluster only"
+                f"this node belongs to cluster {cluster_id}, but the request is for cluster "
+                f"{min_revision[MIN_REVISION_CLUSTER_ID]}: use endpoints of one cluster only"
             )
         # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
         kind = READ if request.fields[OP] == "lock_list" else OPERATIONS[request.fields[OP]].kind
@@ -136,7 +136,7 @@ class Admission(Service):
         if self._space.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
-        if self._space.low and needs_space(machine.history, machine.leases, command_of(request.fields)):
+        if self._space.low and needs_space(machine.history, machine.leases, parse_operation(request.fields)):
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
 
     # ---------------------------------------------------------------- catching up

@@ -23,21 +23,23 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 from hashlib import blake2b
-from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import Result, error_message
-from danube_raft.kv.sessions import SessionId
-from danube_raft.node.kv_server.housekeeping import EXPIRE
+from danube_raft.kv.results import RESULT_STATUS, Result, error_message
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Pacer, PendingRequests, Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
-from danube_raft.wire.commands import NO_SESSION, SERIAL, SESSION, Command
+from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import SERIAL, SESSION, Command, SessionId, build_command
+from danube_raft.wire.declarations import RemovedResult
+from danube_raft.wire.key_operations import DeletePrefixOp
+from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
 from danube_raft.wire.limits import SESSION_SERIALS
+from danube_raft.wire.transactions import TxnOp
 
 DELETE_PREFIX = "delete_prefix"
 SMALL_DELETE_KEYS = 10
@@ -60,7 +62,7 @@ class DeleteChunks:
         """
         self.command = command
         sender, serial = command[SESSION], command[SERIAL]
-        key, client_id = sender if type(sender) is tuple else ("", sender)
+        key, client_id = sender if isinstance(sender, tuple) else ("", sender)
         request_name = b"%d %d" % (client_id, serial) if serial else fallback_id
         session_id = 1 + int.from_bytes(blake2b(request_name, digest_size=6).digest())
         self.owner: SessionId = (key, session_id) if key else session_id
@@ -79,14 +81,16 @@ class DeleteChunks:
         while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
             self.next_serial += 1
             self.deleted_keys += _count_deleted_keys(result)
-            self.is_rejected = result[0] != STATUS_OK
+            self.is_rejected = result[RESULT_STATUS] != STATUS_OK
 
-    def add_to_result(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
+    def add_to_result(self, result: WireArray) -> WireArray:
         """Add the chunks' count to the request's result.
 
         A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
         """
-        return (result[0] + self.deleted_keys,) if [type(field) for field in result] == [int] else result
+        if [type(field) for field in result] != [int]:
+            return result
+        return RemovedResult(DeletePrefixOp.read_result(result).removed_count + self.deleted_keys)
 
 
 def _count_deleted_keys(chunk_result: Result) -> int:
@@ -154,13 +158,14 @@ class DeleteService(Service):
         self.wake()
 
     def _count_affected_keys(self, request: ClientRequest) -> int:
-        machine, fields = self._replica.machine, request.fields
-        if fields[OP] == DELETE_PREFIX:
-            return machine.reserved.count_unreserved(machine.history, *prefix_range(fields[ARGS]))
-        if fields[OP] == "lease_revoke":
-            lease = machine.leases.get(fields[ARGS])
-            return 0 if lease is None else len(lease.keys)
-        return max([max_deleted_keys(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]])
+        machine, op = self._replica.machine, parse_operation(request.fields)
+        if isinstance(op, TxnOp):
+            history, reserved = machine.history, machine.reserved
+            return max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
+        if isinstance(op, DeletePrefixOp):
+            return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
+        lease = machine.leases.get(request.parse(LeaseRevokeOp).lease)
+        return 0 if lease is None else len(lease.keys)
 
     def _track_chunks(self, request: ClientRequest) -> DeleteChunks:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
@@ -215,18 +220,18 @@ class DeleteService(Service):
                 except DanubeRaftError as error:
                     self._replica.reject(queued.request, error)
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
-        self._propose((EXPIRE, NO_SESSION, 0, 0, ()), now)
+        self._propose(build_command(ExpireOp(leases=())), now)
 
     def _advance_chunked(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
-        machine, prefix = self._replica.machine, delete.request.fields[ARGS]
+        machine, prefix = self._replica.machine, delete.request.parse(DeletePrefixOp).prefix
         sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
         chunks.update(machine)
         result = machine.sessions.cached_result(sender, serial) if serial else None
         is_applied = bool(serial) and machine.sessions.has_seen(sender, serial)
         remaining_keys = 0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
         if result is not None or (not serial and not remaining_keys):
-            self._respond(delete, chunks, result or (STATUS_OK, machine.revision, (0,)))
+            self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
         elif delete.is_final_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
             # A snapshot replaced the state, or the client's session has discarded the result.
             self._remove_pending(delete)
@@ -256,10 +261,11 @@ class DeleteService(Service):
             return
         self._queue.append(delete)
         condition, steps = next_delete_chunk(
-            history, self._replica.machine.reserved, delete.request.fields[ARGS], self._chunk_keys
+            history, self._replica.machine.reserved, delete.request.parse(DeletePrefixOp).prefix, self._chunk_keys
         )
         chunks.proposed_serial = chunks.next_serial
-        self._propose(("txn", chunks.owner, chunks.next_serial, 1, (condition,), steps, ()), now)
+        txn = TxnOp(compare=(condition,), then=steps)
+        self._propose(build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1), now)
 
     def _propose(self, command: Command, now: int) -> None:
         self._writes.propose_command(command, self._on_applied)
@@ -272,7 +278,7 @@ class DeleteService(Service):
     # ---------------------------------------------------------------- responses
 
     def _respond_unchunked(
-        self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: tuple[Any, ...]
+        self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: WireArray
     ) -> None:
         """Respond to a request that was proposed as a single command."""
         chunks.update(self._replica.machine)

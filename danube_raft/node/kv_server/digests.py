@@ -34,16 +34,21 @@ from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, Outcome, StartJob, Work
 from danube_raft.storage.snapshot_store import SnapshotDir
-from danube_raft.wire.client import ARGS
+from danube_raft.wire.cluster_operations import (
+    DigestOp,
+    DigestReportOp,
+    DigestReportsOp,
+    DigestReportsResult,
+    DigestResult,
+    DigestRow,
+)
 from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.status import KvStatus
 
-DIGEST = "digest"
-DIGEST_REPORT = "digest_report"
 DIGEST_CHILD = b"dr-digest"
 
 NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
@@ -74,7 +79,7 @@ class DigestService(Service):
         raiser: LevelRaiser,
         confirmation: LevelConfirmation,
     ) -> None:
-        self.operations = {DIGEST: self._request_digest, "digest_reports": self._serve_reports}
+        self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_reports)}
         self._replica = replica
         self._admission = admission
         self._writes = writes
@@ -144,7 +149,7 @@ class DigestService(Service):
             self._confirmation.record_reports(index)
         if now >= self._next_request_at:
             self._last_request_at, self._has_requested = now, True
-            self._writes.propose(DIGEST)
+            self._writes.propose(DigestOp())
         self.wake(min(self._worker.poll_at, self._next_request_at))
 
     def _on_hash_done(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
@@ -164,7 +169,9 @@ class DigestService(Service):
             )
             return
         if self._confirmation.can_report_digest():
-            self._writes.propose(DIGEST_REPORT, index, FORMAT, outcome, limits.FEATURE_LEVEL)
+            self._writes.propose(
+                DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)
+            )
 
     def _compare_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
         machine, node_id = self._replica.machine, self._replica.identity.node_id
@@ -240,15 +247,15 @@ class DigestService(Service):
         if not self._worker.is_busy:
             self._writes.write(request, now)
         elif self._hashed_index in self._comparable_indexes:
-            self._replica.respond(request, (self._hashed_index,))
+            self._replica.respond(request, DigestResult(self._hashed_index))
         else:
             raise Overloaded(f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly")
 
-    def _serve_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _serve_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests
-        index = request.fields[ARGS] or digests.requested_index
-        rows = [(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
-        self._replica.respond(request, (index, rows))
+        index = op.index or digests.requested_index
+        rows = [DigestRow(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
+        self._replica.respond(request, DigestReportsResult(index, rows))
 
     def close(self) -> None:
         self._worker.abandon(0)

@@ -21,10 +21,10 @@ from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.service import Pacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
+from danube_raft.wire.key_operations import CompactOp
+from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import REQUEST_MS
 
-EXPIRE = "expire"
-COMPACT = "compact"
 CHECK_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
 
@@ -91,7 +91,7 @@ class Housekeeping(Service):
             if revision is None:
                 return
             pacer.record_proposal(now)
-            self._writes.propose(COMPACT, revision, on_applied=self._on_compaction_applied)
+            self._writes.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
 
     def _on_compaction_applied(self) -> None:
@@ -107,7 +107,7 @@ class Housekeeping(Service):
         if expired_leases or needs_checkpoint:
             self._check_at = now + config.expiry_check_ms
             self._expiry_lost_at = now + REQUEST_MS
-            self._writes.propose(EXPIRE, tuple(expired_leases), on_applied=self._on_expiry_applied)
+            self._writes.propose(ExpireOp(tuple(expired_leases)), on_applied=self._on_expiry_applied)
 
     def _on_expiry_applied(self) -> None:
         self._expiry_lost_at = 0

@@ -25,6 +25,7 @@ from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import Batch, WriteService
 from danube_raft.wire.client import UNCONFIRMED_LEVEL
+from danube_raft.wire.cluster_operations import ConfirmFeatureLevelOp, DigestOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
 
@@ -83,7 +84,7 @@ class LevelConfirmation(Service):
             return
         if now >= self._confirm_at and self._admission.caught_up and not self._has_earlier_batches():
             self._confirm_at = now + REQUEST_MS
-            self._writes.propose("confirm_feature_level")
+            self._writes.propose(ConfirmFeatureLevelOp())
         self.wake(now + CHECK_MS)
 
     def can_report_digest(self) -> bool:
@@ -104,7 +105,7 @@ class LevelConfirmation(Service):
             return
         if needs_digest and now >= self._digest_at:
             self._digest_at = now + DIGEST_MS
-            self._writes.propose("digest")
+            self._writes.propose(DigestOp())
         members = describe_members(machine, unconfirmed_ids)
         raise Timeout(
             f"authentication was not enabled: still waiting for {members} to confirm "

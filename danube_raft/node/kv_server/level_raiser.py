@@ -22,6 +22,7 @@ from danube_raft.kv.reserved import count_internal_keys, is_level_held
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
+from danube_raft.wire.cluster_operations import RaiseFeatureLevelOp
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.status import KvStatus
 
@@ -111,7 +112,7 @@ class LevelRaiser(Service):
         level = machine.digests.supported_level(index, machine.member_ids)
         if level > machine.feature_level and self._can_raise(level):
             log.info("all members support feature level %d: raising it from %d", level, machine.feature_level)
-            self._writes.propose("raise_feature_level", level)
+            self._writes.propose(RaiseFeatureLevelOp(level))
 
     def _can_raise(self, level: int) -> bool:
         machine = self._replica.machine

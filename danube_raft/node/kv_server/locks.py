@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
 from danube_raft.kv.locks import MAX_LIST_WORK, list_held_locks, queue_order, read_queue, waiter_key
@@ -20,9 +19,11 @@ from danube_raft.kv.record import KEY, Record, wire_bytes
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service
+from danube_raft.node.kv_server.service import Quota, Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.client import ARGS, MIN_REVISION
+from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.lease_operations import LockListOp, LockListResult, LockOp, LockResult
 from danube_raft.wire.limits import REQUEST_MS
 
 
@@ -31,7 +32,7 @@ class LockService(Service):
 
     def __init__(self, replica: Replica, writes: WriteService, reads: ReadQueue) -> None:
         self.operations = {
-            "lock": self._lock,
+            **route(LockOp, self._lock),
             "lock_list": lambda request, now: reads.serve(request, self._list_locks, now),
         }
         self._reads = reads
@@ -48,39 +49,39 @@ class LockService(Service):
     def _list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
-        held_locks, work = list_held_locks(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
+        prefix = request.parse(LockListOp).prefix
+        held_locks, work = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
         size = count = 0
         while count < len(held_locks) and size < self._replica.config.page_max_bytes:
             size += len(held_locks[count].name) + wire_bytes(held_locks[count].holder)
             count += 1
         self._reads.spend(work, size)
-        self._replica.respond(request, (held_locks[:count], count == len(held_locks) and work <= MAX_LIST_WORK))
+        is_complete = count == len(held_locks) and work <= MAX_LIST_WORK
+        self._replica.respond(request, LockListResult(held_locks[:count], is_complete))
 
-    def _lock(self, request: ClientRequest, now: int) -> None:
-        fields = request.fields
-        wait_until = now + min(fields[ARGS + 2], REQUEST_MS)
-        if fields[MIN_REVISION] is not None:
-            fields = (*fields[:-1], fields[MIN_REVISION][1])
+    def _lock(self, op: LockOp, request: ClientRequest, now: int) -> None:
+        fields, min_revision = request.fields, request.fields[MIN_REVISION]
+        wait_until = now + min(op.wait_ms, REQUEST_MS)
+        if min_revision is not None:
+            fields = replace_operation(fields, op._replace(seen=min_revision[MIN_REVISION_NUMBER]))
         self._writes.write(request._replace(fields=fields, on_success=partial(self._on_enqueued, wait_until)), now)
 
-    def _on_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: tuple[Any, ...]) -> None:
-        self._respond_or_wait(result[0], request._replace(deadline=wait_until))
+    def _on_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: WireArray) -> None:
+        self._respond_or_wait(LockOp.read_result(result).fencing_token, request._replace(deadline=wait_until))
 
     def _respond_or_wait(self, token: int, request: ClientRequest, can_wait: bool = True) -> None:
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
-        name, lease = request.fields[ARGS : ARGS + 2]
+        op = request.parse(LockOp)
+        name, lease = op.name, op.lease
         try:
             waiters, key = self._lock_queue(name), waiter_key(name, lease)
             queue_position = bisect_left(waiters, (token, key), key=queue_order)
-            if waiters[queue_position : queue_position + 1] == [] or queue_order(waiters[queue_position]) != (
-                token,
-                key,
-            ):
+            if queue_position == len(waiters) or queue_order(waiters[queue_position]) != (token, key):
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
             if queue_position and can_wait:
                 self._wait(token, request, (key, waiters[queue_position - 1][KEY]))
             else:
-                self._replica.respond(request, (token, queue_position))
+                self._replica.respond(request, LockResult(token, queue_position))
         except Overloaded as error:
             # The key is already in the queue, so the error must not imply that the request had no effect.
             self._replica.reject(request, Uncertain(error.message))

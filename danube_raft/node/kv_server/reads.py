@@ -20,13 +20,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_REVISION, ClientRequest
 from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service
-from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, OP, STALE
+from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import READ
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
@@ -41,7 +41,7 @@ ReadBarrier = tuple[int, int]
 ReadHandler = Callable[[ClientRequest, int], None]
 """Serves a request at the given time and reports its cost to `spend`. An error that it raises becomes the response."""
 
-Query = Callable[[ClientRequest], tuple[tuple[Any, ...], int]]
+Query = Callable[[ClientRequest], tuple[WireArray, int]]
 """Serves a read of the state outside the key space. Returns the result, and the number of items that it has visited."""
 
 REQUEST_WORK = 20
@@ -168,8 +168,9 @@ class ReadService(Service):
             self.wake()
             return
         min_revision = request.fields[MIN_REVISION]
-        if level != STALE and min_revision is not None and min_revision[1] > self._replica.machine.revision:
-            self._waiting.add((min_revision[1], 0), request)
+        seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
+        if seen_revision and level != STALE and seen_revision > self._replica.machine.revision:
+            self._waiting.add((seen_revision, 0), request)
             self.wake()
             return
         self._queue.serve(request, self._serve_read, now)

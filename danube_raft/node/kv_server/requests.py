@@ -18,7 +18,9 @@ from danube_raft.node.handler import CLIENTS, SUPERUSER, Envelope, unpack_caller
 from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
 from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
-from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
+from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request, parse_operation
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.limits import REQUEST_MS
 
 MAX_ARRAY_ITEMS = 1_024
@@ -40,8 +42,14 @@ class ClientRequest(NamedTuple):
     """File descriptor of the connection."""
     arrived_at: int = 0
     """In monotonic ms."""
-    on_success: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
+    on_success: Callable[[ClientRequest, int, WireArray], None] | None = None
     """Callback that receives the revision and result of a successful write. If None, they are sent to the client."""
+
+    def parse(self, operation_type: type[OperationT]) -> OperationT:
+        """Return the named arguments of a request whose operation is known."""
+        operation = parse_operation(self.fields)
+        assert isinstance(operation, operation_type)
+        return operation
 
     @property
     def owner(self) -> str | bytes:
@@ -149,7 +157,7 @@ class Replies:
         request_id: int,
         status: int,
         revision: int,
-        result: tuple[Any, ...],
+        result: WireArray,
         request: ClientRequest | None = None,
     ) -> None:
         """Add a response.

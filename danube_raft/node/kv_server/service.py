@@ -25,6 +25,8 @@ from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.requests import ClientRequest, Replies, SlowRequestLog
 from danube_raft.wire import local
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import KvStatus
@@ -60,11 +62,21 @@ class Pacer:
             self.ready_at = now + min(self.PAUSE_FACTOR * (now - self._proposed_at), self.PAUSE_MAX_MS)
 
 
+RequestHandler = Callable[[ClientRequest, int], None]
+
+
+def route(
+    operation_type: type[OperationT], handler: Callable[[OperationT, ClientRequest, int], None]
+) -> dict[str, RequestHandler]:
+    """Return the item of `Service.operations` for a handler that takes the operation's named arguments."""
+    return {operation_type.declaration.name: lambda request, now: handler(request.parse(operation_type), request, now)}
+
+
 class Service:
     """One feature of the kv-server. Subclasses override the hooks that they need."""
 
-    operations: Mapping[str, Callable[[ClientRequest, int], None]] = {}
-    """Request handlers by operation name. An error that a handler raises becomes the response."""
+    operations: Mapping[str, RequestHandler] = {}
+    """Request handlers by operation name (see `route`). An error that a handler raises becomes the response."""
     messages: Mapping[type, Callable[[Any, int], None]] = {}
     """Handlers for consensus messages, by message type."""
     _replica: Replica
@@ -140,7 +152,7 @@ class Replica:
         for message in messages:
             self.outbox.append((CONSENSUS, message))
 
-    def respond(self, request: ClientRequest, result: tuple[Any, ...]) -> None:
+    def respond(self, request: ClientRequest, result: WireArray) -> None:
         """Respond to a request at the current revision, or reject it if its sender has lost the permission."""
         if request.key:
             try:

@@ -39,12 +39,18 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.memory import ShrinkDetector
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, Outcome, StartJob, Work
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
-from danube_raft.wire.client import ARGS
+from danube_raft.wire.cluster_operations import (
+    SnapshotChunkOp,
+    SnapshotChunkResult,
+    SnapshotRow,
+    SnapshotTakeOp,
+    SnapshotTakeResult,
+)
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
 from danube_raft.wire.status import KvStatus
@@ -130,7 +136,7 @@ class SnapshotService(Service):
         is_caught_up: Callable[[], bool],
     ) -> None:
         self.operations = {
-            "snapshot_take": self._serve_snapshot_take,
+            **route(SnapshotTakeOp, self._serve_snapshot_take),
             "snapshot_chunk": lambda request, now: queue.serve(request, self._serve_snapshot_chunk, now),
         }
         self.messages = {
@@ -366,7 +372,7 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- operators
 
-    def _serve_snapshot_take(self, request: ClientRequest, now: int) -> None:
+    def _serve_snapshot_take(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
         The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
@@ -378,35 +384,35 @@ class SnapshotService(Service):
         if not self._is_caught_up():
             raise NoLeader("this node has just started and has not caught up yet; retry shortly")
         applied_index = self._replica.machine.applied_index
-        index = request.fields[ARGS] or applied_index
+        index = op.index or applied_index
         newest = self.files.newest
         if newest is not None and newest.index >= index:
-            snapshot_info = (newest.index, newest.term, newest.size, newest.sha256)
-            self._replica.respond(request, (index, snapshot_info))
+            snapshot_info = SnapshotRow(newest.index, newest.term, newest.size, newest.sha256)
+            self._replica.respond(request, SnapshotTakeResult(index, snapshot_info))
             return
         if self.files.read_only:
             raise NoSpace("this node cannot take a snapshot because its disk is full; try another node")
         # If the snapshot in progress turns out to be too old, the client's next poll triggers another.
         if applied_index >= index and not self.is_busy:
             self.request_snapshot(now)
-        self._replica.respond(request, (index, None))
+        self._replica.respond(request, SnapshotTakeResult(index, None))
 
     def _serve_snapshot_chunk(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Serve `snapshot_chunk`, which returns raw bytes of a snapshot file. The file contains its own checksum.
 
         The chunk is None if the snapshot has been replaced or never existed.
         """
-        index, term, offset, max_bytes = request.fields[ARGS:]
-        size = min(max_bytes, self._replica.config.page_max_bytes)
+        op = request.parse(SnapshotChunkOp)
+        size = min(op.max_bytes, self._replica.config.page_max_bytes)
         chunk: bytes | None = None
         try:
-            chunk = self.files.store.read_chunk(SnapshotMeta(index, term, 0), offset, size)
+            chunk = self.files.store.read_chunk(SnapshotMeta(op.index, op.term, 0), op.offset, size)
         except DiskFailed:
             newest = self.files.newest
-            if newest is not None and (newest.index, newest.term) == (index, term):
+            if newest is not None and (newest.index, newest.term) == (op.index, op.term):
                 raise
         self._queue.spend(0, len(chunk or b""))
-        self._replica.respond(request, (chunk,))
+        self._replica.respond(request, SnapshotChunkResult(chunk))
 
 
 def _build_snapshot_done(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:

@@ -19,11 +19,14 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from danube_raft.node.handler import Envelope, unpack_caller
-from danube_raft.wire.arguments import COUNTERS_PREFIX
-from danube_raft.wire.client import ARGS, OP, Request
-from danube_raft.wire.declarations import WATCH, WRITE
+from danube_raft.wire.client import OP, Request, parse_operation
+from danube_raft.wire.declarations import WATCH, WRITE, Operation
+from danube_raft.wire.key_operations import AllocateIdOp, RangeOp
+from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import OPERATIONS, POLLS
 from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
+from danube_raft.wire.transactions import ReadTxnOp, TxnOp, parse_step
+from danube_raft.wire.watch_operations import WatchOp, WatchPollOp
 
 WINDOW_MS = 5_000
 ROWS_MAX = 500
@@ -50,9 +53,8 @@ COLUMN_COUNT: Final = 6
 REQUESTS, WRITES, ERRORS, RECEIVED_BYTES, SENT_BYTES, WATCHES = range(COLUMN_COUNT)
 
 _WRITE_OPERATIONS: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
-_KEYED_OPERATIONS: Final = frozenset(
-    op for op, each in OPERATIONS.items() if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
-) | {"lock"}
+_KEY_ARGUMENTS: Final = ("key", "prefix", "path", "start", "counter")
+"""If the first argument of an operation or step has one of these names, the request counts towards that key."""
 _BLOCKING_OPERATIONS: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
 """Operations that block by design, and are not ranked among the slowest requests."""
 _MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))
@@ -94,23 +96,34 @@ def sample_weights(random: Random) -> Iterator[int]:
     return itertools.chain.from_iterable(blocks())
 
 
+def _first_key(op: Operation[Any]) -> str | bytes | None:
+    """Return the first argument if it is a key, a prefix or the start of a range."""
+    for argument in op.declaration.arguments[:1]:
+        if argument.name in _KEY_ARGUMENTS:
+            key: str | bytes = getattr(op, argument.name)
+            return key
+    return None
+
+
 def request_key(request: Request) -> str:
     """Return a request's key or prefix as text (the first key of a transaction), or "" if it has none."""
-    op = request[OP]
-    key: str | bytes = ""
-    if op in _KEYED_OPERATIONS:
-        key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ALL_KEYS
-    elif op in ("watch", "watch_poll"):
-        key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
-        key = key or ALL_KEYS
-    elif op == "watch_range":
-        key = request[ARGS] or ALL_KEYS
-    elif op == "allocate_id":
-        key = COUNTERS_PREFIX + request[ARGS]
-    elif op in ("txn", "read_txn"):
-        first_arguments = (argument for step in (*request[ARGS + 1], *request[ARGS + 2]) for argument in step[1:2])
-        keys = (argument for argument in first_arguments if isinstance(argument, str | bytes))
-        key = next(keys, "")
+    op = parse_operation(request)
+    key: str | bytes | None
+    match op:
+        case RangeOp():
+            key = op.prefix or op.start or ALL_KEYS
+        case WatchOp() | WatchPollOp():
+            key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS
+        case LockOp():
+            key = op.name
+        case AllocateIdOp():
+            key = op.key
+        case TxnOp() | ReadTxnOp():
+            step_keys = (_first_key(parse_step(step)) for step in op.then + op.else_)
+            key = next((step_key for step_key in step_keys if step_key is not None), "")
+        case _:
+            key = _first_key(op)
+            key = "" if key is None else key or ALL_KEYS
     return key[:KEY_CHARS] if isinstance(key, str) else bytes(key)[:KEY_CHARS].decode(errors="backslashreplace")
 
 

@@ -7,7 +7,6 @@ password hash or a token, and only to the etcd port.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.accounts import Account
@@ -17,9 +16,15 @@ from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import Query
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica
-from danube_raft.wire.client import ARGS
+from danube_raft.wire.user_operations import (
+    RoleListOp,
+    RoleListResult,
+    UserListOp,
+    UserListResult,
+    UserLoginOp,
+    UserLoginResult,
+)
 
-QueryResult = tuple[tuple[Any, ...], int]
 USER_WORK = 10
 """The cost of listing one user, in keys that a read visits."""
 
@@ -36,8 +41,8 @@ class UserQueries:
         self._replica = replica
         self._access = access
 
-    def _list_users(self, request: ClientRequest) -> QueryResult:
-        users, requested_name = self._replica.machine.users, request.fields[ARGS]
+    def _list_users(self, request: ClientRequest) -> tuple[UserListResult, int]:
+        users, requested_name = self._replica.machine.users, request.parse(UserListOp).name
         key_owner = self._access.authenticate(request.key)
         if not key_owner.permissions.admin and requested_name != key_owner.user:
             raise PermissionDenied("reading other users requires admin permission")
@@ -50,23 +55,24 @@ class UserQueries:
                     "roles": account.roles,
                     "has_password": bool(account.password_hash),
                 }
-        return (listing,), USER_WORK * len(listing)
+        return UserListResult(listing), USER_WORK * len(listing)
 
-    def _list_roles(self, request: ClientRequest) -> QueryResult:
-        roles, requested_name = self._replica.machine.users.accounts.roles, request.fields[ARGS]
+    def _list_roles(self, request: ClientRequest) -> tuple[RoleListResult, int]:
+        roles, requested_name = self._replica.machine.users.accounts.roles, request.parse(RoleListOp).name
         permissions = self._access.authenticate(request.key).permissions
         if not permissions.admin and requested_name not in (permissions.roles or ()):
             raise PermissionDenied("reading the roles of other users requires admin permission")
         listing = {
             name: roles[name] for name in ((requested_name,) if requested_name else sorted(roles)) if name in roles
         }
-        return (listing,), len(listing) + sum(map(len, listing.values()))
+        return RoleListResult(listing), len(listing) + sum(map(len, listing.values()))
 
-    def _login(self, request: ClientRequest) -> QueryResult:
+    def _login(self, request: ClientRequest) -> tuple[UserLoginResult, int]:
         if unpack_caller(request.envelope)[0] != SUPERUSER:
             raise PermissionDenied("user_login is only for the node's etcd port")
-        accounts, name = self._replica.machine.users.accounts, request.fields[ARGS]
+        accounts, name = self._replica.machine.users.accounts, request.parse(UserLoginOp).name
         account = accounts.by_name.get(name)
         if account is None or not account.password_hash:
-            return (accounts.is_enabled, None, None), 1
-        return (accounts.is_enabled, account.password_hash, self._access.tokens.issue(name, account)), 1
+            return UserLoginResult(accounts.is_enabled, None, None), 1
+        token = self._access.tokens.issue(name, account)
+        return UserLoginResult(accounts.is_enabled, account.password_hash, token), 1

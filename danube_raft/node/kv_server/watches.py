@@ -35,12 +35,27 @@ from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service
+from danube_raft.node.kv_server.service import Quota, Replica, Service, route
 from danube_raft.node.kv_server.usage import Origin
-from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
+from danube_raft.wire.client import FRAME_PROGRESS, REQUEST_ID, STATUS_OK, ProgressFrame
+from danube_raft.wire.declarations import EmptyResult
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
+from danube_raft.wire.watch_operations import (
+    OpenWatchOp,
+    Prefixes,
+    WatchCancelOp,
+    WatchCreditOp,
+    WatchKeyOp,
+    WatchOp,
+    WatchPollOp,
+    WatchPollResult,
+    WatchPositionsOp,
+    WatchPositionsResult,
+    WatchProgressOp,
+    WatchRangeOp,
+)
 
 NOTIFY_RETRY_MS = 100
 NO_REVISION = -1
@@ -52,6 +67,17 @@ WatchKey = tuple[Envelope, int]
 def _as_watch_key(key: Hashable) -> WatchKey:
     """Restore the type of a watch key, which `Watches` treats as opaque."""
     return cast("WatchKey", key)
+
+
+def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
+    """Return the prefixes and options that select the events of a watch or poll."""
+    options = EventOptions(prev=op.prev, keys_only=op.keys_only, puts=op.puts, deletes=op.deletes, latest=op.latest)
+    if isinstance(op, WatchKeyOp):
+        return op.key, options._replace(exact=True)
+    if isinstance(op, WatchRangeOp):
+        prefix = shared_prefix(op.start, op.end) if op.end is not None and op.start < op.end else ""
+        return prefix, options._replace(span=(op.start, op.end))
+    return op.prefixes, options
 
 
 @dataclass(slots=True)
@@ -70,13 +96,13 @@ class WatchService(Service):
 
     def __init__(self, replica: Replica, queue: ReadQueue) -> None:
         self.operations = {
-            "watch": self._open_watch,
-            "watch_key": self._open_watch,
-            "watch_range": self._open_watch,
-            "watch_poll": self._watch_poll,
-            "watch_credit": self._add_credit,
-            "watch_cancel": self._cancel,
-            "watch_progress": self._request_progress,
+            **route(WatchOp, self._open_watch),
+            **route(WatchKeyOp, self._open_watch),
+            **route(WatchRangeOp, self._open_watch),
+            **route(WatchPollOp, self._watch_poll),
+            **route(WatchCreditOp, self._add_credit),
+            **route(WatchCancelOp, self._cancel),
+            **route(WatchProgressOp, self._request_progress),
             "watch_positions": self._request_positions,
         }
         self._replica = replica
@@ -139,19 +165,15 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- requests
 
-    def _open_watch(self, request: ClientRequest, now: int) -> None:
-        arguments, span = request.fields[ARGS:], None
-        if request.fields[OP] == "watch_range":
-            start, end = span = arguments[:2]
-            arguments = shared_prefix(start, end) if end is not None and start < end else "", *arguments[2:]
-        prefixes, from_revision, credit, *options = arguments
+    def _open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
+        prefixes, event_options = _select_events(op)
+        from_revision = op.from_revision
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
         connection_watches = self._by_connection.get(connection, set())
         if len(connection_watches) >= self._config.watches_per_connection_max:
             raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
-        credit = min(credit, self._config.watch_credit_max_bytes)
-        event_options = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
+        credit = min(op.credit_bytes, self._config.watch_credit_max_bytes)
         is_relayed = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_relayed:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
@@ -168,26 +190,24 @@ class WatchService(Service):
         self.wake()
         self._send_progress_mark(key, watch)
 
-    def _add_credit(self, request: ClientRequest, now: int) -> None:
-        watch_id, credit = request.fields[ARGS:]
-        key = (request.envelope, watch_id)
+    def _add_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
+        key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
             watch.active_at = now
-            self._watches.add_credit(key, credit, self._config.watch_credit_max_bytes)
+            self._watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
             self._has_unsent_events = True
             self.wake()
 
-    def _cancel(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self._drop((request.envelope, request.fields[ARGS]))
-        self._replica.respond(request, ())
+    def _cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._drop((request.envelope, op.watch))
+        self._replica.respond(request, EmptyResult())
 
-    def _request_progress(self, request: ClientRequest, now: int) -> None:
-        watch_id = request.fields[ARGS]
-        key = (request.envelope, watch_id)
+    def _request_progress(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
+        key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is None:
-            raise InvalidArgument(f"there is no watch {watch_id} on this connection")
+            raise InvalidArgument(f"there is no watch {op.watch} on this connection")
         watch.active_at = now
         self._send_progress_mark(key, watch)
 
@@ -198,10 +218,9 @@ class WatchService(Service):
     def _respond_with_positions(self) -> None:
         requests, self._position_requests = self._position_requests, []
         for request in requests:
-            positions = [
-                self._watches.progress_revision((request.envelope, watch_id)) for watch_id in request.fields[ARGS]
-            ]
-            self._replica.respond(request, (positions,))
+            watch_ids = request.parse(WatchPositionsOp).watches
+            positions = [self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids]
+            self._replica.respond(request, WatchPositionsResult(positions))
 
     def _drop(self, key: WatchKey) -> None:
         if self._open_watches.pop(key, None) is not None:
@@ -247,21 +266,19 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- long polls
 
-    def _watch_poll(self, request: ClientRequest, now: int) -> None:
-        after_revision, wait_ms = request.fields[ARGS + 1 : ARGS + 3]
-        request = request._replace(deadline=now + min(wait_ms, REQUEST_MS))
-        self._queue.serve(request, partial(self._try_poll, after_revision), now)
+    def _watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+        request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
+        self._queue.serve(request, partial(self._try_poll, op.after_revision), now)
 
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
-        prefixes, _, _, *options = request.fields[ARGS:]
-        selection = Selection(prefixes, EventOptions(*options))
+        selection = Selection(*_select_events(request.parse(WatchPollOp)))
         events, after_revision, has_more, work = poll(
             self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
         )
         self._queue.spend(work, sum(map(event_bytes, events)))
         if events or has_more or now >= request.deadline:
-            self._replica.respond(request, (events, after_revision, has_more))
+            self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
             return
         self._replica.authorize(request)
         self._polls.wait(after_revision, request, selection.prefixes, self._revision)
@@ -362,8 +379,10 @@ class WatchService(Service):
         watch.is_mark_withheld = not (self._replica.role.leader_id or watch.is_relayed)
         if not watch.is_mark_withheld:
             watch.marked_revision = max(self._watches.progress_revision(key) or 0, watch.marked_revision)
-            extra_fields = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
-            self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked_revision, *extra_fields))
+            frame = ProgressFrame(
+                FRAME_PROGRESS, watch.marked_revision, self._replica.machine.history.compaction_revision
+            )
+            self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_relayed else frame[:-1])
 
     def report(self) -> KvStatus:
         return {

@@ -40,12 +40,16 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_COMMIT, STAGE_LEADER, ClientRequest, SlowRequestLog
 from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.wire import codec
-from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
-from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pack_batch
+from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.commands import NAME, Command, build_command, command_of, pack_batch
+from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
+from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
+from danube_raft.wire.transactions import TXN, TxnOp
 
 OnApplied = Callable[[], None]
 """Callback for a command that this node proposed on its own behalf, called when the command is applied."""
@@ -260,7 +264,7 @@ class BatchQueue:
             stages = ((STAGE_LEADER, batch.first_proposed_at), (STAGE_COMMIT, committed_at), (STAGE_APPLY, now))
             for command, waiter in zip(batch.commands, batch.waiters, strict=True):
                 if isinstance(waiter, ClientRequest):
-                    self._slow_log.record(str(command[NAME]), batch.arrived_at, now, stages)
+                    self._slow_log.record(command[NAME], batch.arrived_at, now, stages)
 
     def fence(self, seq: int, now: int) -> Iterator[Propose]:
         """Renumber and propose again the pending batches below `seq`, which can never be applied now that `seq` is."""
@@ -343,15 +347,18 @@ class BatchQueue:
         self._release_quota(len(positions), removed_bytes)
 
 
-def _limit_lease_page(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any, ...]:
+def _limit_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
     """Limit a page of leases to the IDs below 2^53 or 2^63 if it starts there, unless it is for the etcd process.
 
     Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
     """
     if any(unpack_caller(request.envelope)):
-        return rows
-    end = next((end for end in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if request.fields[ARGS] < end), None)
-    return rows if end is None else tuple([row for row in rows if row[0] < end])
+        return page
+    first_id = request.parse(LeaseListOp).first
+    end = next((end for end in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < end), None)
+    if end is None:
+        return page
+    return LeaseListResult(tuple([row for row in page.rows if read_as(LeaseRow, row).lease < end]))
 
 
 class WriteService(Service):
@@ -382,19 +389,19 @@ class WriteService(Service):
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
         self._queue.quota.check(request, reserve=False)
-        op, fields = request.fields[OP], request.fields
-        records = estimate_visited_records(self._replica.machine.history, *fields[ARGS:]) if op == "txn" else None
+        op, history = request.fields[OP], self._replica.machine.history
+        records = estimate_visited_records(history, request.parse(TxnOp)) if op == TXN else None
         if records is not None or op == "lease_list":
             request = request._replace(size=request.size + RECORD_BYTES * max(records or 0, RECORDS_MIN))
         self.write(request._replace(on_success=self._respond_within_budget), now)
 
-    def _respond_within_budget(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
+    def _respond_within_budget(self, request: ClientRequest, revision: int, result: WireArray) -> None:
         """Respond, passing a large response through the read queue.
 
         Encoding a thousand large responses in one iteration could exhaust memory.
         """
         if request.fields[OP] == "lease_list":
-            result = (_limit_lease_page(request, result[0]),)
+            result = _limit_lease_page(request, LeaseListOp.read_result(result))
         size = nested_bytes(result)
 
         def respond(request: ClientRequest, now: int) -> None:  # noqa: ARG001
@@ -408,14 +415,14 @@ class WriteService(Service):
         else:
             respond(request, 0)
 
-    def propose(self, op: str, *arguments: Any, on_applied: OnApplied = lambda: None) -> None:
+    def propose(self, op: Operation[Any], on_applied: OnApplied = lambda: None) -> None:
         """Propose a command on this node's own behalf at the end of this iteration.
 
         Calls `on_applied` once it is applied.
         """
-        self.propose_command((op, NO_SESSION, 0, 0, *arguments), on_applied)
+        self.propose_command(build_command(op), on_applied)
 
-    def propose_command(self, command: Command, on_applied: OnApplied) -> None:
+    def propose_command(self, command: Command, on_applied: OnApplied = lambda: None) -> None:
         """Like `propose`, for a complete command of any session."""
         self.batches.add(command, len(codec.pack(command)), on_applied)
         self.wake()

@@ -37,7 +37,7 @@ from danube_raft.wire.entry import (
 )
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import RequiredPermission
-from danube_raft.wire.transactions import FIELDS, STEPS
+from danube_raft.wire.transactions import FIELDS, STEPS, TxnOp
 
 ANY, READ, WRITER, ADMINS = range(4)
 """Privilege levels in ascending order: no permissions, reader, writer, admin."""
@@ -123,9 +123,9 @@ def test_every_write_is_checked_again_where_it_is_applied(node, op):
         before = node.machine.revision
         if kind < LEAST.get(op, ADMINS + 1):
             with pytest.raises(PermissionDenied):
-                node.machine.users.check(key, op, REQUESTS[op][1])
+                node.machine.users.authorize(key, OPERATIONS[op].parse(REQUESTS[op][1]))
         else:
-            node.machine.users.check(key, op, REQUESTS[op][1])
+            node.machine.users.authorize(key, OPERATIONS[op].parse(REQUESTS[op][1]))
         assert node.machine.revision == before
 
 
@@ -190,7 +190,7 @@ def test_every_step_needs_its_right_in_both_branches(node, name):
             node.ask("txn", 2 * number + place, (condition,), *branches, key=key)
             assert statuses(node, 2 * number + place) == [PermissionDenied.code]
             with pytest.raises(PermissionDenied):
-                node.machine.users.check(key, "txn", ((condition,), *branches))
+                node.machine.users.authorize(key, TxnOp((condition,), *branches))
     assert not node.take(local.Propose)
     mine = tuple(each.replace("theirs", "mine") if type(each) is str else each for each in step)
     node.write("user_set", "broker", (), ("/mine", "/counters/mine"))
