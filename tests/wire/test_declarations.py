@@ -1,0 +1,88 @@
+"""What is derived from the class of an operation, and that no declared operation lacks a part."""
+
+import copy
+import pickle
+
+import pytest
+from stepped import SteppedNode
+from wire_samples import REQUESTS
+
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.transaction import Draft
+from danube_raft.wire import client
+from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operation
+from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
+from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
+
+
+def iter_subclasses(base):
+    for subclass in base.__subclasses__():
+        yield subclass
+        yield from iter_subclasses(subclass)
+
+
+def test_every_declared_class_is_an_operation_or_step():
+    declared = {vars(cls).get("declaration") for cls in iter_subclasses(Operation)} - {None}
+    unlisted = declared - {*OPERATIONS.values(), *STEPS.values()}
+    assert [declaration.name for declaration in unlisted] == [], "name the class …Op, or add the step to STEPS"
+
+
+def test_every_write_and_step_has_a_handler():
+    writes = {name for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
+    assert writes == Machine._handlers.keys(), "add a handler to kv/machine.py"
+    assert {*STEPS, TXN} == Draft._handlers.keys(), "add a handler to kv/transaction.py"
+
+
+def test_every_client_operation_is_routed_to_a_service():
+    client_operations = {name for name, declaration in OPERATIONS.items() if declaration.kind != INTERNAL}
+    node = SteppedNode()
+    assert client_operations == node.kv._operations.keys(), "add it to `operations` of a service in node/kv_server/"
+    node.close()
+
+
+def test_every_operation_has_a_sample_and_describes_its_result():
+    assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
+    undescribed = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
+    assert undescribed == [], 'end the docstring with "Result: …"'
+
+
+def test_operation_without_permissions_cannot_be_declared():
+    with pytest.raises(AssertionError, match="must declare its permissions"):
+
+        class UnguardedOp(Operation[EmptyResult], name="unguarded", kind=WRITE):
+            pass
+
+
+def test_named_arguments_match_their_wire_positions():
+    request = client.check((1, "range", 7, *[None] * 6, b"/p", 5, None, 9, True))
+    op = client.parse_operation(request)
+    assert type(op) is RangeOp
+    assert op == RangeOp(prefix="/p", limit=5, revision=9, keys_only=True)
+
+
+def test_to_wire_omits_only_added_defaults_unless_given_a_count():
+    assert RangeOp("/p").to_wire() == ("/p", None, None, None, False, False, False, None, None)
+    assert RangeOp("/p", watchable=True).to_wire()[-2:] == (False, True)
+    assert PutOp("/a", b"v").to_wire() == ("/a", b"v", False, 0)
+    assert PutOp("/a", b"v").to_wire(3) == ("/a", b"v", False)
+    assert PutOp("/a", b"v", prev=0).to_wire(0) == ("/a", b"v", 0), "an invalid value must reach validation"
+    assert type(PutOp("/a", b"v").to_wire()) is tuple
+
+
+def test_short_step_is_parsed_with_defaults():
+    assert DeleteOp("/a").to_step(0) == ("delete", "/a")
+    assert parse_step(("put", "/a", b"v")) == PutStep("/a", b"v", False, 0, keep_value=False, keep_lease=False)
+    assert parse_step(("txn", (), ())).else_ == ()
+    assert [argument.name for argument in TxnOp.declaration.arguments] == ["compare", "then", "else"]
+
+
+def test_read_result_accepts_older_and_newer_nodes():
+    assert RangeOp.read_result(((), None, 7, 0)).total is None
+    assert PutOp.read_result((7, 1, None, "a later field")) == (7, 1, None)
+
+
+def test_operation_survives_copy_and_pickle():
+    step = PutStep("/a", b"v", keep_lease=True)
+    for duplicate in (copy.deepcopy(step), pickle.loads(pickle.dumps(step)), step._replace()):
+        assert (type(duplicate), duplicate) == (PutStep, step)
