@@ -223,16 +223,18 @@ class Machine:
 
     @key_ops.PutOp.handler(_handlers)
     def _put(self, op: key_ops.PutOp) -> key_ops.PutResult:
-        key, lease = op.key, op.lease
+        key, lease, history = op.key, op.lease, self.history
         self._check_not_reserved(key)
         self._check_space()
         if lease:
             self._lease_access().check_attachable(lease)
-        old = self.history.records.get(key)
+        old = history.records.get(key)
         if lease or (old is not None and old[LEASE]):
             self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
-        revision, version = self._write_record(key, old, op.value, lease)
-        return key_ops.PutResult(revision, version, old if op.prev else None)
+        # `_write_record`, inlined for the most frequent command.
+        record = next_version(old, key, op.value, history.revision + 1, lease, self.wall_ms)
+        history.put(old, record)
+        return key_ops.PutResult(record[MOD_REVISION], record[VERSION], old if op.prev else None)
 
     @key_ops.PutWithTtlOp.handler(_handlers)
     def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:

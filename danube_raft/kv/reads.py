@@ -103,14 +103,15 @@ def get(history: History, key: AnyKey, revision: int | None = None) -> Record | 
 def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys_only: bool = False) -> ReadPage:
     """One page of records. Raises Compacted, FutureRevision, or InvalidArgument for a bad token."""
     revision, keys = _start_scan(history, query)
-    max_records = min(page_limits.max_records, query.limit or page_limits.max_records)
+    max_records = min(page_limits.max_records, query.limit) if query.limit else page_limits.max_records
+    max_keys, max_bytes = page_limits.max_keys, page_limits.max_bytes
     is_current = revision == history.revision
     live_records = history.records
     records: list[Record] = []
     keys_visited = size = 0
     for keys_visited, key in enumerate(keys, 1):
         record = live_records[key] if is_current else history.record_at(key, revision)
-        if keys_visited > page_limits.max_keys:
+        if keys_visited > max_keys:
             return ReadPage(
                 records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
             )
@@ -121,7 +122,7 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
         elif not record[VALUE]:
             record = client_view(history, record)
         next_size = size + wire_bytes(record)
-        if records and (next_size > page_limits.max_bytes or len(records) >= max_records):
+        if records and (next_size > max_bytes or len(records) >= max_records):
             return ReadPage(
                 records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
             )
@@ -235,9 +236,12 @@ def _page_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) -> Re
 
 
 def _get(history: History, op: GetOp) -> ReadOutcome:
-    if op.watchable and op.revision is not None:
-        history.check_revision(op.revision, op.watchable)
-    record = get(history, op.key, op.revision)
+    if op.revision is None:
+        record = history.records.get(op.key)
+    else:
+        if op.watchable:
+            history.check_revision(op.revision, op.watchable)
+        record = get(history, op.key, op.revision)
     if record is None:
         return GetResult(None), 1, 0, None
     value = record[VALUE]

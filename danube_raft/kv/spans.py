@@ -13,7 +13,7 @@ Span: TypeAlias = tuple[AnyKey, AnyKey | None]
 
 def prefix_span(prefix: AnyKey, start: AnyKey | None = None, end: AnyKey | None = None) -> Span:
     """Return the span of the keys that start with `prefix` and are in [start, end)."""
-    return max(prefix, start or ""), min_end(prefix_end(prefix), end)
+    return prefix if start is None or start < prefix else start, min_end(prefix_end(prefix), end)
 
 
 def min_end(first: AnyKey | None, second: AnyKey | None) -> AnyKey | None:

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument, ProtocolVersion
 from danube_raft.wire import arguments, codec
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.codec import WireArray, new_tuple, read_as
 from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import MAX_INTEGER
@@ -154,7 +154,7 @@ def check(request: Any) -> Request:
     if declaration.is_repeatable and request[SERIAL] is not None:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
-    max_arguments = len(declaration.arguments)
+    max_arguments = declaration.max_arguments
     argument_count = len(request) - ARGS
     if argument_count != max_arguments:
         if not declaration.min_arguments <= argument_count <= max_arguments:
@@ -207,7 +207,7 @@ def check_call(op: str, args: WireArray, timeout_ms: int | None = None, consiste
 
 def parse_operation(request: Request) -> Operation[Any]:
     """Give names to the arguments of a validated request."""
-    return tuple.__new__(OPERATIONS[request[OP]].operation_type, request[ARGS:])
+    return new_tuple(OPERATIONS[request[OP]].operation_type, request[ARGS:])
 
 
 def replace_operation(request: Request, operation: Operation[Any]) -> Request:

@@ -19,6 +19,8 @@ import msgpack
 WireArray: TypeAlias = tuple[Any, ...]
 """A MessagePack array whose items have no names yet, or no longer. Code passes it on, or names them with `read_as`."""
 NamedT = TypeVar("NamedT", bound=WireArray)
+new_tuple = tuple.__new__
+"""Builds a tuple subclass from its items, in half the time of a NamedTuple's constructor."""
 
 FEED_CHUNK_BYTES = 1 << 20
 """`StreamDecoder` passes its input to the decoder in chunks of this size."""
@@ -160,7 +162,7 @@ def read_as(named_type: type[NamedT], values: WireArray) -> NamedT:
     count = len(layout._fields)
     if len(values) < count and layout._field_defaults:
         return named_type(*values)
-    return tuple.__new__(named_type, values[:count])
+    return new_tuple(named_type, values[:count])
 
 
 def expect(condition: bool, message: str) -> None:

@@ -110,7 +110,7 @@ def _validate_command(command: Any) -> Command | None:
     declaration = _WRITES.get(name) if type(name) is str else None
     if declaration is None:
         return None
-    omitted_count = ARGUMENTS + len(declaration.checks) - len(command)
+    omitted_count = ARGUMENTS + declaration.max_arguments - len(command)
     if omitted_count and not 0 < omitted_count <= declaration.added_arguments:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
@@ -121,12 +121,15 @@ def _validate_command(command: Any) -> Command | None:
         return None
     validated: WireArray = command
     checks = declaration.checks[:-omitted_count] if omitted_count else declaration.checks
+    position = ARGUMENTS
     try:
-        for position, (argument, check, default) in enumerate(checks, ARGUMENTS):
-            if command[position] is not default:
-                replacement = check(argument, command[position])
+        for argument, check, default in checks:
+            value = command[position]
+            if value is not default:
+                replacement = check(argument, value)
                 if replacement is not None:
                     validated = (*validated[:position], replacement, *validated[position + 1 :])
+            position += 1
     except Rejected:
         return None
     return validated

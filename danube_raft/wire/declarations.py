@@ -37,7 +37,7 @@ from typing import (
 
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.codec import WireArray, new_tuple, read_as
 from danube_raft.wire.permissions import RequiredPermissions
 
 WRITE = "write"
@@ -100,11 +100,12 @@ class Declaration:
         self.needs_space = options.get("needs_space", True)
         self.writes_data = options.get("writes_data", False)
         # A field whose name would be a Python keyword has a trailing underscore.
-        self.arguments = tuple([each._replace(name=each.name.rstrip("_")) for each in operation_type.field_list])
+        self.arguments = tuple([field._replace(name=field.name.rstrip("_")) for field in operation_type.field_list])
         self.checks = [tuple(argument) for argument in self.arguments]
         """The arguments as plain tuples, which unpack several times faster when a request is validated."""
         self.defaults = tuple([argument.default for argument in self.arguments])
         self.min_arguments = self.defaults.count(REQUIRED)
+        self.max_arguments = len(self.defaults)
 
     @property
     def result_description(self) -> str:
@@ -113,13 +114,15 @@ class Declaration:
 
     def parse(self, values: WireArray) -> "Operation[Any]":
         """Build the operation from validated arguments. Omitted trailing arguments get their defaults."""
-        return tuple.__new__(self.operation_type, values + self.defaults[len(values) :])
+        if len(values) < self.max_arguments:
+            values += self.defaults[len(values) :]
+        return new_tuple(self.operation_type, values)
 
     def omit_defaults(self, values: WireArray, min_count: int | None = None) -> WireArray:
         """Drop trailing arguments that have their defaults. See `Operation.to_wire`."""
         count, defaults = len(values), self.defaults
         if min_count is None:
-            min_count = len(defaults) - self.added_arguments
+            min_count = self.max_arguments - self.added_arguments
         while count > min_count and values[count - 1] is defaults[count - 1]:
             count -= 1
         return values[:count]
@@ -186,9 +189,13 @@ class Operation(tuple[object, ...], Generic[ResultT]):
         """The operation as a transaction step. See `to_wire` for `min_count`."""
         return self.declaration.name, *self.to_wire(min_count)
 
-    def result_to_wire(self, result: ResultT) -> WireArray:
-        """The result as a plain tuple, which a session can store. Override this to omit fields."""
-        return tuple(result)
+    if TYPE_CHECKING:
+
+        def result_to_wire(self, result: ResultT) -> WireArray:
+            """The result as a plain tuple, which a session can store. Override this to omit fields."""
+
+    else:
+        result_to_wire = tuple  # saves a Python call for every write on every replica
 
     @classmethod
     def read_result(cls, values: WireArray) -> ResultT:

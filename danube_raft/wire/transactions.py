@@ -32,7 +32,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey, prefix_range
-from danube_raft.wire.codec import WireArray
+from danube_raft.wire.codec import WireArray, new_tuple
 from danube_raft.wire.declarations import (
     READ,
     UNBOUNDED,
@@ -117,7 +117,7 @@ def parse_condition(condition: WireCondition) -> Comparison:
     if len(condition) == SHORT_FORM:
         field, key, expected = condition
         condition = field, EQUAL, key, None, expected
-    return tuple.__new__(Comparison, condition)
+    return new_tuple(Comparison, condition)
 
 
 # ---------------------------------------------------------------- steps that differ from the operation of their name
@@ -316,9 +316,9 @@ def _check_step(name: str, step: Any, depth: int) -> Any:
             f"{name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
     values = step[1:]
-    if not declaration.min_arguments <= len(values) <= len(declaration.arguments):
+    if not declaration.min_arguments <= len(values) <= declaration.max_arguments:
         raise InvalidArgument(
-            f"{step_name} in {name} takes {declaration.min_arguments} to {len(declaration.arguments)} arguments, "
+            f"{step_name} in {name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
             f"got {len(values)}"
         )
     replacements = [

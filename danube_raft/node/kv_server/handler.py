@@ -287,8 +287,11 @@ class KvServer(Handler):
                 if usage is not None and ((weight := next(usage.request_weights)) or size >= LARGE_BYTES):
                     usage.count_request((envelope, key, descriptor, fields), size, weight)
                 timeout_ms = fields[TIMEOUT_MS]
-                allowed_ms = self._timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
-                self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now)
+                if timeout_ms is None:
+                    timeout_ms = self._timeout_ms
+                elif timeout_ms > REQUEST_MS:
+                    timeout_ms = REQUEST_MS
+                self._serve(ClientRequest(fields, envelope, size, now + timeout_ms, key, descriptor, now), now)
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1

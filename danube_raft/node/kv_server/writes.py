@@ -171,7 +171,8 @@ class BatchQueue:
         batch.sizes.append(size)
         batch.waiters.append(waiter)
         batch.size += size
-        batch.deadline = min(batch.deadline, deadline)
+        if deadline < batch.deadline:  # noqa: PLR1730 -- avoids the cost of calling min()
+            batch.deadline = deadline
         self.waiting_commands += 1
         self.waiting_bytes += size
 
