@@ -65,6 +65,7 @@ from danube_raft.wire import lease_operations as lease_ops
 from danube_raft.wire import user_operations as user_ops
 from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, prefix_range, to_key
 from danube_raft.wire.client import STATUS_OK
+from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.commands import (
     ARGUMENTS,
     NO_SESSION,
@@ -231,10 +232,10 @@ class Machine:
         old = history.records.get(key)
         if lease or (old is not None and old[LEASE]):
             self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
-        # `_write_record`, inlined for the most frequent command.
+        # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         record = next_version(old, key, op.value, history.revision + 1, lease, self.wall_ms)
         history.put(old, record)
-        return key_ops.PutResult(record[MOD_REVISION], record[VERSION], old if op.prev else None)
+        return new_tuple(key_ops.PutResult, (record[MOD_REVISION], record[VERSION], old if op.prev else None))
 
     @key_ops.PutWithTtlOp.handler(_handlers)
     def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:

@@ -64,6 +64,7 @@ from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check
+from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import REQUEST_MS
@@ -291,7 +292,9 @@ class KvServer(Handler):
                     timeout_ms = self._timeout_ms
                 elif timeout_ms > REQUEST_MS:
                     timeout_ms = REQUEST_MS
-                self._serve(ClientRequest(fields, envelope, size, now + timeout_ms, key, descriptor, now), now)
+                deadline = now + timeout_ms
+                request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, descriptor, now, None))
+                self._serve(request, now)
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
