@@ -13,7 +13,7 @@ from setuptools.command.build import build
 HERE = Path(__file__).parent
 NEXT = "0.4.0"
 """The next release. The commit tagged v0.4.0 is that release; increment this number afterwards."""
-TIME = "%Y%m%d%H%M%S"
+TIME_FORMAT = "%Y%m%d%H%M%S"
 
 
 def git(*arguments: str) -> str:
@@ -30,11 +30,11 @@ def version() -> str:
         return str(message_from_string(archive.read_text())["Version"])
     try:
         release = git("tag", "--points-at", "HEAD", "v*")
-        time, commit = git("log", "-1", "--format=%cd %h", f"--date=format-local:{TIME}").split()
+        time, commit = git("log", "-1", "--format=%cd %h", f"--date=format-local:{TIME_FORMAT}").split()
         changed = git("status", "--porcelain", "--untracked-files=no")
     except (OSError, CalledProcessError):
         newest = max(path.stat().st_mtime for path in HERE.glob("danube_raft/**/*.py"))
-        return f"{NEXT}.dev{datetime.fromtimestamp(newest, UTC):{TIME}}+unknown"
+        return f"{NEXT}.dev{datetime.fromtimestamp(newest, UTC):{TIME_FORMAT}}+unknown"
     if release and not changed:
         return release.split()[-1].removeprefix("v")
     return f"{NEXT}.dev{time}+g{commit}{'.changed' if changed else ''}"

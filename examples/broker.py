@@ -29,9 +29,9 @@ from danube_raft import AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors,
 
 LEASE_S, REPORT_S, CURSOR_S = 32.0, 30.0, 10.0
 REPORT_BYTES = 200_000
-CURSOR_TURNS = 100
+CURSOR_GROUPS = 100
 """Cursors are saved in this many staggered groups, rather than all at once."""
-MOVED = 20
+TOPICS_PER_MOVE = 20
 """The number of topics that one transaction moves."""
 
 
@@ -63,28 +63,31 @@ class Broker:
     async def save_cursors(self, topics: AsyncMirror) -> None:
         """Save the cursor of each topic every CURSOR_S seconds."""
         async with asyncio.TaskGroup() as saves:
-            for turn in count():
-                for key in topics.children(f"/topics/{self.name}")[turn % CURSOR_TURNS :: CURSOR_TURNS]:
+            for tick in count():
+                for key in topics.children(f"/topics/{self.name}")[tick % CURSOR_GROUPS :: CURSOR_GROUPS]:
                     saves.create_task(self.store.put(f"/cursors/{key.split('/')[3]}", time.time_ns()))
-                await asyncio.sleep(CURSOR_S / CURSOR_TURNS)
+                await asyncio.sleep(CURSOR_S / CURSOR_GROUPS)
 
     async def lead(self, brokers: AsyncMirror, topics: AsyncMirror) -> None:
         """Campaign for leadership, and reassign topics while this broker is the leader."""
         while True:
             with suppress(errors.LeaseNotFound):
-                async with self.store.election("/leader").campaign(self.name, ttl_ms=self.ttl_ms) as lead:
+                async with self.store.election("/leader").campaign(self.name, ttl_ms=self.ttl_ms) as leadership:
                     while True:
-                        await self.move_topics(lead, [key.split("/")[2] for key in brokers], topics)
+                        await self.move_topics(leadership, [key.split("/")[2] for key in brokers], topics)
                         await asyncio.sleep(1 / self.speed)
 
-    async def move_topics(self, lead: AsyncLock, living: list[str], topics: AsyncMirror) -> None:
+    async def move_topics(self, leadership: AsyncLock, live_brokers: list[str], topics: AsyncMirror) -> None:
         """Reassign the topics of dead brokers. The fence prevents a deposed leader from writing."""
-        orphans = [key for key in topics if key.split("/")[2] not in living]
-        for start in range(0, len(orphans), MOVED):
-            heir = random.choice(living)
-            moves = [(Key(key), Key(f"/topics/{heir}/{key.split('/')[3]}")) for key in orphans[start : start + MOVED]]
+        orphans = [key for key in topics if key.split("/")[2] not in live_brokers]
+        for start in range(0, len(orphans), TOPICS_PER_MOVE):
+            new_owner = random.choice(live_brokers)
+            moves = [
+                (Key(key), Key(f"/topics/{new_owner}/{key.split('/')[3]}"))
+                for key in orphans[start : start + TOPICS_PER_MOVE]
+            ]
             await self.store.txn(
-                when(lead.fence, Key(f"/brokers/{heir}").exists(), *(old.exists() for old, _ in moves)).then(
+                when(leadership.fence, Key(f"/brokers/{new_owner}").exists(), *(old.exists() for old, _ in moves)).then(
                     *(old.delete() for old, _ in moves), *(new.put("moved") for _, new in moves)
                 )
             )

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
-TWINS = {
+GENERATED_MODULES = {
     "requests": "Request dispatch for the synchronous client: endpoint and cluster discovery, pagination, and opening watches.",
     "administration": "Administrative methods of the synchronous client.",
     "bulk": "Bulk methods of the synchronous client.",
@@ -42,7 +42,9 @@ def derive(name: str) -> str:
     text = (CLIENT / "aio" / f"{name}.py").read_text()
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
-    text = re.sub(r'\A""".*?"""\n', DOCSTRING.format(what=TWINS[name], name=name), text, count=1, flags=re.DOTALL)
+    text = re.sub(
+        r'\A""".*?"""\n', DOCSTRING.format(what=GENERATED_MODULES[name], name=name), text, count=1, flags=re.DOTALL
+    )
     for command in (("check", "--fix", "--exit-zero", "--quiet"), ("format",)):
         ruff = (
             sys.executable,
@@ -57,7 +59,7 @@ def derive(name: str) -> str:
     return text
 
 
-for name in TWINS:
+for name in GENERATED_MODULES:
     target, derived = CLIENT / "sync" / f"{name}.py", derive(name)
     if not target.exists() or derived != target.read_text():
         if "--check" in sys.argv:

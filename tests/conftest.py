@@ -26,7 +26,7 @@ hypothesis.settings.register_profile("all", deadline=None, derandomize=True, dat
 hypothesis.settings.load_profile("all")
 
 
-LIMIT_S = 60
+COROUTINE_TIMEOUT_S = 60
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -34,14 +34,14 @@ def pytest_pyfunc_call(pyfuncitem):
     """Run each coroutine test in its own event loop."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
-    given = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
-    asyncio.run(asyncio.wait_for(pyfuncitem.obj(**given), LIMIT_S))
+    arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
+    asyncio.run(asyncio.wait_for(pyfuncitem.obj(**arguments), COROUTINE_TIMEOUT_S))
     return True
 
 
 @pytest.fixture
 def threads():
-    """A thread pool for blocking calls: `threads.submit(work).result(LIMIT_S)`."""
+    """A thread pool for blocking calls: `threads.submit(work).result(COROUTINE_TIMEOUT_S)`."""
     threads = ThreadPoolExecutor(32)
     yield threads
     threads.shutdown(wait=False)

@@ -37,21 +37,21 @@ def run(*command, ci, **options):
         ("", "no etcd", "3 skipped"),
     ],
 )
-def test_a_skip_fails_in_ci_unless_it_is_allowed(tmp_path, ci, reason, summary):
+def test_skipped_test_fails_in_ci_unless_allowed(tmp_path, ci, reason, summary):
     for name, code in SKIPS.items():
         (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{code.format(reason=reason)}\n")
     options = "-q", "-p", "skip_policy", "--continue-on-collection-errors"
-    done = run(sys.executable, "-m", "pytest", *options, ci=ci, cwd=tmp_path)
-    assert done.stdout.splitlines()[-1].startswith(summary), done.stdout
-    assert done.returncode == ("failed" in summary)
+    completed = run(sys.executable, "-m", "pytest", *options, ci=ci, cwd=tmp_path)
+    assert completed.stdout.splitlines()[-1].startswith(summary), completed.stdout
+    assert completed.returncode == ("failed" in summary)
 
 
-def test_this_run_enforces_the_skip_policy(pytestconfig):
+def test_skip_policy_plugin_is_registered(pytestconfig):
     assert pytestconfig.pluginmanager.is_registered(skip_policy)
 
 
 @pytest.mark.parametrize(("ci", "code", "word"), [("true", 1, "error"), ("", 0, "skipped")])
-def test_a_missing_tool_fails_in_ci(ci, code, word):
+def test_missing_tool_fails_in_ci(ci, code, word):
     script = "source scripts/_environment; if available no-such-tool linting; then exit 3; fi"
-    done = run("bash", "-euc", script, ci=ci, cwd=ROOT)
-    assert (done.returncode, done.stderr.partition(":")[0]) == (code, word)
+    completed = run("bash", "-euc", script, ci=ci, cwd=ROOT)
+    assert (completed.returncode, completed.stderr.partition(":")[0]) == (code, word)

@@ -33,13 +33,13 @@ from real_node import WAIT_S, until
 
 ROOT = Path(__file__).parent.parent
 CONTAINERFILE = ROOT / "Containerfile"
-STEP_S = 60
+STEP_TIMEOUT_S = 60
 SHIMS = {
     "python": f'exec {sys.executable} "$@"',
     "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" --no-deps --no-build-isolation --ignore-installed',
     "chown": "exit 0",
 }
-ALONE = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+PID_NAMESPACE_COMMAND = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
 class Step(NamedTuple):
@@ -52,31 +52,33 @@ class Step(NamedTuple):
 def stages():
     """The steps of each stage, its FROM first."""
     text = re.sub(r"^#.*\n", "", CONTAINERFILE.read_text(), flags=re.MULTILINE).replace("\\\n", "")
-    found = []
+    parsed_stages = []
     for line in filter(None, text.splitlines()):
         step = Step(*line.split(maxsplit=1))
         if step.name == "FROM":
-            found.append([])
-        found[-1].append(step)
-    return found
+            parsed_stages.append([])
+        parsed_stages[-1].append(step)
+    return parsed_stages
 
 
-def last(name):
+def final_stage_argument(name):
     """The argument of an instruction that occurs exactly once in the final stage."""
-    (found,) = [step.text for step in stages()[-1] if step.name == name]
-    return found
+    (argument,) = [step.text for step in stages()[-1] if step.name == name]
+    return argument
 
 
-def left_out():
+def dockerignore_patterns():
     """The patterns of .dockerignore."""
     lines = (ROOT / ".dockerignore").read_text().splitlines()
     return [line for line in lines if not line.startswith("#")]
 
 
-def printed(*command, **variables):
+def run_for_stdout(*command, **variables):
     """The standard output of a command that succeeds."""
-    done = subprocess.run(command, env=variables or None, capture_output=True, text=True, timeout=STEP_S, check=True)
-    return done.stdout
+    completed = subprocess.run(
+        command, env=variables or None, capture_output=True, text=True, timeout=STEP_TIMEOUT_S, check=True
+    )
+    return completed.stdout
 
 
 class Image:
@@ -92,8 +94,8 @@ class Image:
             (self._shims / name).write_text(f"#!/bin/sh\n{line}\n")
             (self._shims / name).chmod(0o755)
         self.environment = {}
-        *before, final = stages()
-        for steps in before:
+        *earlier_stages, final = stages()
+        for steps in earlier_stages:
             self._build(steps)
             self.root.rename(self._stages / steps[0].text.rpartition(" AS ")[2])
         self._build(final)
@@ -102,39 +104,39 @@ class Image:
         self.root.mkdir()
         self.environment = {"PATH": f"{self._shims}:{os.environ['PATH']}"}
         for step in steps:
-            self._do(step)
+            self._run_step(step)
 
-    def here(self, text):
+    def rebase_paths(self, text):
         """Rewrite each absolute path to be below `root`."""
         return re.sub(r"(?<![\w./])/(?=\w)", f"{self.root}/", text)
 
-    def _do(self, step):
+    def _run_step(self, step):
         if step.name == "COPY":
             self._copy(step.text.split())
         elif step.name == "ENV":
-            for setting in shlex.split(self.here(step.text)):
+            for setting in shlex.split(self.rebase_paths(step.text)):
                 name, _, value = setting.partition("=")
                 self.environment[name] = Template(value).substitute(self.environment)
         elif step.name == "RUN":
             packages = {"PYTHONPATH": sysconfig.get_path("purelib"), "HOME": str(self.root)}
-            done = subprocess.run(
-                ["sh", "-c", self.here(step.text)],
+            completed = subprocess.run(
+                ["sh", "-c", self.rebase_paths(step.text)],
                 cwd=self.root,
                 env=self.environment | packages,
                 capture_output=True,
                 text=True,
-                timeout=STEP_S,
+                timeout=STEP_TIMEOUT_S,
                 check=False,
             )
-            assert done.returncode == 0, f"{step.text}\n{done.stdout}{done.stderr}"
+            assert completed.returncode == 0, f"{step.text}\n{completed.stdout}{completed.stderr}"
 
     def _copy(self, words):
         *options, source, target = words
-        place = ROOT if not options else self._stages / options[0].removeprefix("--from=")
-        names = [] if options else [pattern.rpartition("/")[2] for pattern in left_out() if "/" in pattern]
+        source_root = ROOT if not options else self._stages / options[0].removeprefix("--from=")
+        names = [] if options else [pattern.rpartition("/")[2] for pattern in dockerignore_patterns() if "/" in pattern]
         shutil.copytree(
-            place / source.lstrip("/"),
-            self.here(target),
+            source_root / source.lstrip("/"),
+            self.rebase_paths(target),
             symlinks=True,
             ignore=shutil.ignore_patterns(*names, "index.lock", "tmp_obj_*"),
         )
@@ -154,33 +156,35 @@ class Container(ClusterNode):
         }
         settings = image.root / "etc" / "danube-raft.yaml"
         settings.write_text(settings.read_text().replace("0.0.0.0", self.address))
-        self._here = image.here
-        self._alone = os.geteuid() == 0 and subprocess.run([*ALONE, "true"], check=False).returncode == 0
+        self._rebase_paths = image.rebase_paths
+        self._has_pid_namespace = (
+            os.geteuid() == 0 and subprocess.run([*PID_NAMESPACE_COMMAND, "true"], check=False).returncode == 0
+        )
 
     def command(self, *arguments):
         """The image's own command line; `arguments` are ignored."""
-        command = json.loads(last("ENTRYPOINT")) + json.loads(last("CMD"))
-        return [*(ALONE if self._alone else ()), *map(self._here, command)]
+        command = json.loads(final_stage_argument("ENTRYPOINT")) + json.loads(final_stage_argument("CMD"))
+        return [*(PID_NAMESPACE_COMMAND if self._has_pid_namespace else ()), *map(self._rebase_paths, command)]
 
     def is_healthy(self):
         """The result of the image's health check."""
-        check = json.loads(last("HEALTHCHECK").partition(" CMD ")[2])
+        check = json.loads(final_stage_argument("HEALTHCHECK").partition(" CMD ")[2])
         command = [word.replace("127.0.0.1", self.address) for word in check]
-        done = subprocess.run(command, env=self.environment, capture_output=True, timeout=WAIT_S, check=False)
-        return done.returncode == 0
+        completed = subprocess.run(command, env=self.environment, capture_output=True, timeout=WAIT_S, check=False)
+        return completed.returncode == 0
 
     def first_process(self):
         """The process that a container engine would signal."""
-        return self.family()[1 if self._alone else 0]
+        return self.processes()[1 if self._has_pid_namespace else 0]
 
 
 @pytest.mark.process
-def test_the_image_has_this_version_and_its_node_serves_and_stops(tmp_path):
+def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
     image = Image(tmp_path)
     packages = next(image.root.glob("opt/danube-raft/lib/python*/site-packages"))
     (packages / "what_it_depends_on.pth").write_text(sysconfig.get_path("purelib"))
-    version = printed(sys.executable, ROOT / "setup.py", "--version").split()[-1]
-    assert printed("danube-raft", "--version", **image.environment) == f"danube-raft {version}\n"
+    version = run_for_stdout(sys.executable, ROOT / "setup.py", "--version").split()[-1]
+    assert run_for_stdout("danube-raft", "--version", **image.environment) == f"danube-raft {version}\n"
     with ExitStack() as stack:
         guard = Guard()
         stack.callback(guard.close)
@@ -195,7 +199,7 @@ def test_the_image_has_this_version_and_its_node_serves_and_stops(tmp_path):
         assert node.process.wait(WAIT_S) == 0
 
 
-def test_what_git_ignores_is_left_out_and_nothing_else():
+def test_dockerignore_matches_gitignore():
     """If a tracked file were missing, git would report the checkout in the image as modified."""
     expected = set()
     for file in (".gitignore", "clients/rust/.gitignore"):
@@ -203,28 +207,28 @@ def test_what_git_ignores_is_left_out_and_nothing_else():
         for pattern in (ROOT / file).read_text().split():
             name = pattern.strip("/")
             expected.add(f"{folder}{name}" if pattern.startswith("/") else f"{folder}**/{name}")
-    assert set(left_out()) == expected
+    assert set(dockerignore_patterns()) == expected
 
 
-def test_the_node_is_not_root_and_owns_its_volume():
-    user, volume = last("USER"), last("VOLUME")
+def test_image_user_is_not_root_and_owns_the_volume():
+    user, volume = final_stage_argument("USER"), final_stage_argument("VOLUME")
     assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", user)
-    assert f"chown {user} {volume}" in last("RUN")
+    assert f"chown {user} {volume}" in final_stage_argument("RUN")
 
 
-def test_the_example_for_kubernetes_fits_the_image():
+def test_kubernetes_example_matches_image_ports_and_user():
     text = (ROOT / "examples" / "kubernetes.yaml").read_text()
-    pod = next(each for each in yaml.safe_load_all(text) if each["kind"] == "StatefulSet")
+    pod = next(document for document in yaml.safe_load_all(text) if document["kind"] == "StatefulSet")
     pod = pod["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert not {"command", "args"} & container.keys()
-    assert {str(port["containerPort"]) for port in container["ports"]} == set(last("EXPOSE").split())
+    assert {str(port["containerPort"]) for port in container["ports"]} == set(final_stage_argument("EXPOSE").split())
     identity = pod["securityContext"]
-    assert f"{identity['runAsUser']}:{identity['runAsGroup']}" == last("USER")
+    assert f"{identity['runAsUser']}:{identity['runAsGroup']}" == final_stage_argument("USER")
     assert f"--tag {container['image']} ." in text
 
 
-def test_the_command_that_runs_the_image_fits_it():
+def test_documented_docker_run_command_matches_image():
     """The command in docs/guides/containers.md uses the arguments and the configuration of the systemd guide."""
     text = (ROOT / "docs" / "guides" / "containers.md").read_text()
     systemd = (ROOT / "docs" / "guides" / "deployment.md").read_text()
@@ -236,5 +240,5 @@ def test_the_command_that_runs_the_image_fits_it():
     start = words[words.index("danube-raft", words.index("--network")) :]
     assert f"{start[0]} {' '.join(start[1:])}" in systemd.partition("ExecStart=")[2].partition("\n")[0]
     (key,) = re.findall(r"^cluster_key_file: (.*)$", text, re.MULTILINE)
-    assert mounted == {last("VOLUME"), start[-1], key}
-    assert f"-o {last('USER').partition(':')[0]} cluster.key {key}" in text
+    assert mounted == {final_stage_argument("VOLUME"), start[-1], key}
+    assert f"-o {final_stage_argument('USER').partition(':')[0]} cluster.key {key}" in text

@@ -8,15 +8,15 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 
 
-def test_the_path_of_python_may_have_blanks(tmp_path):
+def test_scripts_find_python_in_path_with_spaces(tmp_path):
     directory = tmp_path / "my programs"
     directory.mkdir()
     (directory / "python3").symlink_to(sys._base_executable)
     (directory / "dirname").symlink_to(shutil.which("dirname"))
-    done = subprocess.run(
+    completed = subprocess.run(
         [shutil.which("bash"), "-euc", f"source '{ROOT}/scripts/_environment'; choose_python"],
         env={"PATH": str(directory)},
         stdout=subprocess.PIPE,
         check=True,
     )
-    assert done.stdout.decode() == f"{directory}/python3\n"
+    assert completed.stdout.decode() == f"{directory}/python3\n"

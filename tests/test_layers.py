@@ -21,35 +21,35 @@ TEST_FILE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 70
 BANNED_FILE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "misc"}
 
-BASE = {"errors", "config", "wire", "version", "__init__"}
+BASE_PACKAGES = {"errors", "config", "wire", "version", "__init__"}
 MAY_IMPORT = {
     "errors": set(),
     "version": set(),
     "config": {"errors", "wire", "config"},
     "wire": {"errors", "wire"},
     "net": {"errors", "wire"},
-    "raft": BASE | {"raft"},
-    "kv": BASE | {"kv"},
-    "storage": BASE | {"storage"},
+    "raft": BASE_PACKAGES | {"raft"},
+    "kv": BASE_PACKAGES | {"kv"},
+    "storage": BASE_PACKAGES | {"storage"},
     "client": {"wire", "net", "errors", "client", "__init__"},
     "grpc": {"grpc"},
-    "etcd_file": BASE | {"kv", "etcd_file"},
-    "node": BASE | {"net", "raft", "kv", "storage", "grpc", "etcd_file", "node"},
+    "etcd_file": BASE_PACKAGES | {"kv", "etcd_file"},
+    "node": BASE_PACKAGES | {"net", "raft", "kv", "storage", "grpc", "etcd_file", "node"},
     "embed": {"errors", "config", "wire", "client", "node"},
-    "offline": BASE | {"storage", "kv", "etcd_file", "offline"},
+    "offline": BASE_PACKAGES | {"storage", "kv", "etcd_file", "offline"},
     "__init__": {"node", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
     "pytest_plugin": {"__init__", "node"},
-    "cli": BASE | {"net", "raft", "kv", "storage", "node", "offline", "client", "cli"},
+    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "node", "offline", "client", "cli"},
 }
-PURE = {"raft", "kv"}
+PURE_PACKAGES = {"raft", "kv"}
 IMPURE_MODULES = {
     "time", "random", "os", "socket", "zmq", "rocksdict", "threading", "datetime", "secrets", "uuid", "subprocess",
     "pathlib", "tempfile", "logging", "asyncio", "psutil",
 }  # fmt: skip
-ROOMS = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
+PROCESS_PACKAGES = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
 """Of `node/`: they never import one another, but exchange the messages of `wire/local.py`."""
-KNOW_ROOMS = {"node/start.py", "node/wiring.py", "node/process.py"}
+WIRING_MODULES = {"node/start.py", "node/wiring.py", "node/process.py"}
 CONTEXT_OWNERS = {
     "node/process.py",
     "node/wiring.py",
@@ -60,11 +60,11 @@ CONTEXT_OWNERS = {
 
 
 @cache
-def parsed(path):
+def parse_file(path):
     return ast.parse(path.read_text())
 
 
-def _area(path):
+def _package_of_file(path):
     parts = path.relative_to(ROOT).parts
     if parts[0] == "cli":
         return "cli"
@@ -86,7 +86,7 @@ def _imports(tree):
                 yield node.lineno, node.module
 
 
-def _own_area(module):
+def _package_of_module(module):
     parts = module.split(".")
     if parts[0] == "danube_raft_cli":
         return "cli"
@@ -96,44 +96,48 @@ def _own_area(module):
     return parts[1] if len(parts) > 1 and parts[1] in known else "__init__"
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_imports_go_one_way(path):
-    area = _area(path)
-    for line, module in _imports(parsed(path)):
-        target = _own_area(module)
-        assert target is None or target in MAY_IMPORT[area], f"{path}:{line} {area} may not import {module}"
-        if area in PURE:
+@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_imports_respect_package_layers(path):
+    package = _package_of_file(path)
+    for line, module in _imports(parse_file(path)):
+        target = _package_of_module(module)
+        assert target is None or target in MAY_IMPORT[package], f"{path}:{line} {package} may not import {module}"
+        if package in PURE_PACKAGES:
             assert module.split(".")[0] not in IMPURE_MODULES, f"{path}:{line} the pure core imports {module}"
-        if module.split(".")[0] == "zmq" and area in ("node", "embed"):
+        if module.split(".")[0] == "zmq" and package in ("node", "embed"):
             name = str(path.relative_to(ROOT / "danube_raft"))
-            fine = name.startswith("node/transport/") or name in CONTEXT_OWNERS
-            assert fine, f"{path}:{line} sockets belong to node/transport/"
+            is_allowed = name.startswith("node/transport/") or name in CONTEXT_OWNERS
+            assert is_allowed, f"{path}:{line} sockets belong to node/transport/"
         assert module.split(".")[0] != "pickle", f"{path}:{line} nothing is ever unpickled"
 
 
-@pytest.mark.parametrize("path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda p: str(p.relative_to(ROOT)))
-def test_rooms_do_not_import_one_another(path):
+@pytest.mark.parametrize(
+    "path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda source_path: str(source_path.relative_to(ROOT))
+)
+def test_process_packages_do_not_import_each_other(path):
     name = str(path.relative_to(ROOT / "danube_raft"))
-    own = name.split("/")[1]
-    for line, module in _imports(parsed(path)):
-        room = module.removeprefix("danube_raft.node.").split(".")[0]
-        fine = room not in ROOMS or room == own or name in KNOW_ROOMS
-        assert fine, f"{path}:{line} {own} may not import {module}: send a message of wire/local.py"
+    own_package = name.split("/")[1]
+    for line, module in _imports(parse_file(path)):
+        imported_package = module.removeprefix("danube_raft.node.").split(".")[0]
+        is_allowed = (
+            imported_package not in PROCESS_PACKAGES or imported_package == own_package or name in WIRING_MODULES
+        )
+        assert is_allowed, f"{path}:{line} {own_package} may not import {module}: send a message of wire/local.py"
 
 
-def _imported(path):
+def _imported_modules(path):
     """The modules of the project that this one needs, also those that it imports in a function or for the types alone."""
-    names = {_module(each) for each in SOURCES}
-    found = set()
-    for statement in ast.walk(parsed(path)):
+    names = {_module(source) for source in SOURCES}
+    imported = set()
+    for statement in ast.walk(parse_file(path)):
         if isinstance(statement, ast.ImportFrom):
             # Only the files of `cli/` import one another with a dot.
             package = path.relative_to(ROOT).parts[: -statement.level] if statement.level else ()
             module = ".".join((*package, statement.module or "")).rstrip(".")
             for alias in statement.names:
                 member = f"{module}.{alias.name}"
-                found.add(member if member in names else module)
-    return found & names
+                imported.add(member if member in names else module)
+    return imported & names
 
 
 def _module(path):
@@ -145,85 +149,87 @@ def test_client_packages_import_only_lower_ones(package, forbidden):
     prefixes = tuple(f"danube_raft.client.{name}" for name in forbidden)
     paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))
     assert paths
-    assert [(path.name, name) for path in paths for name in _imported(path) if name.startswith(prefixes)] == []
+    assert [(path.name, name) for path in paths for name in _imported_modules(path) if name.startswith(prefixes)] == []
 
 
-def test_no_imports_go_in_a_circle():
+def test_modules_have_no_import_cycles():
     """Nobody could read such modules one after the other."""
-    TopologicalSorter({_module(path): _imported(path) for path in SOURCES}).prepare()
+    TopologicalSorter({_module(path): _imported_modules(path) for path in SOURCES}).prepare()
 
 
-def test_no_two_classes_have_one_name():
+def test_public_class_names_are_unique():
     """A reader who meets a name knows what it stands for."""
-    names = Counter(node.name for path in SOURCES for node in parsed(path).body if isinstance(node, ast.ClassDef))
+    names = Counter(node.name for path in SOURCES for node in parse_file(path).body if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
 
 
-@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda p: str(p.relative_to(ROOT)))
-def test_files_and_functions_stay_readable(path):
+@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_files_and_functions_respect_size_limits(path):
     text = path.read_text()
-    test = path in TESTS
-    limit = TEST_FILE_LINES_MAX if test else FILE_LINES_MAX
+    is_test = path in TESTS
+    limit = TEST_FILE_LINES_MAX if is_test else FILE_LINES_MAX
     assert text.count("\n") <= limit, f"{path} has {text.count(chr(10))} lines: it wants to be two ideas"
     assert path.stem not in BANNED_FILE_NAMES, f"{path}: name the noun"
-    for node in ast.walk(parsed(path)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno is not None and not test:
+    for node in ast.walk(parse_file(path)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno is not None and not is_test:
             size = node.end_lineno - node.lineno + 1
             assert size <= FUNCTION_LINES_MAX, f"{path}:{node.lineno} {node.name} has {size} lines"
 
 
-@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda p: str(p.relative_to(ROOT)))
-def test_modules_say_what_they_are_and_leave_nothing_unfinished(path):
+@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_modules_have_docstrings_and_no_todo_markers(path):
     text = path.read_text()
-    tree = parsed(path)
+    tree = parse_file(path)
     if text.strip():
         assert ast.get_docstring(tree), f"{path} has no docstring"
     unfinished = re.search(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK|NotImplemented" + r"Error)\b", text)
     assert not unfinished, f"{path} has {unfinished and unfinished[0]}"
 
 
-@pytest.mark.parametrize("path", TESTS, ids=lambda p: str(p.relative_to(ROOT)))
-def test_tests_wait_for_conditions_and_never_sleep(path):
-    for node in ast.walk(parsed(path)):
+@pytest.mark.parametrize("path", TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_tests_do_not_call_sleep(path):
+    for node in ast.walk(parse_file(path)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "sleep":
             pytest.fail(f"{path}:{node.lineno} sleeps")
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_public_things_have_docstrings(path):
-    tree = parsed(path)
+@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_public_classes_and_functions_have_docstrings(path):
+    tree = parse_file(path)
     for node in tree.body:
         if isinstance(node, ast.ClassDef | ast.FunctionDef) and not node.name.startswith("_"):
             assert ast.get_docstring(node), f"{path}:{node.lineno} {node.name} has no docstring"
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_no_bare_or_broad_except(path):
+@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
+def test_source_has_no_bare_or_broad_except(path):
     """A bug is an AssertionError and is never caught; rocksdict alone raises a bare Exception, mapped in one place."""
-    for node in ast.walk(parsed(path)):
+    for node in ast.walk(parse_file(path)):
         if isinstance(node, ast.ExceptHandler):
             assert node.type is not None, f"{path}:{node.lineno} bare except"
             names = {n.id for n in ast.walk(node.type) if isinstance(n, ast.Name)}
-            broad = names & {"BaseException", "AssertionError"}
-            assert not broad, f"{path}:{node.lineno} catches {broad}"
+            broad_names = names & {"BaseException", "AssertionError"}
+            assert not broad_names, f"{path}:{node.lineno} catches {broad_names}"
 
 
-def test_storage_code_never_mistakes_an_error_for_a_missing_file():
+def test_storage_avoids_path_methods_that_hide_errors():
     """Since Python 3.14, these methods of `Path` return False for every error. Use `storage.files.file_type`."""
     # ownership.py ignores such errors on purpose.
-    paths = [path for path in SOURCES if _area(path) in ("storage", "offline") and path.name != "ownership.py"]
+    paths = [
+        path for path in SOURCES if _package_of_file(path) in ("storage", "offline") and path.name != "ownership.py"
+    ]
     assert [
         f"{path.name}:{node.lineno}"
         for path in paths
-        for node in ast.walk(parsed(path))
+        for node in ast.walk(parse_file(path))
         if isinstance(node, ast.Attribute) and node.attr in ("exists", "is_dir", "is_file", "is_symlink")
     ] == []
 
 
-def test_the_tree_is_seen_at_all():
+def test_source_glob_finds_every_package():
     """A glob that finds nothing would make every test above pass."""
     assert len(SOURCES) > 20
-    assert {_area(path) for path in SOURCES} >= {
+    assert {_package_of_file(path) for path in SOURCES} >= {
         "wire",
         "raft",
         "kv",

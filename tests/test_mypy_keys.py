@@ -25,12 +25,12 @@ def read(report: Report, plain: dict[str, int], name: str) -> None:
 """
 
 
-def test_an_undeclared_key_is_an_error(tmp_path):
+def test_mypy_plugin_rejects_undeclared_typeddict_key(tmp_path):
     (tmp_path / "sample.py").write_text(SOURCE)
     (tmp_path / "mypy.ini").write_text(f"[mypy]\nstrict = true\nplugins = {PLUGIN}\n")
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-m", "mypy", "sample.py"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
-    found = [int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line]
-    wanted = [number for number, line in enumerate(SOURCE.splitlines(), 1) if line.endswith("# error")]
-    assert found == wanted, done.stdout + done.stderr
+    error_lines = [int(line.split(":")[1]) for line in completed.stdout.splitlines() if ": error:" in line]
+    expected_lines = [number for number, line in enumerate(SOURCE.splitlines(), 1) if line.endswith("# error")]
+    assert error_lines == expected_lines, completed.stdout + completed.stderr

@@ -22,9 +22,9 @@ from real_cluster import Guard
 pytestmark = pytest.mark.process
 
 ROOT = Path(__file__).parent.parent
-STEP_S = 120.0
+STEP_TIMEOUT_S = 120.0
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
-OWN = ("--no-deps", "--no-build-isolation")
+OFFLINE_OPTIONS = ("--no-deps", "--no-build-isolation")
 AUTHOR = ("-c", "user.name=tests", "-c", "user.email=tests@localhost")
 FIXTURES = """
 def test_fixtures(danube_store):
@@ -36,31 +36,31 @@ def test_fixtures(danube_store):
 def run(*command, cwd, **variables):
     """Run a command and return its stdout."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")}
-    done = subprocess.run(
+    completed = subprocess.run(
         command,
         cwd=cwd,
         env=environment | variables,
         capture_output=True,
         text=True,
-        timeout=STEP_S,
+        timeout=STEP_TIMEOUT_S,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    return completed.stdout
 
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory):
     """A repository with the current files in one commit, plus a leftover from an old build."""
     clone = tmp_path_factory.mktemp("packages") / "checkout"
-    listed = subprocess.run(
+    listing = subprocess.run(
         ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"),
-        cwd=ROOT, capture_output=True, text=True, timeout=STEP_S, check=False,
+        cwd=ROOT, capture_output=True, text=True, timeout=STEP_TIMEOUT_S, check=False,
     )  # fmt: skip
-    if listed.returncode:
+    if listing.returncode:
         pytest.skip("this is no git checkout, so no package was built")
     clone.mkdir()
-    for name in filter(None, listed.stdout.split("\0")):
+    for name in filter(None, listing.stdout.split("\0")):
         if (ROOT / name).is_file():
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, clone / name)
@@ -68,39 +68,39 @@ def checkout(tmp_path_factory):
     run("git", "init", "--quiet", cwd=clone)
     run("git", "add", "--all", "--force", cwd=clone)
     run("git", *AUTHOR, "commit", "--quiet", "--message", "As it is now", cwd=clone)
-    left = clone / "build" / "lib" / "danube_raft" / "removed.py"
-    left.parent.mkdir(parents=True)
-    left.touch()
+    leftover = clone / "build" / "lib" / "danube_raft" / "removed.py"
+    leftover.parent.mkdir(parents=True)
+    leftover.touch()
     return clone
 
 
 @pytest.fixture(scope="module")
 def wheels(checkout):
     """Two wheels: one built from the checkout, and one from the sdist."""
-    run(*PIP, "wheel", *OWN, "--wheel-dir", "direct", ".", cwd=checkout)
+    run(*PIP, "wheel", *OFFLINE_OPTIONS, "--wheel-dir", "direct", ".", cwd=checkout)
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", "archived", ".", cwd=checkout)
-    found = [*checkout.glob("direct/*.whl"), *checkout.glob("archived/*.whl")]
-    assert len(found) == 2
-    return found
+    paths = [*checkout.glob("direct/*.whl"), *checkout.glob("archived/*.whl")]
+    assert len(paths) == 2
+    return paths
 
 
 @pytest.fixture(scope="module")
 def installed(checkout, wheels):
     """The directory into which `pip install git+…` has installed the package."""
     target = checkout.parent / "installed"
-    run(*PIP, "install", *OWN, "--target", target, f"git+file://{checkout}", cwd=checkout.parent)
+    run(*PIP, "install", *OFFLINE_OPTIONS, "--target", target, f"git+file://{checkout}", cwd=checkout.parent)
     return target
 
 
-def test_every_way_gives_the_same_package(checkout, wheels, installed):
+def test_wheel_sdist_and_git_install_have_same_files(checkout, wheels, installed):
     modules = {f"danube_raft/{path.relative_to(ROOT / 'danube_raft')}" for path in ROOT.glob("danube_raft/**/*.py")}
     modules |= {f"danube_raft_cli/{path.relative_to(ROOT / 'cli')}" for path in ROOT.glob("cli/**/*.py")}
     for kind in ("html", "css", "js"):
         modules |= {f"danube_raft_cli/ui/{path.name}" for path in ROOT.glob(f"cli/ui/*.{kind}")}
     for pattern in ("*.proto", "descriptors.binpb"):
-        found = list(ROOT.glob(f"danube_raft/node/etcd/proto/{pattern}"))
-        assert found
-        modules |= {str(path.relative_to(ROOT)) for path in found}
+        paths = list(ROOT.glob(f"danube_raft/node/etcd/proto/{pattern}"))
+        assert paths
+        modules |= {str(path.relative_to(ROOT)) for path in paths}
     for wheel in wheels:
         names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
         assert names == modules | {"danube_raft/py.typed"}
@@ -108,7 +108,7 @@ def test_every_way_gives_the_same_package(checkout, wheels, installed):
     assert all((installed / name).is_file() for name in modules)
 
 
-def test_the_source_archive_has_neither_tests_nor_pages(checkout, wheels):
+def test_sdist_excludes_tests_and_docs(checkout, wheels):
     (archive,) = checkout.glob("archived/*.tar.gz")
     with tarfile.open(archive) as files:
         top = {name.split("/")[1] for name in files.getnames() if "/" in name}
@@ -116,7 +116,7 @@ def test_the_source_archive_has_neither_tests_nor_pages(checkout, wheels):
     assert {"LICENSE", "README.md", "cli", "danube_raft", "pyproject.toml", "setup.py"} <= top
 
 
-def test_a_later_commit_makes_a_later_version(checkout, wheels):
+def test_later_commit_builds_higher_version(checkout, wheels):
     """pip relies on this to replace an older build."""
     built = Version(wheels[0].name.split("-")[1])
     tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()
@@ -129,12 +129,12 @@ def test_a_later_commit_makes_a_later_version(checkout, wheels):
     assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.4.0"
 
 
-def test_everything_runs_outside_the_checkout(installed, tmp_path):
+def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
     guard, port = Guard(), free_ports(9)[0]
-    here = {"PYTHONPATH": str(installed), "DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}
+    client_environment = {"PYTHONPATH": str(installed), "DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}
 
     def python(*arguments, **variables):
-        return run(sys.executable, *arguments, cwd=tmp_path, **here, **variables)
+        return run(sys.executable, *arguments, cwd=tmp_path, **client_environment, **variables)
 
     origin = python("-c", "import danube_raft, danube_raft_cli as cli; print(danube_raft.__file__, cli.__file__)")
     assert all(Path(path).is_relative_to(installed) for path in origin.split())
@@ -145,7 +145,7 @@ def test_everything_runs_outside_the_checkout(installed, tmp_path):
     with subprocess.Popen(
         command,
         cwd=tmp_path,
-        env=os.environ | here,
+        env=os.environ | client_environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -155,16 +155,20 @@ def test_everything_runs_outside_the_checkout(installed, tmp_path):
             assert cluster.stdout.readline().startswith("ready")
             assert cluster.stderr is not None
             next_step = next(line for line in cluster.stderr if line.startswith("In another terminal: "))
-            run(*shlex.split(next_step.partition(": ")[2]), cwd=tmp_path, **here)
+            run(*shlex.split(next_step.partition(": ")[2]), cwd=tmp_path, **client_environment)
             assert python("-m", "danube_raft", "get", "/topics/orders") == '{"partitions":3}\n'
             program = "import danube_raft; print(danube_raft.MetadataStore().status()['version'])"
             assert python("-c", program.replace("()", f"('127.0.0.1:{port}')", 1)) == version.split()[1] + "\n"
         finally:
             cluster.terminate()
-            cluster.wait(STEP_S)
+            cluster.wait(STEP_TIMEOUT_S)
             guard.close()
 
     (tmp_path / "test_it.py").write_text(FIXTURES)
     assert "1 passed" in python("-m", "pytest", "-p", "no:cacheprovider", "test_it.py")
-    words = {"COMP_WORDS": "danube-raft mem", "COMP_CWORD": "1", "_DANUBE_RAFT_COMPLETE": "complete_bash"}
-    assert python("-m", "danube_raft", **words) == "members\n"
+    completion_variables = {
+        "COMP_WORDS": "danube-raft mem",
+        "COMP_CWORD": "1",
+        "_DANUBE_RAFT_COMPLETE": "complete_bash",
+    }
+    assert python("-m", "danube_raft", **completion_variables) == "members\n"

@@ -48,8 +48,8 @@ PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT
 HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
 README_LINES_MAX = 200
 BIN = Path(sys.executable).parent
-FORM_S = 60.0
-BLOCK_S = 60.0
+BOOTSTRAP_TIMEOUT_S = 60.0
+BLOCK_TIMEOUT_S = 60.0
 FETCH = """
 import sys, urllib.error, urllib.request
 try:
@@ -63,22 +63,22 @@ except urllib.error.HTTPError as error:
 class Block(NamedTuple):
     """A block of code: where it stands, how it is to be run."""
 
-    where: str
-    mark: str
+    location: str
+    directive: str
     language: str
     code: str
 
 
-def blocks(path):
+def code_blocks(path):
     """Those of a page."""
     text = path.read_text()
     pattern = r"^(?: *<!-- (.*?) -->\n)?(?P<indent> *)```(\w+)(?: (.*?))?\n(?P<code>.*?)^(?P=indent)```$"
-    found = []
+    page_blocks = []
     for match in re.finditer(pattern, text, re.DOTALL | re.MULTILINE):
         comment, _, language, words, code = match.groups()
-        where = f"{path.name}:{text.count(chr(10), 0, match.start('code')) + 1}"
-        found.append(Block(where, comment or words or "", language, textwrap.dedent(code)))
-    return found
+        location = f"{path.name}:{text.count(chr(10), 0, match.start('code')) + 1}"
+        page_blocks.append(Block(location, comment or words or "", language, textwrap.dedent(code)))
+    return page_blocks
 
 
 class Shell:
@@ -92,46 +92,48 @@ class Shell:
             "/opt/danube-raft/bin/": f"{BIN}/",
             "scripts/": f"{ROOT}/scripts/",
         }
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")}
-        self.environment = {**kept, "PATH": f"{BIN}:{os.environ['PATH']}", **environment}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")}
+        self.environment = {**inherited, "PATH": f"{BIN}:{os.environ['PATH']}", **environment}
 
-    def real(self, code):
+    def substitute(self, code):
         """The code as it can be run here."""
-        for name, there in self._replacements.items():
-            code = code.replace(name, there)
+        for name, replacement in self._replacements.items():
+            code = code.replace(name, replacement)
         return code
 
-    def run(self, where, *command):
+    def run(self, location, *command):
         """To its end; what it prints."""
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
             capture_output=True,
             text=True,
-            timeout=BLOCK_S,
+            timeout=BLOCK_TIMEOUT_S,
             cwd=self.directory,
             env=self.environment,
             check=False,
         )
-        assert done.returncode == 0, f"{where}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        assert completed.returncode == 0, (
+            f"{location}: exit code {completed.returncode}\n{completed.stdout}{completed.stderr}"
+        )
+        return completed.stdout
 
     def run_shell(self, block):
         """Each command has to succeed."""
-        self.run(block.where, "bash", "-euo", "pipefail", "-c", self.real(block.code))
+        self.run(block.location, "bash", "-euo", "pipefail", "-c", self.substitute(block.code))
 
     @contextmanager
-    def staying(self, block, guard):
+    def run_in_background(self, block, guard):
         """From its first line of output until Ctrl-C, which has to end it well."""
-        command = shlex.split(self.real(block.code), comments=True)
+        command = shlex.split(self.substitute(block.code), comments=True)
         process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
         guard.watch(process.pid)
         try:
-            assert process.stdout.readline(), f"{block.where} ended"
+            assert process.stdout.readline(), f"{block.location} ended"
             yield
         finally:
             process.send_signal(signal.SIGINT)
-            process.communicate(timeout=BLOCK_S)
-        assert process.returncode == 0, f"{block.where}: exit code {process.returncode}"
+            process.communicate(timeout=BLOCK_TIMEOUT_S)
+        assert process.returncode == 0, f"{block.location}: exit code {process.returncode}"
 
 
 class HostNode(ClusterNode):
@@ -141,12 +143,12 @@ class HostNode(ClusterNode):
         self.address = f"{network}.{number}"
         super().__init__(number, directory / f"host{number}", guard, health_listen=f"{self.address}:7850")
         self.config_path = directory / f"host{number}.yaml"
-        shown = {block.language: block.code for block in blocks(DEPLOYMENT)}
-        config = shown["yaml"].replace("advertise: host1", f"advertise: host{number}")
+        code_by_language = {block.language: block.code for block in code_blocks(DEPLOYMENT)}
+        config = code_by_language["yaml"].replace("advertise: host1", f"advertise: host{number}")
         config = config.replace("0.0.0.0", self.address).replace("/var/lib/danube-raft", str(self.data_dir))
         config = config.replace("/etc/danube-raft.key", str(directory / "cluster.key"))
         self.config_path.write_text(re.sub(r"host(\d):", rf"{network}.\1:", config))
-        start = re.search(r"^ExecStart=(.*)$", shown["ini"], re.MULTILINE)
+        start = re.search(r"^ExecStart=(.*)$", code_by_language["ini"], re.MULTILINE)
         assert start
         line = start[1].replace("/opt/danube-raft/bin", str(BIN))
         self._command = shlex.split(line.replace("/etc/danube-raft.yaml", str(self.config_path)))
@@ -161,33 +163,33 @@ class HostNode(ClusterNode):
         assert self.stop()[0] == 0
         yield
         self.spawn()
-        self.await_ready(FORM_S)
+        self.await_ready(BOOTSTRAP_TIMEOUT_S)
 
 
 @contextmanager
-def hosts(directory):
+def start_hosts(directory):
     """Three that serve."""
     network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
     with ExitStack() as stack:
         guard = Guard()
         stack.callback(guard.close)
-        subprocess.run([str(BIN / "danube-raft"), "key", "new"], cwd=directory, check=True, timeout=BLOCK_S)
+        subprocess.run([str(BIN / "danube-raft"), "key", "new"], cwd=directory, check=True, timeout=BLOCK_TIMEOUT_S)
         nodes = [HostNode(number, directory, network, guard) for number in (1, 2, 3)]
         for node in nodes:
             stack.callback(node.__exit__, None, None, None)
             node.spawn()
         for node in nodes:
-            node.await_ready(FORM_S)
+            node.await_ready(BOOTSTRAP_TIMEOUT_S)
         yield nodes
 
 
 def run_page(page, shell, node):
     """All that can be run of it, in order; its Python last."""
-    commands = [block for block in blocks(page) if block.language == "sh" and not is_left_out(block)]
+    commands = [block for block in code_blocks(page) if block.language == "sh" and not is_skipped(block)]
     # One stop is enough for neighbours.
-    for mark, group in itertools.groupby(commands, lambda block: block.mark):
-        assert mark in ("", "stopped node"), mark
-        with node.stopped() if mark else nullcontext():
+    for directive, group in itertools.groupby(commands, lambda block: block.mark):
+        assert directive in ("", "stopped node"), directive
+        with node.stopped() if directive else nullcontext():
             for block in group:
                 shell.run_shell(block)
     run_python(page, shell)
@@ -195,23 +197,23 @@ def run_page(page, shell, node):
 
 def run_python(page, shell):
     """The blocks of Python on a page, as one program."""
-    python = (block for block in blocks(page) if block.language == "python" and not is_left_out(block))
+    python = (block for block in code_blocks(page) if block.language == "python" and not is_skipped(block))
     program = "".join(block.code for block in python)
     if program:
-        printed = shell.run(f"Python of {page.name}", sys.executable, "-c", shell.real(program))
-        assert printed.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE), page.name
+        output = shell.run(f"Python of {page.name}", sys.executable, "-c", shell.real(program))
+        assert output.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE), page.name
 
 
-def is_left_out(block):
+def is_skipped(block):
     """Whether it cannot be run here."""
     return block.mark.startswith("not run: ")
 
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
-def test_programs_and_commands_do_what_the_pages_say(tmp_path):
+def test_guide_examples_run_and_print_documented_output(tmp_path):
     """In one test, since all share one cluster."""
-    with hosts(tmp_path) as nodes:
+    with start_hosts(tmp_path) as nodes:
         first = nodes[0]
         replacements = {f"host{node.number}:": f"{node.address}:" for node in nodes}
         replacements |= {"/etc/danube-raft.yaml": str(first.config_path), "127.0.0.1": first.address}
@@ -230,16 +232,16 @@ def test_programs_and_commands_do_what_the_pages_say(tmp_path):
         shell = Shell(directory, replacements, environment)
         for page in DOCS:
             run_page(page, shell, first)
-        with urllib.request.urlopen(f"http://{first.address}:7850/metrics") as answer:
-            metrics = set(re.findall(r"^# HELP (\S+)", answer.read().decode(), re.MULTILINE))
-    named = {name for page in HANDWRITTEN for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
-    assert named - {"danube_raft_cli"} <= metrics
+        with urllib.request.urlopen(f"http://{first.address}:7850/metrics") as response:
+            metrics = set(re.findall(r"^# HELP (\S+)", response.read().decode(), re.MULTILINE))
+    documented = {name for page in HANDWRITTEN for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
+    assert documented - {"danube_raft_cli"} <= metrics
 
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.name)
-def test_a_tutorial_starts_a_cluster_and_uses_it(tmp_path, page):
+def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page):
     port = free_ports(9)[0]
     # The default ports may be in use.
     replacements = {
@@ -249,26 +251,26 @@ def test_a_tutorial_starts_a_cluster_and_uses_it(tmp_path, page):
     }
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"})
     with closing(Guard()) as guard, ExitStack() as cluster:
-        for block in blocks(page):
+        for block in code_blocks(page):
             if block.mark == "stays":
                 cluster.close()
-                cluster.enter_context(shell.staying(block, guard))
-            elif block.language == "sh" and not is_left_out(block):
+                cluster.enter_context(shell.run_in_background(block, guard))
+            elif block.language == "sh" and not is_skipped(block):
                 shell.run_shell(block)
         run_python(page, shell)
 
 
-def test_the_readme_links_to_every_page():
+def test_readme_links_to_every_doc_page():
     linked = {ROOT / link for link in re.findall(r"\]\(([^)#]+)", README.read_text())}
     assert set(ROOT.glob("docs/**/*.md")) <= linked
 
 
-def test_the_readme_is_short():
+def test_readme_stays_within_line_limit():
     assert README.read_text().count("\n") <= README_LINES_MAX
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page):
+def test_doc_links_and_anchors_resolve(page):
     for link in re.findall(r"\]\((?!https:)([^)]+)\)", page.read_text()):
         file, _, anchor = link.partition("#")
         target = (page.parent / file).resolve() if file else page
@@ -281,7 +283,7 @@ def test_links_lead_somewhere(page):
 # ---------------------------------------------------------------- tables
 
 
-def rows(page, header):
+def table_rows(page, header):
     """The cells of all tables on a page whose header begins like this."""
     text = (ROOT / "docs" / page).read_text()
     tables = re.findall(rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE)
@@ -289,17 +291,17 @@ def rows(page, header):
     return [[cell.strip() for cell in row.strip("|").split("|")] for table in tables for row in table.splitlines()]
 
 
-def test_the_table_of_operations_is_that_of_the_code():
+def test_protocol_operations_table_matches_declarations():
     text = (ROOT / "docs" / "protocol.md").read_text()
-    inside = re.search(r"<!-- operations -->\n(.*?)\n<!-- /operations -->", text, re.DOTALL)
-    assert inside
-    assert inside[1] == operations_table()
+    match = re.search(r"<!-- operations -->\n(.*?)\n<!-- /operations -->", text, re.DOTALL)
+    assert match
+    assert match[1] == operations_table()
 
 
-def test_the_protocol_page_has_the_limits_of_the_code():
+def test_protocol_page_limits_match_code():
     text = " ".join((ROOT / "docs" / "protocol.md").read_text().split())
     mib = 1 << 20
-    for told in (
+    for phrase in (
         f"up to {limits.FRAME_REQUESTS:,} requests",
         f"{limits.REQUEST_BYTES / mib:g} MiB for a request and {limits.FRAME_BYTES // mib} MiB for a frame",
         f"a serial that is {limits.SESSION_SERIALS:,} or more above it",
@@ -311,32 +313,32 @@ def test_the_protocol_page_has_the_limits_of_the_code():
         f"more than {limits.MAX_STEPS} conditions",
         f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",
     ):
-        assert told in text, told
+        assert phrase in text, phrase
 
 
-def test_the_table_of_errors_has_what_a_node_can_answer():
-    told = {int(status): name for status, name, *_ in rows("protocol.md", "status") if status.isdigit()}
-    rooms = ("kv", "wire", "node/kv_server", "node/consensus")
-    source = "".join(path.read_text() for room in rooms for path in ROOT.glob(f"danube_raft/{room}/*.py"))
+def test_protocol_error_table_lists_all_node_errors():
+    documented = {int(status): name for status, name, *_ in table_rows("protocol.md", "status") if status.isdigit()}
+    packages = ("kv", "wire", "node/kv_server", "node/consensus")
+    source = "".join(path.read_text() for package in packages for path in ROOT.glob(f"danube_raft/{package}/*.py"))
     raised = {
         code: kind.__name__
         for code, kind in errors.BY_CODE.items()
         if code < errors.Fatal.code and re.search(rf"\b{kind.__name__}\(", source)
     }
-    assert told == raised
+    assert documented == raised
 
 
-def test_the_exit_codes_of_a_node_are_explained():
+def test_all_node_exit_codes_are_documented():
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
     # What is not foreseen is 1.
     expected = codes - {errors.Fatal.exit_code}
-    assert {int(code) for code, *_ in rows("guides/troubleshooting.md", "exit code")} == expected
+    assert {int(code) for code, *_ in table_rows("guides/troubleshooting.md", "exit code")} == expected
 
 
-def test_log_lines_are_quoted_as_nodes_write_them():
+def test_documented_log_lines_exist_in_source():
     """`…` stands for what differs from line to line."""
     source = "".join(path.read_text() for path in ROOT.glob("danube_raft/**/*.py"))
-    whole = re.sub(r'"\n\s*f?"', "", source)
-    for line, _ in rows("guides/troubleshooting.md", "log line"):
-        for piece in line.strip("`").split("…"):
-            assert piece in whole, line
+    joined_source = re.sub(r'"\n\s*f?"', "", source)
+    for line, _ in table_rows("guides/troubleshooting.md", "log line"):
+        for fragment in line.strip("`").split("…"):
+            assert fragment in joined_source, line

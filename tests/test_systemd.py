@@ -20,7 +20,7 @@ from danube_raft.node.supervisor import restarts
 ROOT = Path(__file__).parent.parent
 PAGE = ROOT / "docs" / "guides" / "deployment.md"
 
-STARTS_AGAIN_AFTER = {
+RESTART_CAUSES = {
     "no": (),
     "always": ("clean", "code", "signal"),
     "on-success": ("clean",),
@@ -48,61 +48,61 @@ def service():
     return dict(unit["Service"])
 
 
-def starts_again(end):
+def is_restarted_after(exit_status):
     """Whether systemd starts the node after this exit code, or after this signal."""
     settings = service()
-    if isinstance(end, signal.Signals):
-        name, cause = end.name, "clean" if end in CLEAN_SIGNALS else "signal"
+    if isinstance(exit_status, signal.Signals):
+        name, cause = exit_status.name, "clean" if exit_status in CLEAN_SIGNALS else "signal"
     else:
-        name, cause = str(end), "code" if end else "clean"
+        name, cause = str(exit_status), "code" if exit_status else "clean"
     prevented = name in settings["RestartPreventExitStatus"].split()
-    return cause in STARTS_AGAIN_AFTER[settings["Restart"]] and not prevented
+    return cause in RESTART_CAUSES[settings["Restart"]] and not prevented
 
 
-def test_a_node_that_was_killed_is_started_again_and_one_that_was_stopped_is_not():
-    ends = (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT, errors.Fatal.exit_code, 0, signal.SIGTERM)
-    assert [starts_again(end) for end in ends] == [True, True, True, True, False, False]
+def test_unit_restarts_crashed_node_but_not_stopped_node():
+    exit_statuses = (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT, errors.Fatal.exit_code, 0, signal.SIGTERM)
+    assert [is_restarted_after(exit_status) for exit_status in exit_statuses] == [True, True, True, True, False, False]
 
 
-def test_a_node_stays_down_if_a_start_cannot_help():
+def test_unit_does_not_restart_after_permanent_errors():
     """systemd must not restart a node after an error that the supervisor treats as final, or a second disk failure."""
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
-    final = {kind.exit_code for kind in (*restarts._PERMANENT_ERRORS, errors.DiskFailed)}
-    assert {code for code in codes if not starts_again(code)} == final
+    final_codes = {kind.exit_code for kind in (*restarts._PERMANENT_ERRORS, errors.DiskFailed)}
+    assert {code for code in codes if not is_restarted_after(code)} == final_codes
 
 
-def test_the_table_of_exit_codes_says_what_systemd_does():
+def test_exit_code_table_matches_unit_restart_policy():
     text = (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
-    told = dict(re.findall(r"^\| (\d+) \| [^|]+ \| ((?:leaves|starts) it \w+) \|", text, re.MULTILINE))
-    assert len(told) == len(re.findall(r"^\| \d+ \|", text, re.MULTILINE))
+    documented = dict(re.findall(r"^\| (\d+) \| [^|]+ \| ((?:leaves|starts) it \w+) \|", text, re.MULTILINE))
+    assert len(documented) == len(re.findall(r"^\| \d+ \|", text, re.MULTILINE))
     words = {True: "starts it again", False: "leaves it stopped"}
-    assert told == {code: words[starts_again(int(code))] for code in told}
+    assert documented == {code: words[is_restarted_after(int(code))] for code in documented}
 
 
-def test_systemd_never_gives_up():
+def test_unit_restart_delay_stays_below_start_rate_limit():
     pause = re.fullmatch(r"(\d+)s", service()["RestartSec"])
     assert pause
     assert int(pause[1]) * STARTS_MAX > START_LIMIT_S
 
 
-def test_systemd_waits_for_a_node_that_waits_for_others():
+def test_unit_waits_for_readiness_without_timeout():
     assert (service()["Type"], service()["TimeoutStartSec"]) == ("notify", "infinity")
 
 
-def test_the_node_itself_replaces_a_process_that_the_kernel_killed_for_lack_of_memory():
+def test_unit_keeps_running_after_child_is_oom_killed():
     """By default systemd would stop the whole node then."""
     assert service()["OOMPolicy"] == "continue"
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="there is no systemd-analyze")
-def test_systemd_understands_the_unit(tmp_path):
+def test_unit_passes_systemd_analyze_verify(tmp_path):
     unit = tmp_path / "danube-raft.service"
     unit.write_text(unit_text().replace("/opt/danube-raft/bin", str(Path(sys.executable).parent)))
-    done = subprocess.run(
+    completed = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", str(unit)],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (completed.returncode, completed.stderr) == (0, "")

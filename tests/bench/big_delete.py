@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from real_cluster import RealCluster, waited
+from real_cluster import RealCluster, hold_for
 
 from danube_raft import AsyncMetadataStore, Key, Prefix, when
 from danube_raft.wire.limits import MAX_STEPS
@@ -91,7 +91,7 @@ class DeleteBenchmark:
             while writer_process.poll() is None:
                 if lease:
                     self.store.lease_keep_alive(lease)
-                waited(LEASE_TTL_MS / 10_000)
+                hold_for(LEASE_TTL_MS / 10_000)
         ended_at = time.monotonic()
         if writer_process.returncode or self.store.count(PREFIX) != key_count:
             raise GuaranteeViolation(f"{self.store.count(PREFIX):,} of {key_count:,} keys were written")

@@ -235,7 +235,7 @@ class FailoverScenario:
         try:
             until(poll, description, self.wait_s)
         except AssertionError as error:
-            raise GuaranteeViolation(f"{error}\n{self.cluster.told()}") from None
+            raise GuaranteeViolation(f"{error}\n{self.cluster.describe_nodes()}") from None
 
     # ---------------------------------------------------------------- brokers
 

@@ -33,7 +33,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple, Self, TypeAlias
 
-from real_cluster import RealCluster, waited
+from real_cluster import RealCluster, hold_for
 from real_node import until
 
 from danube_raft import AsyncMetadataStore, AsyncMirror, AsyncWatch, Event, Key, Record, errors, when
@@ -365,7 +365,7 @@ class LoadBenchmark:
         duration_s = REPORT_INTERVAL_S / self._speed
         baseline = self._collect_durations()
         with CpuMeter(self._nodes) as cpu_time:
-            waited(duration_s)
+            hold_for(duration_s)
         durations = self._collect_durations()
         assert cpu_time.nodes_s is not None, "a process of a node restarted"
         brokers_s = cpu_time.generator_s + sum(durations["cpu"]) - sum(baseline["cpu"])

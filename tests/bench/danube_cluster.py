@@ -27,7 +27,7 @@ class DanubeCluster(System):
             node.python = python_for_checkout(self.tree)
             # Otherwise Python imports the product from the working directory, which may be another checkout.
             node.environment["PYTHONSAFEPATH"] = "1"
-        cluster.seed()
+        cluster.update_seeds()
         cluster.start()
         self.native_endpoints = cluster.endpoints
         self.etcd_endpoints = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
@@ -49,4 +49,4 @@ class DanubeCluster(System):
         """See System."""
         self.cluster.nodes[node].kill_all()
         self.cluster.restart(self.cluster.nodes[node])
-        self.cluster.await_whole()
+        self.cluster.await_converged()

@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 from ports import free_ports
-from real_cluster import FORM_WAIT_S, Guard
+from real_cluster import BOOTSTRAP_WAIT_S, Guard
 from real_node import until
 
 from tests.bench.build import build_go_program
@@ -67,7 +67,7 @@ class EtcdCluster(System):
                 node for node, status in enumerate(statuses) if status and leaders == {status["header"]["member_id"]}
             ]
 
-        return until(find_agreed_leader, "etcd to elect a leader", FORM_WAIT_S)[0]
+        return until(find_agreed_leader, "etcd to elect a leader", BOOTSTRAP_WAIT_S)[0]
 
     def kill(self, node: int) -> None:
         """See System."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from real_cluster import RealCluster, waited
+from real_cluster import RealCluster, hold_for
 
 from danube_raft import AsyncMetadataStore, DanubeRaftError, Key, when
 from tests.bench.guarantees import GuaranteeViolation
@@ -95,7 +95,7 @@ def exactly_once(directory: Path, scale: Scale) -> Iterator[Measurement]:
         started_at = time.monotonic()
         load.start()
         for number in range(kills):
-            waited(max(0.0, started_at + (number + 0.5) * KILL_INTERVAL_S - time.monotonic()))
+            hold_for(max(0.0, started_at + (number + 0.5) * KILL_INTERVAL_S - time.monotonic()))
             assert load.is_alive(), "all increments were done before the last kill"
             leader = cluster.await_leader()
             leader.kill_all()

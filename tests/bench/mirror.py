@@ -19,7 +19,7 @@ from contextlib import closing
 from pathlib import Path
 
 import psutil
-from pipe import Pipe
+from pipelined_writer import PipelinedWriter
 from real_cluster import RealCluster
 
 from danube_raft import Event, MetadataStore, Mirror
@@ -122,7 +122,7 @@ def mirror(directory: Path, scale: Scale) -> Iterator[Measurement]:
     puts = ((key_name(number % key_count), b"%f" % time.monotonic()) for number in itertools.count())
     with (
         RealCluster(directory, log_level="warning") as cluster,
-        closing(Pipe(cluster.await_leader().endpoint)) as pipe,
+        closing(PipelinedWriter(cluster.await_leader().endpoint)) as pipe,
     ):
         pipe.write(itertools.islice(puts, key_count))
         command = [sys.executable, "-m", "tests.bench.mirror", cluster.follower().endpoint]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import psutil
-from pipe import Pipe
+from pipelined_writer import PipelinedWriter
 from real_cluster import ClusterNode, RealCluster
 from real_node import PROCESSES, RealNode, until
 
@@ -122,7 +122,7 @@ def _measure_puts(
     children = [node.child(name) for node in nodes for name in PROCESSES]
     cpu_time = CpuMeter([child for child in children if child is not None])
     started_at = time.monotonic()
-    with closing(Pipe(endpoint)) as pipe, cpu_time:
+    with closing(PipelinedWriter(endpoint)) as pipe, cpu_time:
         count = pipe.write(puts)
     yield Measurement("rate", count / (time.monotonic() - started_at), "puts/s")
     assert cpu_time.nodes_s is not None, "a process of a node restarted"
@@ -155,7 +155,10 @@ def _measure_snapshot(node: RealNode, key_count: int) -> Iterator[Measurement]:
     snapshots_before = len(snapshot_files(node))
     puts = itertools.cycle(_generate_puts(min(key_count, 10_000), 256))
     baseline_until = time.monotonic() + BASELINE_S
-    with closing(Pipe(node.endpoint)) as pipe, PeakSampler(lambda: _snapshot_process_rss_mib(node)) as snapshot_memory:
+    with (
+        closing(PipelinedWriter(node.endpoint)) as pipe,
+        PeakSampler(lambda: _snapshot_process_rss_mib(node)) as snapshot_memory,
+    ):
         pipe.pace(puts, 5_000, lambda: time.monotonic() > baseline_until)
         baseline_latencies = sorted(pipe.latencies)
         pipe.latencies.clear()
@@ -198,7 +201,7 @@ def lagging_node(directory: Path, scale: Scale) -> Iterator[Measurement]:
         leader = cluster.await_leader()
         lagging_follower = cluster.follower()
         lagging_follower.kill_all()
-        with closing(Pipe(leader.endpoint)) as pipe:
+        with closing(PipelinedWriter(leader.endpoint)) as pipe:
             pipe.write(_generate_puts(key_count, 1_000))
             applied_index = _status(cluster, leader)["applied_index"]
             with leader.store() as store:

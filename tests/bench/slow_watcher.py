@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Self
 
 import psutil
-from pipe import Pipe
+from pipelined_writer import PipelinedWriter
 from real_cluster import ClusterNode, RealCluster
 from real_node import until
 
@@ -131,7 +131,7 @@ def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measurement]:
         node, idle_node = (each for each in cluster.nodes if each is not leader)
         with (
             closing(FastWatcher(node.endpoint)) as fast,
-            closing(Pipe(node.endpoint)) as pipe,
+            closing(PipelinedWriter(node.endpoint)) as pipe,
             SlowWatcher(node.endpoint, duration_s, directory / "slow.log") as slow,
         ):
             puts = ((f"{PREFIX}t{number % KEYS}", b"%-256f" % time.monotonic()) for number in itertools.count())

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from real_cluster import waited
+from real_cluster import hold_for
 from real_node import RealNode
 
 from danube_raft.client.core.keyring import Keyring
@@ -79,14 +79,14 @@ def _idle_watches(nodes: DanubeCluster, count: int) -> Iterator[None]:
 def measure_idle_cpu(directory: Path, scale: Scale) -> Figures:
     """Measure the CPU usage of all processes of three nodes without clients."""
     with DanubeCluster(directory) as nodes:
-        waited(SETTLE_S)
+        hold_for(SETTLE_S)
         processes = [process for node in nodes.cluster.nodes for process in node.family()]
 
         def cpu_s() -> float:
             return sum(sum(process.cpu_times()[:2]) for process in processes)
 
         cpu_before_s, started_at = cpu_s(), time.monotonic()
-        waited(max(1.0, IDLE_S * scale.share))
+        hold_for(max(1.0, IDLE_S * scale.share))
         return {"core_percent": (cpu_s() - cpu_before_s) / (time.monotonic() - started_at) * 100}
 
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, Self
 
 from real_cluster import ClusterNode, RealCluster
 from real_node import START_S
-from release import RELEASES, TODAY, NoRelease, Release, take_out
+from release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
@@ -139,7 +139,7 @@ def run_under_client_load(
     with cluster.store() as store, ExitStack() as stack:
         processes = [
             stack.enter_context(ClientsProcess(f"{prefix}{name}/", cluster.endpoints, release.variables | variables))
-            for name, release in {"old": old, "new": TODAY}.items()
+            for name, release in {"old": old, "new": CHECKOUT}.items()
         ]
         key_count = upgrade_clients.KEYS * len(processes)
         cluster.until(lambda: store.count(prefix) == key_count, "all clients to write")
@@ -213,7 +213,7 @@ def check_digests(cluster: RealCluster) -> None:
         if len({report.sha256 for report in reports.values()}) > 1:
             raise GuaranteeViolation(f"the nodes have different states at index {index}: {reports}")
     is_complete = len(cluster.nodes) in map(len, digests.values())
-    assert is_complete, f"no digest has the reports of all nodes: {digests}\n{cluster.told()}"
+    assert is_complete, f"no digest has the reports of all nodes: {digests}\n{cluster.describe_nodes()}"
 
 
 def check_ids(ids: list[int]) -> None:
@@ -225,17 +225,17 @@ def check_ids(ids: list[int]) -> None:
 def upgrade(directory: Path, scale: Scale, version: str = LATEST_RELEASE) -> Iterator[str]:
     """upgrade three nodes from a release (--release) to this checkout and back, ten times, under client load"""
     try:
-        old = take_out(version, directory / "release")
-    except NoRelease as error:
+        old = extract_release(version, directory / "release")
+    except ReleaseUnavailableError as error:
         sys.exit(f"error: {error}")
     rounds = scale.apply(ROUNDS)
     upgrades, downgrades = [], []
     with released_cluster(directory, old) as cluster:
         hold_level(cluster, old)
         for number in range(rounds):
-            upgrades.append(replace_nodes(cluster, TODAY, old, f"/there/{number}/"))
+            upgrades.append(replace_nodes(cluster, CHECKOUT, old, f"/there/{number}/"))
             downgrades.append(replace_nodes(cluster, old, old, f"/back/{number}/"))
-        final_upgrade = replace_nodes(cluster, TODAY, old, "/last/")
+        final_upgrade = replace_nodes(cluster, CHECKOUT, old, "/last/")
         level_raise = run_under_client_load(cluster, old, "/rise/", lambda: raise_level(cluster))
         error_message = check_downgrade_rejected(cluster.nodes[0], old)
     check_ids(

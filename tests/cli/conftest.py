@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 from fake_node import FakeNode
-from real_node import own_node
+from real_node import embedded_node
 from typer.main import get_command
 
 from danube_raft_cli.main import main
@@ -48,7 +48,7 @@ def node():
 @pytest.fixture(scope="session")
 def live_node(tmp_path_factory):
     """A real node that all tests share. Each test uses its own keys."""
-    with own_node(tmp_path_factory.mktemp("live") / "data") as node:
+    with embedded_node(tmp_path_factory.mktemp("live") / "data") as node:
         yield node
 
 
@@ -58,7 +58,7 @@ def isolated_node(tmp_path_factory):
 
     On the shared node, the leases of other tests expire at any time.
     """
-    with own_node(tmp_path_factory.mktemp("undisturbed") / "data") as node:
+    with embedded_node(tmp_path_factory.mktemp("undisturbed") / "data") as node:
         yield node
 
 

@@ -9,8 +9,8 @@ import sys
 import time
 
 import pytest
-from fake_node import LOST, FakeNode
-from real_node import ran
+from fake_node import DROP, FakeNode
+from real_node import run_command
 
 from danube_raft import __version__, errors
 
@@ -44,7 +44,7 @@ def test_help_imports_no_heavy_modules():
         "import sys, danube_raft_cli.main; print([m for m in ('zmq', 'socket', 'logging', 'rocksdict', 'pydantic', "
         "'rich') if m in sys.modules])"
     )
-    assert ran(sys.executable, "-c", code).stdout.strip() == "[]"
+    assert run_command(sys.executable, "-c", code).stdout.strip() == "[]"
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,7 @@ def test_node_errors_map_to_exit_codes(run_fake, node, error, code):
 
 
 def test_write_without_response_exits_with_code_5(run_fake, node):
-    node.script += [LOST] * 9
+    node.script += [DROP] * 9
     result = run_fake("put", "/k", "1", "--timeout", "200ms")
     assert result.code == 5
     assert result.err.startswith("error: Uncertain: ")
@@ -242,7 +242,7 @@ def test_status_has_one_entry_per_endpoint_even_if_down(run, node):
 def test_status_prints_responding_nodes_without_waiting(node, output_format, spawn_cli):
     """An operator who investigates a dead node must not wait for its timeout to see the other nodes."""
     with FakeNode() as silent_node:
-        silent_node.script += [LOST] * 999
+        silent_node.script += [DROP] * 999
         endpoints = f"{silent_node.endpoint},{node.endpoint}"
         process = spawn_cli("node", "status", "-o", output_format, "--endpoints", endpoints, "--timeout", "1h")
         output = b""
@@ -325,17 +325,17 @@ def test_closed_or_full_stdout_prints_one_line_error(node):
     node.records["/k"] = ("/k", b"1", 1, 1, 1, 0, 0)
     command = f"{sys.executable} -m danube_raft_cli get /k --endpoints {node.endpoint}"
     for redirection, message in ((">&-", "standard output is closed"), (">/dev/full", "No space left on device")):
-        result = ran("bash", "-c", f"{command} {redirection}")
+        result = run_command("bash", "-c", f"{command} {redirection}")
         assert (result.returncode, result.stderr.count("\n")) == (1, 1)
         assert message in result.stderr
-    assert ran("bash", "-c", f"{command} >&- 2>&-").returncode == 1
+    assert run_command("bash", "-c", f"{command} >&- 2>&-").returncode == 1
 
 
 @pytest.mark.parametrize(
     ("arguments", "op"), [(["get", "/k"], "get"), (["put", "/k", "1"], "put"), (["node", "status"], "status")]
 )
 def test_ctrl_c_interrupts_pending_request_with_code_130(node, arguments, op, spawn_cli):
-    node.script += [LOST] * 999
+    node.script += [DROP] * 999
     process = spawn_cli(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
     node.until(lambda: node.of(op), op)
     process.send_signal(signal.SIGINT)

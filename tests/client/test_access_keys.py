@@ -48,7 +48,7 @@ def write(path, *lines):
 @pytest.fixture
 def keyed():
     """A fake node that speaks with keys and knows one user."""
-    with FakeNode(secrets=[OLD], known=[credentials.public_key(BROKER)]) as node:
+    with FakeNode(secrets=[OLD], authorized_keys=[credentials.public_key(BROKER)]) as node:
         yield node
 
 
@@ -67,7 +67,7 @@ def test_a_store_with_a_key_writes_reads_and_watches(keyed, make, broker):
             assert leadership.wait(LIMIT_MS, NOBODY) is not None
     with make(keyed.endpoint, key=line(OLD)) as store:
         assert store.count("/") == 1
-    assert keyed.strangers == 0
+    assert keyed.rejected_connections == 0
 
 
 def test_a_handle_of_its_own_takes_a_key(keyed, broker):
@@ -95,7 +95,7 @@ REFUSALS = {
 @pytest.mark.parametrize("case", REFUSALS)
 def test_a_key_that_does_not_fit_is_told_at_once(case, make):
     secrets, key, said = REFUSALS[case]
-    with FakeNode(secrets=secrets, known=[credentials.public_key(BROKER)]) as node:
+    with FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER)]) as node:
         begun = time.monotonic()
         for endpoints in (node.endpoint, f"{NOWHERE},{node.endpoint}"):
             with (
@@ -120,10 +120,10 @@ def test_one_endpoint_that_refuses_does_no_harm(keyed, make, broker):
         with make(endpoints, key_file=broker, timeout_ms=LIMIT_MS) as store:
             for number in range(1, 4):
                 assert store.put("/a", number).version == number
-            assert lags.strangers > 0
-            before = lags.strangers
+            assert lags.rejected_connections > 0
+            before = lags.rejected_connections
             store.put("/a", 4)
-            assert lags.strangers == before, "the store stays where it was answered"
+            assert lags.rejected_connections == before, "the store stays where it was answered"
 
 
 def test_a_store_waits_for_the_endpoint_that_knows_it(keyed, make, broker):
@@ -143,12 +143,15 @@ def test_a_store_waits_for_the_endpoint_that_knows_it(keyed, make, broker):
 def test_a_store_waits_for_room_at_a_full_port(make):
     """A full port closes a connection as one of another cluster does."""
     with (
-        FakeNode(secrets=[OLD], known=[credentials.public_key(BROKER)], full=True) as node,
+        FakeNode(secrets=[OLD], authorized_keys=[credentials.public_key(BROKER)], full=True) as node,
         make(node.endpoint, key=line(OLD), timeout_ms=LIMIT_MS) as store,
     ):
 
         def make_room():
-            until(lambda: node.strangers > AUTH_FAILURES_MAX, "more attempts than a store makes with a wrong key")
+            until(
+                lambda: node.rejected_connections > AUTH_FAILURES_MAX,
+                "more attempts than a store makes with a wrong key",
+            )
             node.full = False
 
         later = threading.Thread(target=make_room)
@@ -161,7 +164,7 @@ def test_a_connection_that_breaks_says_nothing_about_keys(make, broker):
     """A node that just stops, or a proxy without a node behind it, closes connections in the same way as one that needs a key."""
     for secrets, key_file in (((), ""), ([OLD], str(broker))):
         with (
-            FakeNode(secrets=secrets, known=[credentials.public_key(BROKER)]) as node,
+            FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER)]) as node,
             Proxy(node.endpoint) as proxy,
         ):
             proxy.cut()
@@ -235,7 +238,7 @@ def test_a_write_that_may_be_applied_is_uncertain_whatever_happens_to_the_key(ke
     def applied(request):
         keyed.known.clear()
         keyed._down()
-        keyed._up()
+        keyed._open_port()
 
     keyed.script.append(applied)
     with make(keyed.endpoint, key_file=broker, timeout_ms=LIMIT_MS) as store:

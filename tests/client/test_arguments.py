@@ -1,7 +1,7 @@
 """Invalid arguments raise InvalidArgument before anything is sent."""
 
 import pytest
-from fake_node import LOST
+from fake_node import DROP
 
 from danube_raft import MetaOptions, errors
 from danube_raft.client.core.call import Call
@@ -77,7 +77,7 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(node, store, use):
 
 
 def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clients(node, make):
-    node.script += [LOST] * 99
+    node.script += [DROP] * 99
     with make(node.endpoint, timeout_ms=150) as store:
         with pytest.raises(errors.Timeout, match=r"check that the endpoints are client ports$"):
             store.get("/a")
@@ -85,7 +85,7 @@ def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clie
             store.put("/a", 1)
         node.script.clear()
         store.put("/a", 1)
-        node.script += [LOST] * 99
+        node.script += [DROP] * 99
         with pytest.raises(errors.Timeout) as caught:
             store.get("/a")
         assert "client port" not in caught.value.message

@@ -6,7 +6,7 @@ import pickle
 import random
 
 import pytest
-from fake_node import CUT, HOLD, LOST, OK, refuse
+from fake_node import DISCONNECT, DROP, HOLD, OK, reject_with
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.core import call, pipeline
@@ -101,7 +101,9 @@ def test_the_window_grows_only_while_responses_are_fast(make, node, monkeypatch,
 def test_retries_apply_each_put_once_and_the_last_put_of_a_key_wins(store, node, seed):
     source = random.Random(seed)
     items = [(source.choice([str, str.encode])(f"/k/{source.randrange(30)}"), number) for number in range(120)]
-    node.script += source.choices([OK, refuse(errors.NoLeader("none")), LOST, HOLD, CUT], [80, 20, 1, 1, 1], k=200)
+    node.script += source.choices(
+        [OK, reject_with(errors.NoLeader("none")), DROP, HOLD, DISCONNECT], [80, 20, 1, 1, 1], k=200
+    )
     assert store.put_many(items) == len(items)
     assert node.revision == 1 + len(items)
     expected = {key if isinstance(key, str) else key.decode(): value for key, value in items}
@@ -109,7 +111,7 @@ def test_retries_apply_each_put_once_and_the_last_put_of_a_key_wins(store, node,
 
 
 def test_a_failed_item_stops_the_call_and_the_error_lists_what_was_applied(store, node):
-    node.script += [PROBE, OK, refuse(errors.LeaseNotFound("gone")), OK, refuse(errors.KeyEmpty("empty"))]
+    node.script += [PROBE, OK, reject_with(errors.LeaseNotFound("gone")), OK, reject_with(errors.KeyEmpty("empty"))]
     with pytest.raises(errors.Incomplete, match=r"2 failed \(the first at index 1\): gone") as caught:
         store.put_many((f"/k/{number}", number) for number in itertools.count())
     error = pickle.loads(pickle.dumps(caught.value))
@@ -157,7 +159,7 @@ def test_items_before_an_exception_of_the_input_are_written(store, node):
 
 def test_an_outage_stops_the_call_even_with_on_error(make, node, monkeypatch):
     monkeypatch.setattr(pipeline, "BATCH_ITEMS", 2)
-    node.script += [PROBE, OK, OK, *[refuse(errors.PermissionDenied("no"))] * 2]
+    node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
     with make(node.endpoint) as store:
         with pytest.raises(errors.Incomplete, match="after 2 items: no"):
             store.put_many(pairs(9), on_error=print)
@@ -168,7 +170,7 @@ def test_an_outage_stops_the_call_even_with_on_error(make, node, monkeypatch):
 
 def test_a_put_without_a_response_is_uncertain(make, node):
     with make(node.endpoint, timeout_ms=400) as store:
-        node.script += [PROBE, *[LOST] * 9]
+        node.script += [PROBE, *[DROP] * 9]
         with pytest.raises(errors.Incomplete) as caught:
             store.put_many(pairs(1))
         assert type(caught.value.__cause__) is errors.Uncertain
@@ -176,7 +178,7 @@ def test_a_put_without_a_response_is_uncertain(make, node):
 
 def test_puts_in_flight_fail_over_with_their_serials(make, node, other, threads):
     with make([node.endpoint, other.endpoint]) as store:
-        node.script += [PROBE, *[LOST] * 99]
+        node.script += [PROBE, *[DROP] * 99]
         running = threads.submit(store.put_many, pairs(50))
         node.until(lambda: len(node.of("put")) >= 50)
         node.down()
@@ -188,7 +190,7 @@ def test_puts_in_flight_fail_over_with_their_serials(make, node, other, threads)
 def test_the_window_waits_for_serials_behind_a_slow_put(make, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     with make(node.endpoint) as store:
-        node.script += [PROBE, LOST]
+        node.script += [PROBE, DROP]
         assert store.put_many(pairs(40)) == 40
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == 7
 
@@ -253,7 +255,7 @@ async def test_an_interrupted_call_releases_its_serials(node, how):
 
 
 def test_a_retry_does_not_overwrite_a_later_put_of_the_same_key(store, node):
-    node.script += [PROBE, refuse(errors.NoLeader("none"))]
+    node.script += [PROBE, reject_with(errors.NoLeader("none"))]
     store.put_many([("/a", 1), (b"/a", 2)])
     assert store.get("/a").value == 2
 
@@ -263,7 +265,7 @@ def test_a_quorum_loss_stops_the_call_within_one_window_even_with_on_error(make,
 
     def without_leader(request):
         if request[wire.OP] == "put" or request[wire.CONSISTENCY] == wire.LINEARIZABLE:
-            return node._step(refuse(errors.NoLeader("none")), None, request)
+            return node._step(reject_with(errors.NoLeader("none")), None, request)
         return node._step(OK, None, request)
 
     failed = []
@@ -279,7 +281,7 @@ def test_on_error_continues_after_a_timeout_if_the_cluster_is_available(make, no
     monkeypatch.setattr(pipeline, "WINDOW_MIN", 1)
 
     def loses_one_key(request):
-        return node._step(LOST if "/k/0" in request else OK, None, request)
+        return node._step(DROP if "/k/0" in request else OK, None, request)
 
     failed = []
     with make(node.endpoint, timeout_ms=400) as store:

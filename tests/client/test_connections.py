@@ -4,7 +4,7 @@ import sys
 
 import pytest
 from fake_node import CLUSTER_ID, MEMBER, FakeNode
-from real_node import ran, until
+from real_node import run_command, until
 
 from danube_raft import MetadataStore, Node, State, errors
 from danube_raft.client.aio import mirror as async_mirror
@@ -50,7 +50,7 @@ def test_a_store_goes_on_with_members_that_it_was_not_given(node, monkeypatch):
         until(lambda: store.put("/a", 2) and node.of("members"), "a look at the members")
         node.do(node._down)
         assert store.put("/b", 1).version == 1
-        assert other.of("put")
+        assert other.requests_for("put")
 
 
 def test_a_found_endpoint_never_leads_to_another_cluster(node, monkeypatch):
@@ -134,5 +134,5 @@ print("goes on")
 @pytest.mark.process
 def test_a_store_that_was_never_closed_does_not_stop_the_program(danube_node):
     """The collector of garbage waited for its sockets, for ever."""
-    done = ran(sys.executable, "-c", UNCLOSED, danube_node.endpoint)
+    done = run_command(sys.executable, "-c", UNCLOSED, danube_node.endpoint)
     assert (done.stdout, done.returncode) == ("goes on\n", 0)

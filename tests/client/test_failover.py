@@ -5,7 +5,7 @@ import math
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_node import CUT, LOST
+from fake_node import DISCONNECT, DROP
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.core import call, endpoints, watch_connection
@@ -46,7 +46,7 @@ def by_threads(endpoints, count, strike):
 @pytest.mark.parametrize(("write", "count"), [(by_tasks, 250), (by_threads, 100)])
 def test_what_is_in_flight_when_a_node_dies_succeeds_at_the_next(node, other, write, count):
     """Silence was the only sign once: every writer stood still for a second."""
-    node.script += [LOST] * count
+    node.script += [DROP] * count
 
     def strike():
         node.until(lambda: len(node.of("put")) == count)
@@ -70,7 +70,7 @@ def test_a_node_that_restarts_is_found_again(node, make):
     """With a request in flight, and without."""
     with make(node.endpoint, TIMEOUT_MS) as store:
         store.put("/a", 1)
-        node.script.append(CUT)
+        node.script.append(DISCONNECT)
         assert store.put("/a", 2).version == 2
         node.down()
         node.up()

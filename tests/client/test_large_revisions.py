@@ -89,7 +89,7 @@ async def test_a_watch_lets_others_have_their_turns(node, turns, one_by_one):
 
 
 async def test_a_mirror_lets_others_have_their_turns_and_they_see_whole_revisions(node, turns):
-    node.page = ITEMS_PER_YIELD
+    node.page_size = ITEMS_PER_YIELD
     node.records = {name: put_event(name, b"1", 1)[1] for name in names()}
     seen = set()
 

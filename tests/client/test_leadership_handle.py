@@ -7,7 +7,7 @@ import threading
 import time
 
 import pytest
-from fake_node import LOST, NODE_ID, FakeNode, refuse
+from fake_node import DROP, NODE_ID, FakeNode, reject_with
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.aio import leadership as async_leadership
@@ -153,7 +153,7 @@ def test_a_node_that_goes_and_comes_back(node, handle):
 def test_a_node_that_falls_silent_leads_no_longer(node, handle, monkeypatch):
     polling(monkeypatch, 50, 150)
     reached(handle, is_leader=True)
-    node.script += [LOST] * 10_000
+    node.script += [DROP] * 10_000
     node.leads(NODE_ID, 2)
     reached(handle, is_leader=False)
     node.script.clear()
@@ -170,7 +170,7 @@ def test_an_idle_handle_stays_sure_over_many_polls(node, handle, monkeypatch):
 
 
 def test_a_refusal_is_asked_again_and_leaves_the_question_open(node, store):
-    node.script += [refuse(errors.Overloaded("full")), refuse(errors.ProtocolVersion("unknown operation"))]
+    node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.ProtocolVersion("unknown operation"))]
     with store.leadership() as handle:
         reached(handle, is_leader=True)
         assert len(node.of("leadership_poll")) >= 3
@@ -178,14 +178,14 @@ def test_a_refusal_is_asked_again_and_leaves_the_question_open(node, store):
 
 def test_rubbish_is_as_good_as_silence(node, store, monkeypatch):
     polling(monkeypatch, 50, 150)
-    node.script += [lambda _: b"\xc1\xc1", LOST]
+    node.script += [lambda _: b"\xc1\xc1", DROP]
     with store.leadership() as handle:
         reached(handle, is_leader=True)
 
 
 def test_it_is_attached_to_one_endpoint(node, store):
     with FakeNode() as other, store.leadership(other.endpoint) as handle:
-        other.leads(8, 3)
+        other.set_leader(8, 3)
         reached(handle, current_leader=8)
         assert not node.of("leadership_poll")
     for endpoint in ("nonsense", "a:1,b:2", 7750):

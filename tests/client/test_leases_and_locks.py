@@ -13,7 +13,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import RealNode, ran, until
+from real_node import RealNode, run_command, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import lease as async_lease
@@ -267,7 +267,7 @@ atexit.register(store.lock("/locks/a").open().close)
 @pytest.mark.process
 def test_a_program_may_close_its_store_when_it_exits(danube_node):
     """Python runs no executors then."""
-    done = ran(sys.executable, "-W", "error", "-c", LATE, danube_node.endpoint)
+    done = run_command(sys.executable, "-W", "error", "-c", LATE, danube_node.endpoint)
     assert (done.stderr, done.returncode) == ("", 0)
 
 

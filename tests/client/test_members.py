@@ -1,7 +1,7 @@
 """Membership changes: the store retries its request until the leader reports that the change is complete."""
 
 import pytest
-from fake_node import LOST, OK
+from fake_node import DROP, OK
 
 from danube_raft import errors
 from danube_raft.client.core import operation
@@ -16,7 +16,7 @@ def at_once(monkeypatch):
 
 
 def test_the_request_is_repeated_until_the_change_is_done(store, node):
-    node.waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
+    node.member_change_waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
     seen = []
     answer = store.add_member("h:1", replace=9, progress=seen.append)
     assert answer == {"node_id": 3, "raft_addr": "host3:7650", "done": True, "kind": "voter"}
@@ -39,33 +39,33 @@ def test_every_change_names_the_node_by_address_or_id(store, node):
 
 def test_a_transfer_stays_with_the_node_that_the_leader_has_chosen(store, node):
     """The new leader gets the next request. Without a name it would choose again, and hand over at once."""
-    node.waits.append(("host3:7650 to win its election", None, None))
+    node.member_change_waits.append(("host3:7650 to win its election", None, None))
     store.transfer_leadership()
     assert [request[ARGS + 1] for request in node.of("change_members")] == ["", "3"]
 
 
 def test_a_change_that_may_still_be_made_is_uncertain_with_the_last_reason(store, node):
-    node.waits.extend([("it does not answer", None, None)] * 100_000)
+    node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)
     with pytest.raises(errors.Uncertain, match="not done within 100 ms: host3:7650: it does not answer"):
         store.add_member("h:1", timeout_ms=100)
 
 
 def test_a_change_without_any_answer_is_uncertain(store, node):
-    node.script.extend([LOST] * 100)
+    node.script.extend([DROP] * 100)
     with pytest.raises(errors.Uncertain, match="no response to change_members"):
         store.remove_member("h:1", timeout_ms=100)
 
 
 def test_a_change_outlasts_the_loss_of_the_leader(node, make):
-    node.waits.append(("fetches the log", 7, 700))
-    node.script.extend([OK, LOST, LOST])
+    node.member_change_waits.append(("fetches the log", 7, 700))
+    node.script.extend([OK, DROP, DROP])
     with make(node.endpoint, timeout_ms=400) as store:
         assert store.add_member("h:1", timeout_ms=20_000)["done"]
     assert len(node.of("change_members")) >= 4
 
 
 def test_a_refusal_ends_the_wait(store, node):
-    node.waits.append(("fetches the log", 7, 700))
+    node.member_change_waits.append(("fetches the log", 7, 700))
     node.script.extend([OK, errors.MemberNotFound("h:1 is no member")])
     with pytest.raises(errors.MemberNotFound):
         store.promote_member("h:1")
@@ -78,7 +78,7 @@ def test_the_history_lists_what_the_configuration_keeps(store):
 @pytest.mark.parametrize("error", [errors.Rejected, errors.MembersChanging, errors.InvalidArgument])
 def test_rejection_after_the_change_started_is_uncertain(store, node, error):
     """For example, the new member was added, and the leader rejects the removal of the member that it replaces."""
-    node.waits.append(("catching up", 7, 700))
+    node.member_change_waits.append(("catching up", 7, 700))
     node.script.extend([OK, error("2 of 2 voters must be reachable")])
     with pytest.raises(errors.Uncertain, match=r"outcome .* is unknown.*: 2 of 2 voters"):
         store.add_member("h:1", replace="h:2")

@@ -95,7 +95,7 @@ def test_a_mirror_outlasts_a_node_that_does_not_know_its_rights_yet(node, monkey
 
 def test_a_watch_ends_when_every_node_denies_it(node, other, make):
     denied = errors.PermissionDenied("user b1 may not read /m/")
-    node.speak_first = other.speak_first = False
+    node.sends_initial_progress = other.sends_initial_progress = False
     with make([node.endpoint, other.endpoint]) as store, store.watch("/m/", from_revision=1) as watch:
         for each in (node, other):
             while not each.streams:

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import psutil
 import pytest
 import zmq
-from fake_names import FakeNames, has_ipv6
 from fake_node import put_event
+from fake_resolver import FakeResolver, has_ipv6
 from real_node import until
 from skip_policy import NO_IPV6
 
@@ -28,7 +28,7 @@ DEAD = "127.0.0.2"
 
 @pytest.fixture
 def names(monkeypatch):
-    return FakeNames(monkeypatch)
+    return FakeResolver(monkeypatch)
 
 
 def port(node):
@@ -89,7 +89,7 @@ def test_a_name_server_that_does_not_answer_delays_nobody(node, make, names, mon
 
 def test_a_watch_connects_although_every_lookup_is_slow(node, make, names):
     """As over a VPN, and with a node on another continent."""
-    names.addresses["db"], names.silent["db"], names.silent_s = ["127.0.0.1"], threading.Event(), 0.3
+    names.addresses["db"], names.silent["db"], names.block_s = ["127.0.0.1"], threading.Event(), 0.3
     with make(f"db:{port(node)}") as store, store.watch("/a", from_revision=1) as watch:
         watch.changes(2_000)
         assert node.of("watch")
@@ -97,7 +97,7 @@ def test_a_watch_connects_although_every_lookup_is_slow(node, make, names):
 
 def test_a_store_knows_its_cluster_and_keeps_its_connection_however_far_the_nodes_are(node, make, names, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 20)
-    names.silent_s = 0.05
+    names.block_s = 0.05
     for name in ("far1", "far2", "far3"):
         names.addresses[name], names.silent[name] = ["127.0.0.1"], threading.Event()
     with make(",".join(f"{name}:{port(node)}" for name in names.addresses)) as store:

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from real_node import ran
+from real_node import run_command
 
 HOLDS = """
 import sys
@@ -52,7 +52,7 @@ def test_what_a_program_forgets_to_close_does_not_keep_it_alive(danube_store):
     These close what they hold.
     """
     (endpoint,) = danube_store._endpoints.addresses
-    done = ran(sys.executable, "-c", HOLDS, endpoint)
+    done = run_command(sys.executable, "-c", HOLDS, endpoint)
     assert (done.stdout, done.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
     assert danube_store.get("/late") is not None
     assert danube_store.keys("/locks/") == [], "nobody has to wait for them"

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from real_node import ran
+from real_node import run_command
 
 import danube_raft
 
@@ -63,4 +63,4 @@ def test_an_unknown_name_is_an_attribute_error():
 )
 def test_an_import_loads_nothing_heavy_that_it_does_not_need(statement, heavy):
     code = f"import sys; {statement}; print([m for m in {heavy} if m in sys.modules])"
-    assert ran(sys.executable, "-c", code).stdout.strip() == "[]"
+    assert run_command(sys.executable, "-c", code).stdout.strip() == "[]"

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from fake_node import CLUSTER_ID, LIMIT_S, NODE_ID, OK, FakeNode, put_event
+from fake_node import CLUSTER_ID, NODE_ID, OK, TIMEOUT_S, FakeNode, put_event
 from real_node import until
 
 from danube_raft import MetadataStore, errors
@@ -37,7 +37,7 @@ def succeed(node, other):
 
 def serve(node, watch):
     """Wait until the watch is at this node."""
-    deadline = time.monotonic() + LIMIT_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not node.streams:
         assert time.monotonic() < deadline
         watch.changes(timeout_ms=10)
@@ -149,7 +149,7 @@ def test_a_change_of_the_members_never_continues_in_another_cluster(node, other,
         node._down()
         other.leads(NODE_ID, 2)
 
-    node.waits.extend([("fetches the log", 7, 700)] * 2)
+    node.member_change_waits.extend([("fetches the log", 7, 700)] * 2)
     node.script += [OK] * answers + [stop]
     with pytest.raises(errors.Uncertain):
         store.remove_member("host1:7650")
@@ -165,7 +165,7 @@ def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_ans
     node._put("/k", b'"old"', prev=False)
     with MetadataStore([node.endpoint, other.endpoint]) as store, store.mirror("/") as mirror:
         assert mirror["/k"].value == "old"
-        node.speak_first = False
+        node.sends_initial_progress = False
         node.leads(0, 2)
         other.leads(NODE_ID, 2)
         until(lambda: mirror["/k"].value == "other", "the records of the other cluster")

@@ -163,7 +163,7 @@ async def test_a_denied_request_is_sent_once_more_after_a_barrier(replies, opera
     play(call, *replies)
     call.client.step()
     assert [op for op, *_ in call.link.asked] == operations
-    assert call.client.answer(call.number)[2]["grpc-status"] == status
+    assert call.client.response(call.number)[2]["grpc-status"] == status
 
 
 async def test_a_watch_waits_for_a_lagging_node():

@@ -94,7 +94,7 @@ async def test_a_node_that_rejects_a_read_is_alive_and_a_silent_node_is_not(path
     number = request(client, path, **{":method": "GET"})
     play(SimpleNamespace(link=link), failure(error))
     client.step()
-    assert client.answer(number)[0][":status"] == status
+    assert client.response(number)[0][":status"] == status
 
 
 async def test_a_json_stream_that_needs_a_leader_ends_without_one():
@@ -103,7 +103,7 @@ async def test_a_json_stream_that_needs_a_leader_ends_without_one():
     number = request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
     served._fail_leader_calls()
     client.step()
-    assert b"etcdserver: no leader" in client.answer(number)[1]
+    assert b"etcdserver: no leader" in client.response(number)[1]
 
 
 @pytest.mark.process
@@ -179,7 +179,7 @@ async def test_health_knows_only_the_empty_service_name():
         health.SERVING,
         health.SERVICE_UNKNOWN,
     ]
-    assert unknown.client.answer(unknown.number)[2]["grpc-status"] == "5"
+    assert unknown.client.response(unknown.number)[2]["grpc-status"] == "5"
 
 
 # ---------------------------------------------------------------- certificates and metrics
@@ -217,7 +217,7 @@ async def test_metrics_are_for_the_clients_that_the_port_serves(user, is_admin, 
     number = request(client, "/metrics", **{":method": "GET"})
     play(SimpleNamespace(link=link), *replies)
     client.step()
-    headers, body, *_ = client.answer(number)
+    headers, body, *_ = client.response(number)
     assert (headers[":status"], body == b"up 1\n") == (status, status == "200")
 
 
@@ -226,7 +226,7 @@ def test_metrics_may_be_unavailable():
     number = request(client, "/metrics", **{":method": "GET"})
     play(SimpleNamespace(link=link), reply({}))
     client.step()
-    assert client.answer(number)[0][":status"] == "503"
+    assert client.response(number)[0][":status"] == "503"
 
 
 # ---------------------------------------------------------------- rejected calls
@@ -244,7 +244,7 @@ def test_metrics_may_be_unavailable():
 )
 def test_an_unsupported_method_says_why_before_the_request_ends(path, text):
     client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
-    _, _, trailers, ended = client.answer(request(client, path, end=False, **{"content-type": "application/grpc"}))
+    _, _, trailers, ended = client.response(request(client, path, end=False, **{"content-type": "application/grpc"}))
     assert (trailers["grpc-status"], ended) == ("12", True)
     assert text in unquote(trailers["grpc-message"])
 
@@ -280,7 +280,7 @@ async def call_node(address, path, **fields):
     h2.send_data(1, b"\0" + len(data).to_bytes(4, "big") + data, end_stream=True)
     reader, writer = await asyncio.open_connection(*address.split(":"))
     with closing(writer):
-        while not call.client.answer(1)[3]:
+        while not call.client.response(1)[3]:
             writer.write(h2.data_to_send())
             received = await asyncio.wait_for(reader.read(1 << 16), 20)
             assert received
@@ -288,7 +288,7 @@ async def call_node(address, path, **fields):
                 call.client.events.append(event)
                 if size := getattr(event, "flow_controlled_length", 0):
                     h2.acknowledge_received_data(size, 1)
-    return call.answers(), call.client.answer(1)[2]["grpc-status"]
+    return call.answers(), call.client.response(1)[2]["grpc-status"]
 
 
 @pytest.mark.process
@@ -315,7 +315,7 @@ async def test_the_merged_responses_of_a_range_stream_equal_the_range(address):
 async def test_a_range_stream_neither_sorts_nor_filters(options):
     call = Call("/etcdserverpb.KV/RangeStream")
     call.send(key=b"a", range_end=b"b", end=True, **options)
-    assert (call.client.answer(call.number)[2]["grpc-status"], call.link.asked) == ("12", [])
+    assert (call.client.response(call.number)[2]["grpc-status"], call.link.asked) == ("12", [])
 
 
 @pytest.mark.parametrize("cancels", [False, True])

@@ -88,7 +88,7 @@ async def test_renewals_that_wait_have_a_limit(monkeypatch):
     assert len(call.answers()) == 3
     for number in (1, 1, 2):
         call.send(ID=number)
-    assert call.client.answer(call.number)[2].get("grpc-status") == "8"
+    assert call.client.response(call.number)[2].get("grpc-status") == "8"
 
 
 async def test_a_stalled_watcher_gets_no_credit_for_the_parts_of_a_revision(monkeypatch):
@@ -203,7 +203,7 @@ async def test_a_write_that_has_begun_is_not_refused_for_what_follows_it(rest):
     call.client.h2.send_data(call.number, b"\0\0\0\0\3\n\1a" + rest, end_stream=True)
     call.client.step()
     play(call, reply(2, 1, None))
-    assert (len(call.answers()), call.client.answer(call.number)[2]) == (1, {"grpc-status": "0"})
+    assert (len(call.answers()), call.client.response(call.number)[2]) == (1, {"grpc-status": "0"})
 
 
 @pytest.mark.process

@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from ports import free_ports
 from real_cluster import Guard
-from real_node import START_S, own_node, until
+from real_node import START_S, embedded_node, until
 
 import danube_raft_cli.migrate
 from danube_raft import MetadataStore
@@ -114,7 +114,7 @@ def start_etcd(program, tmp_path):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with own_node(tmp_path_factory.mktemp("node") / "data", threads=False) as node:
+    with embedded_node(tmp_path_factory.mktemp("node") / "data", threads=False) as node:
         yield node
 
 

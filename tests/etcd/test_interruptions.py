@@ -70,7 +70,7 @@ def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(s
                 answer = json.load(put.getresponse())
         finally:
             server.resume()
-        until(lambda: node.logged("closed all connections"), "the node to notice its pause")
+        until(lambda: node.count_in_log("closed all connections"), "the node to notice its pause")
         assert revisions() == [answer["header"]["revision"]]
 
 
@@ -97,7 +97,7 @@ async def test_the_removal_of_the_leader_waits_for_the_next_one(failures, status
         failures -= op == "change_members"
         done(failure(NoLeader) if op == "change_members" and failures >= 0 else answers[op])
     call.client.step()
-    assert call.client.answer(call.number)[2]["grpc-status"] == status
+    assert call.client.response(call.number)[2]["grpc-status"] == status
 
 
 @pytest.mark.process
@@ -122,7 +122,7 @@ def test_a_pause_of_the_whole_node_does_not_count_against_the_etcd_process(tmp_p
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with RealNode(tmp_path / "data", etcd_listen=address) as node:
         until(lambda: leader_of(address), "the port")
-        port, (supervisor, *children) = node.child("etcd"), node.family()
+        port, (supervisor, *children) = node.child("etcd"), node.processes()
         try:
             with watched(address) as revisions:
                 # The supervisor receives the port's last report, and then no further reports.

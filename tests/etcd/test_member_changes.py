@@ -121,7 +121,7 @@ def test_real_node_is_added_promoted_and_removed_as_leader(tmp_path):
         until(lambda: leader_of(address), "the port", START_S)
         try:
             new.spawn()
-            until(lambda: new.logged("members add"), "the new node to find the cluster", START_S)
+            until(lambda: new.count_in_log("members add"), "the new node to find the cluster", START_S)
             request = {"peerURLs": [f"http://{new.raft_endpoint}"], "isLearner": True}
             member = int(until_known(address, "Cluster/MemberAdd", request)["member"]["ID"])
             promoted = until_known(address, "Cluster/MemberPromote", {"ID": member})["members"]

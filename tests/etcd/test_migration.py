@@ -4,7 +4,7 @@ import shlex
 from base64 import b64decode
 
 import pytest
-from etcd_files import written
+from etcd_files import write_snapshot_file
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore
 from real_node import RealNode
 
@@ -40,7 +40,7 @@ def watch_from(address, revision):
 @pytest.mark.parametrize("seed", range(4))
 def test_etcd_serves_a_random_store_like_the_model(program, tmp_path, seed):
     store = RandomStore(seed, commands=20)
-    with etcd_at(program, tmp_path / "etcd", written(tmp_path, store.driver.machine)) as address:
+    with etcd_at(program, tmp_path / "etcd", write_snapshot_file(tmp_path, store.driver.machine)) as address:
         assert int(succeed(address, "KV/Put", {"key": LAST})["header"]["revision"]) > store.revision
         for revision in range(max(1, store.compacted), store.compacted + 4):
             wanted = store.events_from(revision) if revision > store.compacted else None
@@ -75,7 +75,7 @@ def test_database_of_a_member_that_stopped_early_gets_a_warning(program, tmp_pat
 def test_node_rejects_etcd_directory_and_names_a_command_that_works(program, tmp_path):
     store = RandomStore(3)
     restored = tmp_path / "etcd dir"
-    snapshot = written(tmp_path, store.driver.machine)
+    snapshot = write_snapshot_file(tmp_path, store.driver.machine)
     assert run(program("bin/etcdutl"), "snapshot", "restore", snapshot, "--data-dir", restored).returncode == 0
     node = RealNode(restored)
     addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint

@@ -161,7 +161,7 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
             served.leader_changed(True)
         await asyncio.wait([asyncio.create_task(asyncio.Event().wait())], timeout=0.05)
         client.step()
-        return link.told, client.answer(number)[2].get("grpc-status"), client.resets()
+        return link.told, client.response(number)[2].get("grpc-status"), client.resets()
 
     ended = [("watch_cancel", 1)], "14", {1: ErrorCode.NO_ERROR}
     assert asyncio.run(run()) == (([], None, {}) if returns else ended)
@@ -174,7 +174,7 @@ def test_a_plain_request_is_answered_when_it_is_complete(path, status):
     assert client.resets() == {}
     client.h2.send_data(number, b"}", end_stream=True)
     client.step()
-    assert (client.answer(number)[0][":status"], client.resets()) == (status, {})
+    assert (client.response(number)[0][":status"], client.resets()) == (status, {})
 
 
 def reply(*result):
@@ -204,7 +204,7 @@ class Call:
     def answers(self):
         """The responses since the previous call of this method."""
         self.client.step()
-        body, found = self.client.answer(self.number)[1], []
+        body, found = self.client.response(self.number)[1], []
         while self._taken < len(body):
             start = self._taken + 5
             self._taken = start + int.from_bytes(body[start - 4 : start], "big")
@@ -244,7 +244,7 @@ async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_earl
     call.send(revision=9, end=True)
     # Any response before the read has the old revision.
     revision = 8
-    while not call.client.answer(call.number)[3]:
+    while not call.client.response(call.number)[3]:
         op, _, done = call.link.asked[-1]
         revision = 9 if op == "range" else revision
         done(

@@ -208,5 +208,5 @@ def test_conversions_take_turns_and_end_with_their_calls(tmp_path):
         children()[0].kill()
         while "blob" in (response := killed.receive()):
             pass
-        assert (response["code"], node.logged("cannot convert snapshot")) == (14, 1)
+        assert (response["code"], node.count_in_log("cannot convert snapshot")) == (14, 1)
         assert "blob" in call(address, "Maintenance/Snapshot", {})

@@ -154,7 +154,7 @@ async def test_too_many_unanswered_requests_fail_the_call(monkeypatch):
     call = Call(PATH)
     for _ in range(3):
         call.send(create_request={"key": b"a"})
-    assert call.client.answer(call.number)[2]["grpc-status"] == "8"
+    assert call.client.response(call.number)[2]["grpc-status"] == "8"
     assert call.link.told == [("watch_cancel", 1), ("watch_cancel", 2)]
 
 

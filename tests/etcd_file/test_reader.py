@@ -5,9 +5,9 @@ import os
 import random
 
 import pytest
-from etcd_files import NAMES, Edited, real, written
+from etcd_files import NAMES, EditableFile, extract_real_file, write_snapshot_file
 from kv_driver import dump
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
@@ -27,7 +27,7 @@ FUZZ_ROUNDS = 300
 
 @pytest.mark.parametrize("name", NAMES)
 def test_file_of_each_etcd_release_is_read_completely(tmp_path, name):
-    loaded = load_any(real(tmp_path, name))
+    loaded = load_any(extract_real_file(tmp_path, name))
     machine, history = loaded.machine, loaded.machine.history
     assert (loaded.is_from_etcd, loaded.unsupported) == (True, ())
     assert len(loaded.warnings) == name.endswith(".db")
@@ -54,11 +54,11 @@ def test_file_of_each_etcd_release_is_read_completely(tmp_path, name):
     assert (accounts.by_name["alice"].roles, accounts.by_name["cert"].password_hash) == (("app",), None)
     assert verify_password(b"alicepw", accounts.by_name["alice"].password_hash)
     assert len({account.secret for account in accounts.by_name.values()}) == 3
-    assert dump(restore([whole(machine)])) == dump(machine)
+    assert dump(restore([encode_snapshot(machine)])) == dump(machine)
 
 
 def test_unusable_password_hash_causes_warning(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     costly_hash = b"$2a$16$" + b"." * 53
     file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly_hash)
     loaded = load_any(file.save())
@@ -69,7 +69,7 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 
 
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/fits", bytes(REWRITABLE_BYTES - len(b"/fits")))
     file.put(b"/shrunk", bytes(REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
@@ -83,7 +83,7 @@ def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
 
 
 def test_file_locked_by_etcd_is_rejected(tmp_path):
-    path = real(tmp_path, "3.7.4.db")
+    path = extract_real_file(tmp_path, "3.7.4.db")
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         with pytest.raises(DataDirInUse, match="stop etcd"):
@@ -92,7 +92,7 @@ def test_file_locked_by_etcd_is_rejected(tmp_path):
 
 @pytest.mark.parametrize("page", [0, 1])
 def test_one_valid_meta_page_is_enough(tmp_path, page):
-    path = real(tmp_path, "3.4.23.db")
+    path = extract_real_file(tmp_path, "3.4.23.db")
     data = bytearray(path.read_bytes())
     data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = bytes(PAGE_BYTES)
     path.write_bytes(data)
@@ -103,7 +103,7 @@ def test_one_valid_meta_page_is_enough(tmp_path, page):
 
 @pytest.mark.parametrize("newer_page", [0, 1])
 def test_meta_page_with_higher_transaction_id_is_used(tmp_path, newer_page):
-    path = Edited(real(tmp_path)).save()
+    path = EditableFile(extract_real_file(tmp_path)).save()
     data = bytearray(path.read_bytes())
     meta = BoltMeta.unpack(bytes(data[PAGE.size : PAGE.size + META_BYTES]))
     for page, fields in ((newer_page, {"transaction": 8}), (1 - newer_page, {"transaction": 7, "root": 0})):
@@ -115,7 +115,7 @@ def test_meta_page_with_higher_transaction_id_is_used(tmp_path, newer_page):
 
 def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
     """This is what `etcdutl snapshot restore --bump-revision --mark-compacted` leaves."""
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
     file[buckets.META][buckets.SCHEDULED_COMPACTION] = buckets.pack_revision(1_011)
     history = load_any(file.save()).machine.history
@@ -124,14 +124,14 @@ def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
 
 
 def test_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file[buckets.LEASES][LEASE.to_bytes(8)] = protobuf.encode(LEASE, 600, 45)
     lease = load_any(file.save()).machine.leases.get(LEASE)
     assert (lease.ttl_ms, lease.deadline_ms) == (600_000, 45_000)
 
 
 def test_key_with_missing_lease_is_rewritten_without_lease(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/orphan", b"1", lease=77)
     loaded = load_any(file.save())
     assert loaded.machine.history.records["/orphan"][1:6] == (b"1", 12, 13, 2, 0)
@@ -139,7 +139,7 @@ def test_key_with_missing_lease_is_rewritten_without_lease(tmp_path):
 
 
 def test_revision_that_changes_a_key_twice_is_compacted(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/a", b"4")
     file.delete(b"/a", position=1)
     file.put(b"/later", b"1")
@@ -150,7 +150,7 @@ def test_revision_that_changes_a_key_twice_is_compacted(tmp_path):
 
 
 def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file.put(b"p" * 4_097, b"past")
     file.delete(b"p" * 4_097)
     file.put(b"k" * 4_096, b"fits")
@@ -168,11 +168,11 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     assert "lacks 1 past versions" in loaded.warnings[-1]
     assert loaded.machine.users.names() == ["alice", "cert", "root"]
     assert (loaded.machine.revision, len(loaded.machine.history.records)) == (16, 124)
-    assert load_any(written(tmp_path, loaded.machine)).machine.revision == 16
+    assert load_any(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
 
 
 def test_quota_compacts_history_but_rejects_excess_keys(tmp_path, monkeypatch):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 100_000)
@@ -185,7 +185,7 @@ def test_quota_compacts_history_but_rejects_excess_keys(tmp_path, monkeypatch):
 
 
 def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file[buckets.META][buckets.STORAGE_VERSION] = b"3.10.0"
     with pytest.raises(NewerFormat, match=r"storage version 3\.10"):
         load_any(file.save())
@@ -195,7 +195,7 @@ def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
 
 
 def test_page_cycle_is_reported_as_corrupt(tmp_path):
-    path = Edited(real(tmp_path)).save()
+    path = EditableFile(extract_real_file(tmp_path)).save()
     data = bytearray(path.read_bytes())
     start = next(offset for offset in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, offset)[1] == BRANCH)
     data[start + PAGE.size + 8 : start + PAGE.size + 16] = data[start : start + 8]
@@ -205,7 +205,7 @@ def test_page_cycle_is_reported_as_corrupt(tmp_path):
 
 
 def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
-    path = real(tmp_path)
+    path = extract_real_file(tmp_path)
     data, rng = path.read_bytes(), random.Random(1)
     # Without exactly its hash, a snapshot is an intact database.
     sizes = {*range(0, len(data), 2_048), *range(HASH_BYTES, len(data), 2_048)} - {len(data) - HASH_BYTES}
@@ -221,9 +221,9 @@ def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
 
 @pytest.mark.parametrize("origin", ["etcd", "danube-raft"])
 def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin):
-    path = real(tmp_path, "3.4.23.db")
+    path = extract_real_file(tmp_path, "3.4.23.db")
     if origin == "danube-raft":
-        path = Edited(written(tmp_path, load_any(path).machine)).save()
+        path = EditableFile(write_snapshot_file(tmp_path, load_any(path).machine)).save()
     data, rng, rejected_count = path.read_bytes(), random.Random(41), 0
     used_offsets = [offset for offset, byte in enumerate(data) if byte not in b"\0x"]
     headers = [start + offset for start in range(0, len(data), PAGE_BYTES) for offset in range(64)]
@@ -245,5 +245,5 @@ def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin
         except Corrupt:
             rejected_count += 1
         else:
-            assert dump(restore([whole(machine)])) == dump(machine)
+            assert dump(restore([encode_snapshot(machine)])) == dump(machine)
     assert FUZZ_ROUNDS // 10 < rejected_count < FUZZ_ROUNDS

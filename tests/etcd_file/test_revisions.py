@@ -74,11 +74,11 @@ def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, item
 def test_write_transaction_rejects_a_gap_from_level_4():
     store = imported_store(UPDATE, level=3)
     steps = (("put", "/new", b""), range_step(4))
-    assert store.do("txn", (), steps, ())[0]
+    assert store.execute("txn", (), steps, ())[0]
     for machine in (store.machine, store.twin):
         machine.set_feature_level(4)
     with pytest.raises(Compacted):
-        store.do("txn", (), steps, ())
+        store.execute("txn", (), steps, ())
 
 
 def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
@@ -92,7 +92,7 @@ def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
 def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, revision):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
     store = imported_store([*OVERSIZED, *items], 0, level=3)
-    store.do("compact", revision)
+    store.execute("compact", revision)
     restarted = restore(encode(store.machine))
     for machine in (store.machine, restarted):
         machine.set_feature_level(4)
@@ -100,13 +100,13 @@ def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, rev
 
 
 def test_gap_survives_a_backup_in_etcd_format(tmp_path):
-    file = etcd_files.written(tmp_path, imported_store(CREATION).machine)
+    file = etcd_files.write_snapshot_file(tmp_path, imported_store(CREATION).machine)
     assert load_any(file).machine.history.oldest_revision == 5
 
 
 def test_native_compaction_revision_is_readable_in_etcd_format(tmp_path):
     store = Driver()
     for key in ("/a", "/b", "/c"):
-        store.do("put", key, b"")
-    store.do("compact", 3)
-    assert load_any(etcd_files.written(tmp_path, store.machine)).machine.history.oldest_revision == 3
+        store.execute("put", key, b"")
+    store.execute("compact", 3)
+    assert load_any(etcd_files.write_snapshot_file(tmp_path, store.machine)).machine.history.oldest_revision == 3

@@ -4,7 +4,7 @@
 """
 
 import pytest
-from etcd_files import Edited, real, written
+from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
 
 from danube_raft.etcd_file import buckets, revisions, supplement
@@ -16,7 +16,7 @@ SEEDS = range(40)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
     store = RandomStore(seed)
-    file = Edited(written(tmp_path, store.driver.machine))
+    file = EditableFile(write_snapshot_file(tmp_path, store.driver.machine))
     compaction_revision = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
     assert compaction_revision <= store.compacted + 1
     actual = [int.from_bytes(revision_key[:8]) for revision_key, data in file[buckets.KEYS].items() if data]
@@ -26,7 +26,7 @@ def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_supplement_contains_no_key_and_no_value(tmp_path, seed):
-    file = Edited(written(tmp_path, RandomStore(seed).driver.machine))
+    file = EditableFile(write_snapshot_file(tmp_path, RandomStore(seed).driver.machine))
     data = b"".join(file[supplement.BUCKET].values())
     assert KEY_MARK not in data
     assert VALUE_MARK not in data
@@ -36,8 +36,8 @@ def test_supplement_contains_no_key_and_no_value(tmp_path, seed):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_etcd):
     store = RandomStore(seed)
-    file = written(tmp_path, store.driver.machine)
-    machine = load_any(Edited(file).save() if through_etcd else file).machine
+    file = write_snapshot_file(tmp_path, store.driver.machine)
+    machine = load_any(EditableFile(file).save() if through_etcd else file).machine
     history = machine.history
     skips_revision = through_etcd and store.compacted == store.revision
     assert history.revision == store.revision + skips_revision
@@ -52,16 +52,16 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
 
 def test_delete_that_old_etcd_dropped_counts_as_compacted(tmp_path):
     """etcd 3.4.23 was compacted at the delete of revision 5, and did not keep it."""
-    file = written(tmp_path, load_any(real(tmp_path, "3.4.23.snapshot")).machine)
-    assert Edited(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(6)
+    file = write_snapshot_file(tmp_path, load_any(extract_real_file(tmp_path, "3.4.23.snapshot")).machine)
+    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(6)
     assert load_any(file).machine.history.oldest_revision == 5
 
 
 def test_gap_of_an_import_counts_as_compacted(tmp_path, monkeypatch):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 10_000)
-    edited_file = Edited(real(tmp_path))
+    edited_file = EditableFile(extract_real_file(tmp_path))
     for value in (bytes(10_001), b"small", b"last"):
         edited_file.put(b"/a", value)
-    file = written(tmp_path, load_any(edited_file.save()).machine)
-    assert Edited(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(13)
+    file = write_snapshot_file(tmp_path, load_any(edited_file.save()).machine)
+    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(13)
     assert load_any(file).machine.history.oldest_revision == 13

@@ -1,10 +1,10 @@
 """A state round-trips through etcd's format, and access that was revoked in etcd stays revoked."""
 
 import pytest
-from etcd_files import CLUSTER_ID, Edited, written
+from etcd_files import CLUSTER_ID, EditableFile, write_snapshot_file
 from kv_driver import Driver, dump
-from kv_replica import entries
-from kv_snapshots import whole
+from kv_replica import random_entries
+from kv_snapshots import encode_snapshot
 
 from danube_raft.etcd_file import buckets, protobuf, writer
 from danube_raft.etcd_file.auth import convert_paths_to_roles
@@ -26,19 +26,19 @@ BROKER = User(False, {"host": ACCESS_KEY}, ("/topics",), ("/cluster*",))
 @pytest.fixture
 def machine():
     driver = Driver()
-    driver.do("user_set", "broker", BROKER.read, BROKER.write, False)
-    driver.do("user_key_add", "broker", "host", ACCESS_KEY)
-    driver.do("user_set", "operator", ("*",), (), True)
-    driver.do("user_create", "root", HASH, SECRET)
-    driver.do("user_grant_role", "root", "root")
-    driver.do("user_create", "cert", None, SECRET)
-    driver.do("role_add", "danube-raft:operator")
-    driver.do("auth_enable")
-    driver.do("allocate_id", "ids", 50, client_id=1, serial=1, low_water=1)
-    driver.do("put_with_ttl", "/private", b"1", 1_500)
+    driver.execute("user_set", "broker", BROKER.read, BROKER.write, False)
+    driver.execute("user_key_add", "broker", "host", ACCESS_KEY)
+    driver.execute("user_set", "operator", ("*",), (), True)
+    driver.execute("user_create", "root", HASH, SECRET)
+    driver.execute("user_grant_role", "root", "root")
+    driver.execute("user_create", "cert", None, SECRET)
+    driver.execute("role_add", "danube-raft:operator")
+    driver.execute("auth_enable")
+    driver.execute("allocate_id", "ids", 50, client_id=1, serial=1, low_water=1)
+    driver.execute("put_with_ttl", "/private", b"1", 1_500)
     (lease,) = driver.result_for(ACCESS_KEY, "lease_grant", 2_500)[2]
     driver.tick(200)
-    driver.do("put", b"/\xff", b"", False, lease)
+    driver.execute("put", b"/\xff", b"", False, lease)
     login = login_key("root", driver.machine.users.accounts.by_name["root"])
     driver.result_for(login, "put", "/by-token", b"1", client_id=2, serial=1, low_water=1)
     return driver.machine
@@ -62,7 +62,7 @@ def comparable_state(machine):
 
 
 def test_state_round_trips_exactly(tmp_path, machine):
-    loaded = load_any(written(tmp_path, machine))
+    loaded = load_any(write_snapshot_file(tmp_path, machine))
     assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
     assert loaded.warnings + loaded.unsupported == ()
     assert comparable_state(loaded.machine) == comparable_state(machine)
@@ -71,36 +71,36 @@ def test_state_round_trips_exactly(tmp_path, machine):
 @pytest.mark.parametrize("seed", range(8))
 def test_random_history_round_trips_exactly(tmp_path, seed):
     machine = Driver().machine
-    for entry in entries(seed, 150):
+    for entry in random_entries(seed, 150):
         machine.apply(entry)
-    assert comparable_state(load_any(written(tmp_path, machine)).machine) == comparable_state(machine)
+    assert comparable_state(load_any(write_snapshot_file(tmp_path, machine)).machine) == comparable_state(machine)
 
 
 def test_empty_store_round_trips(tmp_path):
-    machine = load_any(written(tmp_path, Driver().machine)).machine
+    machine = load_any(write_snapshot_file(tmp_path, Driver().machine)).machine
     assert (machine.revision, machine.history.compaction_revision, machine.history.records) == (1, 0, {})
 
 
 def test_file_contains_no_token_secret(tmp_path, machine):
-    data = written(tmp_path, machine).read_bytes()
+    data = write_snapshot_file(tmp_path, machine).read_bytes()
     assert SECRET not in data
     assert login_key("root", machine.users.accounts.by_name["root"]).encode() not in data
 
 
 def test_retry_after_restore_is_deduplicated_without_records(tmp_path):
     driver = Driver()
-    driver.do("put", "/a", b"secret")
+    driver.execute("put", "/a", b"secret")
     put = "put", "/a", b"new", True
     session = {"client_id": 1, "serial": 1, "low_water": 1}
-    assert driver.do(*put, **session)[2][1] == b"secret"
-    file = written(tmp_path, driver.machine)
+    assert driver.execute(*put, **session)[2][1] == b"secret"
+    file = write_snapshot_file(tmp_path, driver.machine)
     driver.machine, driver.twin = load_any(file).machine, load_any(file).machine
-    assert (driver.do(*put, **session), driver.machine.revision) == ((3, 2, None), 3)
+    assert (driver.execute(*put, **session), driver.machine.revision) == ((3, 2, None), 3)
 
 
 def test_private_lease_of_release_0_3_0_stays_private(tmp_path, machine, monkeypatch):
     monkeypatch.setattr(writer, "hash_key", bytes)
-    assert load_any(written(tmp_path, machine)).machine.leases.get(1).private
+    assert load_any(write_snapshot_file(tmp_path, machine)).machine.leases.get(1).private
 
 
 def test_paths_and_admin_flags_become_roles(machine):
@@ -128,19 +128,19 @@ def test_btrees_of_any_shape_round_trip(tmp_path, count, size):
 def load_after_etcd(file):
     loaded = load_any(file.save())
     assert loaded.is_from_etcd
-    assert dump(restore([whole(loaded.machine)])) == dump(loaded.machine)
+    assert dump(restore([encode_snapshot(loaded.machine)])) == dump(loaded.machine)
     return loaded.machine
 
 
 def test_file_opened_by_etcd_keeps_users_and_leases(tmp_path, machine):
-    restored = load_after_etcd(Edited(written(tmp_path, machine)))
+    restored = load_after_etcd(EditableFile(write_snapshot_file(tmp_path, machine)))
     assert (restored.users.by_name, restored.history.events) == (machine.users.by_name, machine.history.events)
     leases = [(x.ttl_ms, x.deadline_ms - restored.cluster_ms, x.private, x.owner) for x in restored.leases.all()]
     assert leases == [(1_500, 1_500, True, ""), (2_500, 2_500, False, "broker")]
 
 
 def test_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     del file[buckets.USERS][b"broker"]
     restored = load_after_etcd(file)
     assert ACCESS_KEY not in restored.users.by_key
@@ -148,14 +148,14 @@ def test_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
 
 
 def test_user_deleted_in_etcd_keeps_application_key(tmp_path, machine):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/users/broker", BROKER.to_json())
     del file[buckets.USERS][b"broker"]
     assert [key for key in load_after_etcd(file).history.records if "broker" in str(key)] == ["/users/broker"]
 
 
 def test_role_changes_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     file[buckets.USERS][b"operator"] = protobuf.encode(b"operator")
     file[buckets.ROLES][b"danube-raft:broker"] = protobuf.encode(b"", [protobuf.encode(0, b"/only")])
     users = load_after_etcd(file).users
@@ -165,7 +165,7 @@ def test_role_changes_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
 
 
 def test_user_record_forged_in_etcd_grants_nothing(tmp_path, machine):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/danube-raft/users/broker", BROKER._replace(admin=True).to_json())
     assert load_after_etcd(file).users.by_name["broker"] == BROKER
     assert load_any(file.path).unsupported == ("key '/danube-raft/users/broker': its prefix is reserved",)
@@ -173,7 +173,7 @@ def test_user_record_forged_in_etcd_grants_nothing(tmp_path, machine):
 
 @pytest.mark.parametrize(("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")])
 def test_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.delete(b"/danube-raft/counters/ids")
     file.delete(b"/counters/ids")
     if value is not None:
@@ -184,7 +184,7 @@ def test_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_
 
 
 def test_private_lease_with_second_key_from_etcd_becomes_shared(tmp_path, machine):
-    file = Edited(written(tmp_path, machine))
+    file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/second", b"1", lease=1)
     lease = load_after_etcd(file).leases.get(1)
     assert (lease.private, sorted(lease.keys)) == (False, ["/private", "/second"])

@@ -48,7 +48,7 @@ def main(arguments=None):
             if run.failures:
                 say(f"{len(run.failures)} failures; the last messages are in {run.last_messages}")
                 say(f"to repeat: scripts/fuzz {_repeated(given)}")
-                say(cluster.told())
+                say(cluster.describe_nodes())
                 return 1
     run.last_messages.unlink(missing_ok=True)
     return 0

@@ -69,8 +69,8 @@ class Honest:
         errors = [f"{one.client} {one.kind}: {one.error}" for one in operations if one.error]
         assert not errors, f"patient clients got errors: {errors[:5]}"
         watched = [watcher.changes for watcher in self._watchers]
-        check_all(operations, watched, self._first, last, alone=False)
-        return [(one.ended - one.begun) * 1_000 for one in operations]
+        check_all(operations, watched, self._first, last, is_only_writer=False)
+        return [(one.ended - one.started_at) * 1_000 for one in operations]
 
     def close(self):
         self._enough.set()

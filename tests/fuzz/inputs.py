@@ -21,7 +21,7 @@ import random
 from functools import partial
 from typing import NamedTuple
 
-from recording import CURRENT, read
+from compatibility_fixtures import CURRENT_FIXTURE, read_frames
 from wire_samples import PEER
 
 from danube_raft.errors import DanubeRaftError
@@ -90,7 +90,7 @@ class Inputs:
         self._tame = tame
         self._operations = [op for op in OPERATIONS if not (tame and op in HARMFUL)]
         self._reading = [op for op in OPERATIONS if OPERATIONS[op].kind in (READ, WATCH)]
-        self._frames = list(read(CURRENT).items())
+        self._frames = list(read_frames(CURRENT_FIXTURE).items())
         table = {
             "request": (self._request,),
             "everything": (self._everything,),

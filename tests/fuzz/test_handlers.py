@@ -8,7 +8,7 @@ import time
 
 import pytest
 from kv_driver import dump
-from stepped import CLUSTER_ID, NODE_ID, SteppedNode
+from stepped_node import CLUSTER_ID, NODE_ID, SteppedNode
 
 from danube_raft.kv.machine import Machine
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient, FromPeer
@@ -83,7 +83,7 @@ class Attacked:
         for _ in range(SERVED):
             for name in node.handlers:
                 node.step(name)
-            if replies := node.take(honest):
+            if replies := node.pop_replies(honest):
                 assert replies[0][2] == 0
                 node.replies.clear()
                 return
@@ -93,10 +93,10 @@ class Attacked:
         """An honest client writes and reads; the node is as it was."""
         # Blocking writes is the purpose of an alarm, which any admin may activate.
         for alarm in self.node.machine.alarms.active:
-            assert self.node.ask("alarm", *alarm, False)[0] == 0
+            assert self.node.call("alarm", *alarm, False)[0] == 0
         value = b"%d" % number
-        assert self.node.ask("put", "/honest", value)[0] == 0
-        assert self.node.ask("get", "/honest")[2][1] == value
+        assert self.node.call("put", "/honest", value)[0] == 0
+        assert self.node.call("get", "/honest")[2][1] == value
         assert self._leads() == self.before
 
     def check_replica(self):
@@ -115,7 +115,7 @@ def _give(node, made, connection):
         header, message = peer.unpack(made.data)
     except Malformed:
         return
-    node.peer_message(FromPeer((connection,), header, message))
+    node.queue_peer_message(FromPeer((connection,), header, message))
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from real_node import PROCESSES, runs, until
+from real_node import PROCESSES, is_running, until
 
 from danube_raft.node.handler import ETCD
 
@@ -44,12 +44,12 @@ class Watched:
             before, self.peaks[key] = self.peaks[key], max(self.peaks[key], peak_bytes(process.pid))
             if before <= MEMORY_MAX < self.peaks[key]:
                 found.append(f"{who} used more than {MEMORY_MAX // MIB} MiB of memory")
-            if key not in self._ended and not runs(process):
+            if key not in self._ended and not is_running(process):
                 self._ended.add(key)
                 found.append(f"{who} exited")
         for node in self._cluster.nodes:
             # The port for etcd's clients survives a bug in a service, and only logs it.
-            if node not in self._with_bug and node.logged("Traceback"):
+            if node not in self._with_bug and node.count_in_log("Traceback"):
                 self._with_bug.add(node)
                 found.append(f"{node.name} logged a traceback")
         return found

@@ -20,7 +20,7 @@ def measure(exchange):
 def send_compressed(data, encoding="gzip"):
     client = Client(measure)
     headers = (*REQUEST, ("grpc-encoding", encoding))
-    _, body, trailers, _ = client.answer(client.request(b"\1" + len(data).to_bytes(4, "big") + data, headers))
+    _, body, trailers, _ = client.response(client.request(b"\1" + len(data).to_bytes(4, "big") + data, headers))
     return Status(int(trailers["grpc-status"])), body[5:]
 
 
@@ -65,5 +65,5 @@ def test_an_error_before_any_message_is_sent_trailers_only(has_sent):
     client.step()
     head = {":status": "200", "content-type": "application/grpc"}
     status = {"grpc-status": "14", "grpc-message": "no leader"}
-    headers, _, trailers, ended = client.answer(number)
+    headers, _, trailers, ended = client.response(number)
     assert (headers, trailers, ended) == ((head, status, True) if has_sent else (head | status, head | status, True))

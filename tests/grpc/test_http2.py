@@ -26,7 +26,7 @@ def answered(exchange, body=b"fine"):
 def test_a_request_gets_its_answer():
     client = Client(answered)
     number = client.request(b"question")
-    assert client.answer(number) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
+    assert client.response(number) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
     assert client.server.streams == {}
     assert client.server.unsent_bytes == 0
 
@@ -44,13 +44,13 @@ def test_a_large_answer_leaves_as_the_client_takes_it():
     client = Client(lambda exchange: answered(exchange, body))
     number = client.request()
     # The default window is 65,535 bytes.
-    assert len(client.answer(number)[1]) == 65_535
+    assert len(client.response(number)[1]) == 65_535
     assert client.server.unsent_bytes == len(body) - 65_535
-    while not client.answer(number)[3]:
+    while not client.response(number)[3]:
         client.h2.increment_flow_control_window(50_000)
         client.h2.increment_flow_control_window(50_000, number)
         client.step()
-    assert client.answer(number)[1] == body
+    assert client.response(number)[1] == body
     assert client.server.unsent_bytes == 0
 
 
@@ -59,7 +59,7 @@ def test_a_client_may_change_the_size_of_its_header_table(size):
     client = Client(answered)
     client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: size})
     client.step()
-    assert client.answer(client.request()) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
+    assert client.response(client.request()) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
 
 
 def test_a_larger_window_is_acknowledged_before_it_is_used():
@@ -67,10 +67,10 @@ def test_a_larger_window_is_acknowledged_before_it_is_used():
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
     client.step()
     number = client.request()
-    assert len(client.answer(number)[1]) == 10
+    assert len(client.response(number)[1]) == 10
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
     client.step()
-    assert len(client.answer(number)[1]) == 100
+    assert len(client.response(number)[1]) == 100
 
 
 def test_a_paused_transport_gets_nothing_more():
@@ -137,7 +137,7 @@ def test_a_short_answer_overtakes_a_long_one():
     short = client.request()
     client.h2.increment_flow_control_window(100)
     client.step()
-    assert client.answer(short)[1] == b"short"
+    assert client.response(short)[1] == b"short"
 
 
 def test_a_long_answer_is_not_copied_for_each_frame():
@@ -157,7 +157,7 @@ def test_a_ping_after_each_answer_is_no_flood(monkeypatch):
     for _ in range(20):
         client.request()
         client.h2.ping(bytes(8))
-    assert client.farewell() is None
+    assert client.goaway_error() is None
 
 
 def test_a_client_may_keep_its_table_of_headers():

@@ -4,7 +4,7 @@ import random
 
 import pytest
 from kv_driver import Driver, dump, request
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 
 from danube_raft import errors
 from danube_raft.kv import accounts, permissions
@@ -45,7 +45,7 @@ def store():
     driver = Driver()
     yield driver
     driver.check_equal()
-    restored = restore([whole(driver.machine)])
+    restored = restore([encode_snapshot(driver.machine)])
     assert dump(restored) == dump(driver.machine)
     assert restored.users.by_key.keys() == driver.machine.users.by_key.keys()
 
@@ -232,7 +232,7 @@ def test_a_retry_returns_the_record_of_a_binary_key_from_a_copied_session(store,
     first = store.result_for(*retry, client_id=5, serial=1)
     assert first[2][2][:2] == (b"/a\xff", b"old")
     if copy == "snapshot":
-        store.twin = restore([whole(store.twin)])
+        store.twin = restore([encode_snapshot(store.twin)])
     else:
         store.twin.sessions.reallocate()
     assert store.result_for(*retry, client_id=5, serial=1) == first

@@ -40,7 +40,7 @@ def test_pieces_delete_everything_below_the_prefix_and_nothing_else(seed):
     max_keys, removed = source.choice((1, 2, 7, 30)), 0
     while len(left(store, "/p")) > max_keys:
         condition, steps = piece(store, "/p", max_keys)
-        held, results = store.do("txn", (condition,), steps, ())
+        held, results = store.execute("txn", (condition,), steps, ())
         taken = sum(count for count, *_ in results)
         assert held
         assert 0 < taken <= max_keys
@@ -55,7 +55,7 @@ def test_a_piece_is_as_large_as_it_may_be():
     """Each chunk costs a round trip."""
     store = Driver()
     for number in range(1_000):
-        store.do("put", f"/many/{number:08}", b"")
+        store.execute("put", f"/many/{number:08}", b"")
     _, steps = piece(store, "/many/", 100)
     assert steps == (("delete_prefix", "/many/000000"),)
 
@@ -63,8 +63,8 @@ def test_a_piece_is_as_large_as_it_may_be():
 def test_a_piece_has_no_more_steps_than_a_transaction_may_have():
     store = Driver()
     for number in range(2 * MAX_STEPS):
-        store.do("put", "/p" + chr(0x4E00 + number), b"")
-        store.do("put", "/p" + chr(0x4E00 + number) + "x", b"")
+        store.execute("put", "/p" + chr(0x4E00 + number), b"")
+        store.execute("put", "/p" + chr(0x4E00 + number) + "x", b"")
     _, steps = piece(store, "/p", 3 * MAX_STEPS)
     assert len(steps) == MAX_STEPS
 
@@ -72,15 +72,15 @@ def test_a_piece_has_no_more_steps_than_a_transaction_may_have():
 def test_counters_and_users_are_no_part_of_any_piece():
     """A prefix delete skips reserved keys, and its chunks must skip them too."""
     store = Driver()
-    store.do("allocate_id", "shop")
-    store.do("user_set", "broker", (), (), False)
+    store.execute("allocate_id", "shop")
+    store.execute("user_set", "broker", (), (), False)
     for number in range(20):
-        store.do("put", f"/c{number}", b"")
-        store.do("put", f"/v{number}", b"")
+        store.execute("put", f"/c{number}", b"")
+        store.execute("put", f"/v{number}", b"")
     removed = 0
     while left(store, "/"):
         condition, steps = piece(store, "/", 3)
-        removed += sum(count for count, *_ in store.do("txn", (condition,), steps, ())[1])
+        removed += sum(count for count, *_ in store.execute("txn", (condition,), steps, ())[1])
     assert removed == 41, "with the copy of the user's record"
     assert sorted(store.machine.history.records) == [
         "/counters/shop",
@@ -93,12 +93,12 @@ def test_a_piece_that_comes_too_late_deletes_nothing():
     """Another node has completed the delete and responded. The current keys were written after that."""
     store = Driver()
     for number in range(9):
-        store.do("put", f"/p{number}", b"old")
+        store.execute("put", f"/p{number}", b"old")
     condition, steps = piece(store, "/p", 3)
-    store.do("delete_prefix", "/p")
+    store.execute("delete_prefix", "/p")
     for number in range(9):
-        store.do("put", f"/p{number}", b"new")
-    assert store.do("txn", (condition,), steps, ()) == (False, ())
+        store.execute("put", f"/p{number}", b"new")
+    assert store.execute("txn", (condition,), steps, ()) == (False, ())
     assert store.value("/p0") == b"new"
 
 
@@ -106,8 +106,8 @@ def test_a_piece_still_counts_if_its_keys_change_meanwhile():
     """Otherwise a constantly rewritten key, or a consumer that deletes the first key, would block the delete forever."""
     store = Driver()
     for number in range(9):
-        store.do("put", f"/p{number}", b"")
+        store.execute("put", f"/p{number}", b"")
     condition, steps = piece(store, "/p", 3)
-    store.do("delete", "/p0")
-    store.do("put", "/p2", b"again")
-    assert store.do("txn", (condition,), steps, ())[0]
+    store.execute("delete", "/p0")
+    store.execute("put", "/p2", b"again")
+    assert store.execute("txn", (condition,), steps, ())[0]

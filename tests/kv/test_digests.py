@@ -3,7 +3,7 @@ divergence.
 """
 
 import pytest
-from kv_snapshots import grown, whole
+from kv_snapshots import encode_snapshot, populated_machine
 from payloads import command, payload
 
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Digests, Report, compare_reports
@@ -89,7 +89,7 @@ def test_only_the_newest_are_kept():
 
 
 def test_a_digest_says_where_it_is_and_changes_nothing():
-    machine, plain = grown(), grown()
+    machine, plain = populated_machine(), populated_machine()
     revision = machine.revision
     (result,) = apply(machine, payload("digest"), (7, 1, 1))
     assert result == (STATUS_OK, revision, (143,))
@@ -98,11 +98,11 @@ def test_a_digest_says_where_it_is_and_changes_nothing():
     assert result == (STATUS_OK, revision, ())
     for seq in (1, 2):
         apply(plain, b"", (7, 1, seq))
-    assert whole(machine) == whole(plain)
+    assert encode_snapshot(machine) == encode_snapshot(plain)
 
 
 def test_a_report_is_of_the_node_that_made_the_batch():
-    machine = grown()
+    machine = populated_machine()
     apply(machine, payload("digest"), (7, 1, 1))
     apply(machine, report(143, A), (8, 1, 1))
     apply(machine, report(143, B, C), (9, 4, 1))
@@ -110,9 +110,9 @@ def test_a_report_is_of_the_node_that_made_the_batch():
 
 
 def test_a_state_that_was_loaded_has_heard_nothing():
-    machine = grown()
+    machine = populated_machine()
     apply(machine, payload("digest"), (7, 1, 1))
     apply(machine, report(143, A), (8, 1, 1))
-    restored = restore(iter([whole(machine)]))
+    restored = restore(iter([encode_snapshot(machine)]))
     assert restored.digests.requested_index == 0
     assert restored.digests.reports_at(143) == {}

@@ -6,7 +6,7 @@ argument or limit therefore takes effect only when every member can apply it.
 
 import pytest
 from kv_driver import Driver
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import InvalidArgument, NewerFormat
 from danube_raft.kv import limits
@@ -26,22 +26,22 @@ def later_version(monkeypatch):
 def raised(level):
     """Return a store that was raised to this level."""
     driver = Driver(level=1)
-    driver.do("put", "/a", b"1")
-    driver.do("raise_feature_level", level)
+    driver.execute("put", "/a", b"1")
+    driver.execute("raise_feature_level", level)
     return driver
 
 
 @pytest.mark.usefixtures("later_version")
 def test_the_level_is_part_of_the_state_and_never_falls():
     driver = Driver(level=2)
-    before = whole(driver.machine)
+    before = encode_snapshot(driver.machine)
     assert driver.machine.feature_level == 2
     for proposed, level in ((3, 3), (NEXT_LEVEL, NEXT_LEVEL), (3, NEXT_LEVEL)):
-        driver.do("raise_feature_level", proposed)
+        driver.execute("raise_feature_level", proposed)
         assert driver.machine.feature_level == level
     driver.check_equal()
-    assert whole(driver.machine) != before
-    assert restore([whole(driver.machine)]).feature_level == NEXT_LEVEL
+    assert encode_snapshot(driver.machine) != before
+    assert restore([encode_snapshot(driver.machine)]).feature_level == NEXT_LEVEL
     relocate(driver.machine, b"")
     assert driver.machine.feature_level == NEXT_LEVEL
 
@@ -52,7 +52,7 @@ def test_a_version_that_does_not_know_the_level_stops_before_it_applies_anything
 
 
 def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypatch, later_version):
-    snapshot = whole(raised(2).machine)
+    snapshot = encode_snapshot(raised(2).machine)
     assert restore([snapshot]).feature_level == 2
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 1)
     with pytest.raises(NewerFormat, match="feature level 2, but this version supports up to 1"):
@@ -86,12 +86,12 @@ KEY = "k" * 40
 
 def test_users_and_counters_get_their_new_records_in_one_revision():
     store = Driver(level=1)
-    store.do("user_set", "broker", ("/a",), ())
-    store.do("user_key_add", "broker", "h", KEY)
-    store.do("allocate_id", "shop", 5)
+    store.execute("user_set", "broker", ("/a",), ())
+    store.execute("user_key_add", "broker", "h", KEY)
+    store.execute("allocate_id", "shop", 5)
     revision = store.machine.revision
     store.watch("w", "")
-    store.do("raise_feature_level", 2)
+    store.execute("raise_feature_level", 2)
     events = store.events()["w"]
     assert [(record[0], record[3]) for _, record, _ in events] == [
         ("/danube-raft/users/broker", revision + 1),
@@ -99,30 +99,30 @@ def test_users_and_counters_get_their_new_records_in_one_revision():
     ]
     assert store.value("/danube-raft/users/broker") == store.value("/users/broker")
     assert store.result_for(KEY, "txn", (("exists", "/a", False),), ())[0] != 0, "it may read, and not write"
-    store.do("user_set", "broker", (), ("/a",))
+    store.execute("user_set", "broker", (), ("/a",))
     assert store.result_for(KEY, "put", "/a", b"")[0] == 0
-    assert store.do("allocate_id", "shop") == (6,)
-    store.do("raise_feature_level", 2)
-    assert restore([whole(store.machine)]).users.by_name == store.machine.users.by_name
+    assert store.execute("allocate_id", "shop") == (6,)
+    store.execute("raise_feature_level", 2)
+    assert restore([encode_snapshot(store.machine)]).users.by_name == store.machine.users.by_name
     store.check_equal()
 
 
 def test_programs_of_0_1_0_find_the_users_where_they_were():
     """Old clients list `/users/`. No permissions depend on the copies there."""
     store = raised(2)
-    store.do("user_set", "broker", ("/a",), ())
+    store.execute("user_set", "broker", ("/a",), ())
     assert store.value("/users/broker") == store.value("/danube-raft/users/broker")
-    store.do("user_set", "broker", ("/b",), ())
+    store.execute("user_set", "broker", ("/b",), ())
     assert store.value("/users/broker") == store.value("/danube-raft/users/broker")
-    store.do("put", "/users/broker", b'{"admin": true, "keys": {}, "read": [], "write": []}')
-    store.do("put", "/users/1", b"a customer")
-    assert not restore([whole(store.machine)]).users.by_name["broker"].admin
-    assert store.do("user_remove", "broker") == (1,)
+    store.execute("put", "/users/broker", b'{"admin": true, "keys": {}, "read": [], "write": []}')
+    store.execute("put", "/users/1", b"a customer")
+    assert not restore([encode_snapshot(store.machine)]).users.by_name["broker"].admin
+    assert store.execute("user_remove", "broker") == (1,)
     assert store.value("/users/broker") is not None, "it is somebody else's now"
-    store.do("user_set", "1", (), ())
+    store.execute("user_set", "1", (), ())
     assert store.value("/users/1") == b"a customer"
-    store.do("user_set", "other", (), ())
-    store.do("user_remove", "other")
+    store.execute("user_set", "other", (), ())
+    store.execute("user_remove", "other")
     assert store.value("/users/other") is None
     store.check_equal()
 
@@ -130,40 +130,40 @@ def test_programs_of_0_1_0_find_the_users_where_they_were():
 def test_the_level_stays_while_other_keys_are_in_the_way():
     """Release 0.1.0 lets clients write there, and such a record must not become a user."""
     store = Driver(level=1)
-    store.do("put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}')
+    store.execute("put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}')
     with pytest.raises(InvalidArgument):
-        store.do("raise_feature_level", 2)
+        store.execute("raise_feature_level", 2)
     assert store.machine.feature_level == 1
-    store.do("delete", "/danube-raft/users/evil")
-    store.do("raise_feature_level", 2)
+    store.execute("delete", "/danube-raft/users/evil")
+    store.execute("raise_feature_level", 2)
     assert store.machine.feature_level == 2
 
 
 def test_danubes_brokers_keep_their_election():
     """Its keys are next to the store's internal records."""
     store = Driver(level=1)
-    store.do("put", "/danube-raft/brokers/leader/1", b"7")
-    store.do("raise_feature_level", 2)
-    store.do("put", "/danube-raft/brokers/leader/2", b"8")
+    store.execute("put", "/danube-raft/brokers/leader/1", b"7")
+    store.execute("raise_feature_level", 2)
+    store.execute("put", "/danube-raft/brokers/leader/2", b"8")
     assert (store.machine.feature_level, store.value("/danube-raft/brokers/leader/2")) == (2, b"8")
 
 
 def test_any_key_below_counters_is_free_except_for_counters():
     store = raised(2)
-    store.do("allocate_id", "shop")
-    store.do("put", "/counters/visits", b"7")
-    store.do("put", "/counters/shop/x", b"")
-    assert store.do("delete_prefix", "/counters/") == (2,)
+    store.execute("allocate_id", "shop")
+    store.execute("put", "/counters/visits", b"7")
+    store.execute("put", "/counters/shop/x", b"")
+    assert store.execute("delete_prefix", "/counters/") == (2,)
     assert store.value("/counters/shop") == b"1"
-    store.do("put", "/counters/visits", b"7")
+    store.execute("put", "/counters/visits", b"7")
     with pytest.raises(InvalidArgument, match="an ordinary key already has this counter's name"):
-        store.do("allocate_id", "visits")
+        store.execute("allocate_id", "visits")
 
 
 def test_a_recovered_cluster_moves_on_counters_only():
     store = raised(2)
-    store.do("allocate_id", "shop")
-    store.do("put", "/counters/name", b"not a number")
+    store.execute("allocate_id", "shop")
+    store.execute("put", "/counters/name", b"not a number")
     relocate(store.machine, b"")
     assert store.machine.history.records["/counters/name"][1] == b"not a number"
     assert int(store.machine.history.records["/counters/shop"][1]) > 1 << 32
@@ -181,13 +181,13 @@ def test_a_recovered_cluster_moves_on_counters_only():
 def test_a_counter_that_a_transaction_begins_is_reserved_within_it(steps):
     """Otherwise the counter would not hold a number, and the next ID could not be allocated."""
     driver = Driver()
-    driver.do("put", "/a", b"1")
+    driver.execute("put", "/a", b"1")
     with pytest.raises(InvalidArgument):
-        driver.do("txn", (), steps)
-    assert driver.do("allocate_id", "new") == (1,)
+        driver.execute("txn", (), steps)
+    assert driver.execute("allocate_id", "new") == (1,)
 
 
 def test_what_a_transaction_begins_to_count_outlives_its_own_delete():
     driver = Driver()
-    driver.do("txn", (), (("allocate_id", "new"), ("delete_prefix", "/"), ("delete_range", "/counters/", "/d")))
-    assert driver.do("allocate_id", "new") == (2,)
+    driver.execute("txn", (), (("allocate_id", "new"), ("delete_prefix", "/"), ("delete_range", "/counters/", "/d")))
+    assert driver.execute("allocate_id", "new") == (2,)

@@ -37,10 +37,10 @@ def test_past_keys_are_the_keys_with_a_record_or_a_chain(seed):
     history = store.machine.history
     for _ in range(40):
         for number in source.sample(range(300), source.choice((1, 100))):
-            store.do("put", f"/{number:03}", b"")
-        store.do("delete_prefix", source.choice(("/", "/0", "/1", "/15", "/2")))
+            store.execute("put", f"/{number:03}", b"")
+        store.execute("delete_prefix", source.choice(("/", "/0", "/1", "/15", "/2")))
         if source.random() < 0.4:
-            store.do("compact", source.randint(history.compaction_revision, history.revision))
+            store.execute("compact", source.randint(history.compaction_revision, history.revision))
         assert list(history.retained_keys("", None)) == sorted({*history.records, *history.chains})
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from kv_driver import NODE, Driver, request
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
@@ -64,9 +64,9 @@ def test_what_release_0_2_0_can_apply_passes(command):
 def test_the_read_limit_rises_with_the_level(steps):
     store = filled(1_001, level=2)
     with pytest.raises(errors.RequestTooLarge):
-        store.do("txn", (), steps)
-    store.do("raise_feature_level", 3)
-    assert store.do("txn", (), steps)[0]
+        store.execute("txn", (), steps)
+    store.execute("raise_feature_level", 3)
+    assert store.execute("txn", (), steps)[0]
     store.check_equal()
 
 
@@ -75,7 +75,7 @@ def test_many_range_steps_count_towards_the_read_limit(monkeypatch):
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 1_000)
     groups = [[("delete_range", f"/{one}/{two}/", f"/{one}/{two}0") for two in range(30)] for one in range(30)]
     with pytest.raises(errors.RequestTooLarge):
-        Driver().do("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
+        Driver().execute("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
 
 
 def test_counting_around_deleted_spans_counts_towards_the_read_limit():
@@ -86,7 +86,7 @@ def test_counting_around_deleted_spans_counts_towards_the_read_limit():
         transaction.estimate_visited_records(Driver().machine.history, TxnOp((), steps)) == transaction.MAX_READ_RECORDS
     )
     with pytest.raises(errors.RequestTooLarge):
-        Driver().do("txn", (), steps)
+        Driver().execute("txn", (), steps)
 
 
 def test_the_estimate_of_a_transaction_counts_ranges_but_no_single_keys():
@@ -112,36 +112,36 @@ def test_a_read_only_transaction_is_a_read_at_any_level():
 
 def test_lease_ids_compare_as_signed_numbers():
     store = Driver()
-    store.do("lease_grant", 10_000, MAX_LEASE)
-    store.do("put", "/a", b"", False, MAX_LEASE)
-    held = [store.do("txn", (("lease", relation, "/a", None, 1),), ())[0] for relation in "<>"]
+    store.execute("lease_grant", 10_000, MAX_LEASE)
+    store.execute("put", "/a", b"", False, MAX_LEASE)
+    held = [store.execute("txn", (("lease", relation, "/a", None, 1),), ())[0] for relation in "<>"]
     assert held == [True, False]
 
 
 def test_only_one_strict_compaction_to_a_revision_succeeds():
     store = filled(5)
-    store.do("compact", 3, True)
-    store.do("compact", 3)
+    store.execute("compact", 3, True)
+    store.execute("compact", 3)
     with pytest.raises(errors.Compacted):
-        store.do("compact", 3, True)
+        store.execute("compact", 3, True)
 
 
 def test_a_watchable_read_needs_the_events_of_its_revision():
     store = filled(5)
-    store.do("compact", 3)
+    store.execute("compact", 3)
     assert store.read("get", "/k/00000", 3)[0] == store.read("get", "/k/00000", 4, True)[0]
     with pytest.raises(errors.Compacted):
         store.read("get", "/k/00000", 3, True)
-    store.do("compact", store.machine.revision)
+    store.execute("compact", store.machine.revision)
     assert store.read("get", "/k/00000", store.machine.revision, True)[0]
 
 
 @pytest.mark.parametrize("level", [2, 3])
 def test_every_read_shows_the_mark_of_a_counter_as_json(level):
     store = Driver(level=1)
-    store.do("allocate_id", "old")
-    store.do("raise_feature_level", level)
-    store.do("allocate_id", "ids")
+    store.execute("allocate_id", "old")
+    store.execute("raise_feature_level", level)
+    store.execute("allocate_id", "ids")
     records = [
         *store.read("range", "/")[0],
         *store.read("get_bulk", "/")[0],
@@ -156,38 +156,38 @@ def test_every_read_shows_the_mark_of_a_counter_as_json(level):
 def test_a_kept_result_has_the_stored_mark_while_release_0_2_0_may_be_a_replica():
     for level, value in ((2, b""), (3, b"{}")):
         store = Driver(level)
-        store.do("allocate_id", "ids")
-        assert store.do("txn", (), (("get", MARK),))[1][0][0][1] == value
+        store.execute("allocate_id", "ids")
+        assert store.execute("txn", (), (("get", MARK),))[1][0][0][1] == value
 
 
 def test_the_alarm_nospace_blocks_growth_until_every_one_is_disarmed():
     store = filled(2)
-    assert [store.do("alarm", member, "nospace", True)[0] for member in (1, 1, 2)] == [True, False, True]
-    store.do("alarm", 1, "nospace", False)
+    assert [store.execute("alarm", member, "nospace", True)[0] for member in (1, 1, 2)] == [True, False, True]
+    store.execute("alarm", 1, "nospace", False)
     for command in (("put", "/a", b""), ("lease_grant", 5_000), ("txn", (), (("put", "/a", b""),))):
         with pytest.raises(errors.NoSpace, match="alarm disarm"):
-            store.do(*command)
-    assert store.do("delete", "/k/00000")[0] == 1
-    store.do("alarm", 2, "nospace", False)
-    store.do("put", "/a", b"")
+            store.execute(*command)
+    assert store.execute("delete", "/k/00000")[0] == 1
+    store.execute("alarm", 2, "nospace", False)
+    store.execute("put", "/a", b"")
     store.check_equal()
 
 
 def test_the_alarm_corrupt_blocks_writes_but_no_renewal():
     store = filled(1)
-    (lease,) = store.do("lease_grant", 5_000)
-    store.do("alarm", 0, "corrupt", True)
+    (lease,) = store.execute("lease_grant", 5_000)
+    store.execute("alarm", 0, "corrupt", True)
     for command in (("put", "/a", b""), ("delete", "/k/00000"), ("lease_revoke", lease)):
         with pytest.raises(errors.Rejected, match="CORRUPT"):
-            store.do(*command)
-    assert store.do("lease_keep_alive", (lease,)) == ((5_000,),)
+            store.execute(*command)
+    assert store.execute("lease_keep_alive", (lease,)) == ((5_000,),)
 
 
 def test_a_snapshot_has_the_header_that_release_0_1_0_reads():
     """That release must get as far as the feature level, and exit because of it."""
     store = Driver()
-    store.do("announce", "http://host:2379")
-    snapshot = whole(store.machine)
+    store.execute("announce", "http://host:2379")
+    snapshot = encode_snapshot(store.machine)
     assert len(next(codec.unpack_stream(snapshot[1:]))) == 12
     restored = restore([snapshot])
     assert (restored.etcd_urls, restored.wall_ms) == ({NODE: "http://host:2379"}, store.machine.wall_ms)
@@ -197,8 +197,8 @@ def test_alarms_are_limited_and_survive_a_snapshot_but_no_recovery():
     store = Driver()
     store.batch([request("alarm", member, "nospace", True) for member in range(limits.MAX_ALARMS)])
     with pytest.raises(errors.InvalidArgument, match="limit"):
-        store.do("alarm", 0, "corrupt", True)
-    restored = restore([whole(store.machine)])
+        store.execute("alarm", 0, "corrupt", True)
+    restored = restore([encode_snapshot(store.machine)])
     assert restored.alarms.active == store.machine.alarms.active
     assert restored.alarms.is_out_of_space
     relocate(restored, b"")

@@ -8,10 +8,10 @@ import sys
 import pytest
 import seeded_log
 from kv_driver import Driver, dump, request
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 from payloads import payload
-from release import NoRelease, take_out
-from stepped_kv import batch, members, state
+from release import ReleaseUnavailableError, extract_release
+from stepped_kv import batch, machine_after, members
 
 from danube_raft import errors
 from danube_raft.kv import limits
@@ -39,8 +39,8 @@ credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=[
 
 def test_levels_1_to_3_apply_a_log_as_release_0_3_0_does(tmp_path):
     try:
-        release = take_out("0.3.0", tmp_path)
-    except NoRelease as why:
+        release = extract_release("0.3.0", tmp_path)
+    except ReleaseUnavailableError as why:
         pytest.skip(str(why))
     printed = subprocess.check_output(
         [sys.executable, seeded_log.__file__, "1", "2", "3"],
@@ -57,8 +57,8 @@ def test_levels_1_to_3_apply_a_log_as_release_0_3_0_does(tmp_path):
 def lock_holder(sender):
     """Return a store in which the user `app` holds the lock /a/lock with its own lease."""
     store = Driver()
-    store.do("user_set", "app", (), ("/a", "/b"))
-    store.do("user_key_add", "app", "host", ACCESS_KEY)
+    store.execute("user_set", "app", (), ("/a", "/b"))
+    store.execute("user_key_add", "app", "host", ACCESS_KEY)
     for command in (("lease_grant", 1_000), ("lock", "/a/lock", LEASE_ID), ("lease_keep_alive", (LEASE_ID,))):
         assert store.result_for(sender, *command)[0] == 0
     return store
@@ -71,7 +71,7 @@ def statuses(store, sender, *commands):
 @credentials
 def test_lock_expires_after_its_path_is_revoked(sender):
     store = lock_holder(sender)
-    store.do("user_set", "app", (), ("/b",))
+    store.execute("user_set", "app", (), ("/b",))
     store.tick(600)
     assert statuses(store, sender, *WRITES, LIST_KEYS) == [DENIED] * 6
     assert statuses(store, sender, ("lease_time_to_live", LEASE_ID), ("lease_list",)) == [0, 0]
@@ -86,38 +86,38 @@ def test_lock_expires_after_its_path_is_revoked(sender):
 )
 def test_role_decides_about_lease_keys(sender, access, may_list, may_write):
     store = lock_holder(sender)
-    store.do("user_set", "app", (), ("/b",))
-    store.do("role_add", "role")
-    store.do("role_grant", "role", b"/a/", b"/a0", access)
-    store.do("user_grant_role", "app", "role")
+    store.execute("user_set", "app", (), ("/b",))
+    store.execute("role_add", "role")
+    store.execute("role_grant", "role", b"/a/", b"/a0", access)
+    store.execute("user_grant_role", "app", "role")
     assert statuses(store, sender, LIST_KEYS, *WRITES[:-1]) == [may_list] + [may_write] * 4
-    store.do("user_revoke_role", "app", "role")
+    store.execute("user_revoke_role", "app", "role")
     assert statuses(store, sender, LIST_KEYS, *WRITES) == [DENIED] * 6
 
 
 @credentials
 def test_new_user_of_the_same_name_cannot_renew_old_lock(sender):
     store = lock_holder(sender)
-    store.do("user_remove", "app")
+    store.execute("user_remove", "app")
     assert statuses(store, sender, WRITES[0]) == [errors.Unauthenticated.code]
-    store.do("user_set", "app", (), ("/b",))
-    store.do("user_key_add", "app", "host", ACCESS_KEY)
+    store.execute("user_set", "app", (), ("/b",))
+    store.execute("user_key_add", "app", "host", ACCESS_KEY)
     assert statuses(store, sender, *WRITES) == [DENIED] * 5
 
 
 @credentials
 def test_key_attached_by_an_admin_is_checked_until_it_is_deleted(sender):
     store = lock_holder(sender)
-    store.do("put", "/secret", b"", False, LEASE_ID)
+    store.execute("put", "/secret", b"", False, LEASE_ID)
     assert statuses(store, sender, *WRITES, LIST_KEYS) == [DENIED] * 6
-    store.do("delete", "/secret")
+    store.execute("delete", "/secret")
     assert statuses(store, sender, LIST_KEYS, *WRITES) == [0] * 6
 
 
 def test_denied_keep_alive_renews_none_of_its_leases():
     store = lock_holder(ACCESS_KEY)
     (other,) = store.result_for(ACCESS_KEY, "lease_grant", 1_000)[2]
-    store.do("user_set", "app", (), ("/b",))
+    store.execute("user_set", "app", (), ("/b",))
     before = dump(store.machine)["leases"]
     assert statuses(store, ACCESS_KEY, ("lease_keep_alive", (other, LEASE_ID))) == [DENIED]
     assert dump(store.machine)["leases"] == before
@@ -127,9 +127,9 @@ def test_denied_keep_alive_renews_none_of_its_leases():
 
 
 def test_members_stay_unconfirmed_until_they_confirm_or_leave():
-    machine = state(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
+    machine = machine_after(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
     machine.apply(batch(3, payload("confirm_feature_level"), (2, 1, 1)))
-    assert machine.unconfirmed_members == restore([whole(machine)]).unconfirmed_members == {1, 3}
+    assert machine.unconfirmed_members == restore([encode_snapshot(machine)]).unconfirmed_members == {1, 3}
     machine.apply(members(4, 1, 2, 4))
     assert machine.unconfirmed_members == {1}
 
@@ -137,7 +137,7 @@ def test_members_stay_unconfirmed_until_they_confirm_or_leave():
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_every_rise_to_level_4_needs_confirmation(level):
     rises = (batch(index, payload("raise_feature_level", each)) for index, each in ((2, level), (3, 4)))
-    assert state(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
+    assert machine_after(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
@@ -145,9 +145,9 @@ def test_every_rise_to_level_4_needs_confirmation(level):
 def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
     key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
-    machine = state(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
+    machine = machine_after(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
     relocate(machine, members(1, 9).payload)
-    recovered = restore([whole(machine)])
+    recovered = restore([encode_snapshot(machine)])
     assert recovered.feature_level == (level if is_held else limits.FEATURE_LEVEL)
     assert (recovered.unconfirmed_members, recovered.users.by_name["app"].write) == (set(), ("/a",))
 
@@ -194,30 +194,30 @@ class CopiesModel:
 @pytest.mark.parametrize("seed", range(10))
 def test_user_copies_never_change_application_keys(seed):
     source, store, model = random.Random(seed), Driver(level=1), CopiesModel()
-    store.do("user_set", "ann", (), ())
+    store.execute("user_set", "ann", (), ())
     model.set_user("ann")
-    store.do("raise_feature_level", 4)
-    (lease,) = store.do("lease_grant", 1_000)
+    store.execute("raise_feature_level", 4)
+    (lease,) = store.execute("lease_grant", 1_000)
     for step in range(300):
         name = source.choice(("ann", "bob", "eve"))
         action = source.choice(("set", "set", "remove", "put", "imitate", "delete", "switch"))
         if action == "set":
-            store.do("user_set", name, (f"/{step}",), ())
+            store.execute("user_set", name, (f"/{step}",), ())
             model.set_user(name)
         elif action == "remove":
-            store.do("user_remove", name)
+            store.execute("user_remove", name)
             model.remove_user(name)
         elif action == "switch":
             is_enabled = source.random() < 0.5
-            assert store.do("user_copies", is_enabled) == (model.switch(is_enabled),)
+            assert store.execute("user_copies", is_enabled) == (model.switch(is_enabled),)
         elif action == "delete":
-            store.do("delete", f"/users/{name}")
+            store.execute("delete", f"/users/{name}")
             model.write(name, None)
         else:
             record = store.value(f"/danube-raft/users/{name}") if action == "imitate" else None
             content = record or b"own", source.choice((0, 0, lease))
             name += source.choice(("", "", "", "/profile"))
-            store.do("put", f"/users/{name}", content[0], False, content[1])
+            store.execute("put", f"/users/{name}", content[0], False, content[1])
             model.write(name, content)
         expected = model.own | {each: (store.value(f"/danube-raft/users/{each}"), 0) for each in model.copies}
         records = store.machine.history.records
@@ -226,15 +226,15 @@ def test_user_copies_never_change_application_keys(seed):
         }
         assert store.machine.users.by_name.keys() == model.users
         if not step % 20:
-            store.twin = restore([whole(store.machine)])
+            store.twin = restore([encode_snapshot(store.machine)])
     store.check_equal()
 
 
 def test_full_store_can_disable_but_not_enable_copies():
     store = Driver()
-    store.do("user_set", "ann", (), ())
-    store.do("alarm", 1, "nospace", True)
-    assert store.do("user_copies", False) == (1,)
+    store.execute("user_set", "ann", (), ())
+    store.execute("alarm", 1, "nospace", True)
+    assert store.execute("user_copies", False) == (1,)
     with pytest.raises(errors.NoSpace):
-        store.do("user_copies", True)
+        store.execute("user_copies", True)
     assert not store.machine.has_user_copies

@@ -16,7 +16,7 @@ def store():
     """A store with leases 1, 2 and 3, each with a TTL of ten seconds."""
     driver = Driver()
     for _ in range(3):
-        driver.do("lease_grant", 10_000)
+        driver.execute("lease_grant", 10_000)
     return driver
 
 

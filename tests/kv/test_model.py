@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from kv_driver import CREDIT, NODE, WALL_MS, Driver, dump, keys_of, request
+from kv_driver import CREDIT, NODE, WALL_MS, Driver, dump, normalize_keys, request
 
 from danube_raft.errors import (
     Compacted,
@@ -381,7 +381,7 @@ class Comparison(RuleBasedStateMachine):
         self.watch_ids = 0
         self.model.now = self.driver.now
         for ttl in (200, 1_000):
-            assert (0, self.driver.do("lease_grant", ttl)) == self.model.run("lease_grant", ttl)
+            assert (0, self.driver.execute("lease_grant", ttl)) == self.model.run("lease_grant", ttl)
 
     @rule(commands=st.lists(COMMANDS, min_size=1, max_size=5), session=st.booleans())
     def batch(self, commands, session):
@@ -439,7 +439,7 @@ class Comparison(RuleBasedStateMachine):
             if live is not None and live.generation == generation:
                 assert self.model.leases[lease][1] <= self.model.now
                 self.model.run("lease_revoke", lease)
-        self.driver.do("expire", self.proposed)
+        self.driver.execute("expire", self.proposed)
 
     @rule(both=st.booleans())
     def a_snapshot_takes_their_place(self, both):
@@ -456,13 +456,13 @@ class Comparison(RuleBasedStateMachine):
     def compact(self, back):
         revision = max(1, self.model.revision - back)
         if revision >= self.model.compaction:
-            self.driver.do("compact", revision)
+            self.driver.execute("compact", revision)
             self.model.compaction = revision
         else:
             with pytest.raises(Compacted):
-                self.driver.do("compact", revision)
+                self.driver.execute("compact", revision)
         with pytest.raises(FutureRevision):
-            self.driver.do("compact", self.model.revision + 1)
+            self.driver.execute("compact", self.model.revision + 1)
 
     @rule(
         prefixes=PREFIXES | st.tuples(PREFIXES, PREFIXES),
@@ -483,9 +483,9 @@ class Comparison(RuleBasedStateMachine):
         self.watch_ids += 1
         if start is not None and start <= self.model.compaction:
             with pytest.raises(Compacted):
-                self.driver.watches.add(self.watch_ids, keys_of(prefixes), start, credit, options)
+                self.driver.watches.add(self.watch_ids, normalize_keys(prefixes), start, credit, options)
             return
-        first = self.driver.watches.add(self.watch_ids, keys_of(prefixes), start, credit, options)
+        first = self.driver.watches.add(self.watch_ids, normalize_keys(prefixes), start, credit, options)
         assert first == (start or self.model.revision + 1)
         self.watching[self.watch_ids] = (prefixes, options, first)
         self.got[self.watch_ids] = []

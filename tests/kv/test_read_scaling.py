@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from kv_driver import BOUNDS, CREDIT, Driver, keys_of, request
-from work import lines_run
+from kv_driver import BOUNDS, CREDIT, Driver, normalize_keys, request
+from line_counter import count_executed_lines
 
 from danube_raft.kv import counts, event_index, events, reads
 from danube_raft.kv.events import EventOptions, Selection
@@ -14,7 +14,7 @@ from danube_raft.kv.spans import contains
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
 
-KEYS = sorted(keys_of(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff")))
+KEYS = sorted(normalize_keys(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff")))
 
 
 def put(history, *keys):
@@ -91,7 +91,7 @@ def test_watches_that_use_the_index_get_the_events_of_a_full_scan(monkeypatch, s
             frames, _, more = watches.collect(rng.choice((150, 5_000)), max_events=rng.choice((1, 20, 500)))
             for _, frame in frames:
                 _, sent, last, is_split = codec.unpack_stream(frame)
-                found += [(keys_of(record[0]), *record[1:]) for _, record, _ in sent]
+                found += [(normalize_keys(record[0]), *record[1:]) for _, record, _ in sent]
                 assert is_split == any(each[3] == last for each in expected[len(found) :])
         assert found == expected
         assert watches.progress_revision(number) == history.revision
@@ -117,7 +117,7 @@ def test_counting_the_past_does_not_visit_the_keys(read):
         put(history, "/k/new", "/k/newer")
         fields = reads.execute_read(history, asked, BOUNDS)[0]
         assert (fields[1][0] if fields[0] is True else fields)[-1] == size
-        return lines_run(lambda: reads.execute_read(history, asked, BOUNDS))
+        return count_executed_lines(lambda: reads.execute_read(history, asked, BOUNDS))
 
     assert work(3_000) < 1.5 * work(300)
 
@@ -125,7 +125,7 @@ def test_counting_the_past_does_not_visit_the_keys(read):
 def test_counting_few_keys_does_not_visit_a_long_history():
     def work(rounds):
         history = filled(100, rounds)
-        return lines_run(lambda: counts.count_keys_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
+        return count_executed_lines(lambda: counts.count_keys_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
 
     assert work(50) < 1.5 * work(5)
 
@@ -154,7 +154,7 @@ def test_opening_resuming_and_closing_watches_is_linear():
             for number in range(size):
                 watches.remove(number)
 
-        return lines_run(run)
+        return count_executed_lines(run)
 
     assert work(1_000) < 12 * work(100)
 
@@ -164,7 +164,7 @@ def test_one_call_resumes_a_limited_number_of_watches():
         watches = Watches(filled(100))
         for number in range(size):
             watches.add(number, f"/other/{number}", 1, CREDIT)
-        return lines_run(lambda: watches.collect(1 << 20, max_events=2_000))
+        return count_executed_lines(lambda: watches.collect(1 << 20, max_events=2_000))
 
     assert work(1_000) < 1.5 * work(100)
 
@@ -180,6 +180,6 @@ def test_a_write_costs_nothing_for_the_watches_of_other_keys(start, credit):
             watches.add(number, f"/other/{number:06d}", start, credit)
         drain(watches)
         put(history, "/other/unwatched")
-        return lines_run(lambda: drain(watches))
+        return count_executed_lines(lambda: drain(watches))
 
     assert work(200) == work(20)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kv_driver import Driver, dump, request
-from kv_replica import entries
+from kv_replica import random_entries
 
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
@@ -42,7 +42,7 @@ def test_any_state_moves_and_is_a_state_again(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""
     machine = Machine()
     machine.set_feature_level(2)
-    for entry in entries(seed, count):
+    for entry in random_entries(seed, count):
         machine.apply(entry)
     before = copied(machine)
     after = machine
@@ -71,7 +71,7 @@ def test_any_state_moves_and_is_a_state_again(seed, count):
 def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
     """The old cluster continues after the backup, and its clients remember its responses."""
     old = Machine()
-    stream = list(entries(seed, 300))
+    stream = list(random_entries(seed, 300))
     for entry in stream[:150]:
         old.apply(entry)
     there = Driver()
@@ -80,13 +80,13 @@ def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
     there.twin = copied(there.machine)
     for entry in stream[150:]:
         old.apply(entry)
-    first_id = there.do("allocate_id", "ids")[0]
+    first_id = there.execute("allocate_id", "ids")[0]
     counter = old.history.records[COUNTERS_PREFIX + "ids"][VALUE]
     assert counter is not None
     assert first_id > int(counter)
-    revision, _ = there.do("put", "/a/1", b"")[:2]
+    revision, _ = there.execute("put", "/a/1", b"")[:2]
     assert revision > old.revision
-    there.do("put_with_ttl", "/new", b"", 10)
+    there.execute("put_with_ttl", "/new", b"", 10)
     assert there.machine.history.records["/new"][LEASE] >= old.leases.next_id
     there.check_equal()
 
@@ -94,7 +94,7 @@ def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
 def test_whoever_goes_on_from_the_old_cluster_is_told_that_its_past_is_gone():
     driver = Driver()
     for number in range(5):
-        driver.do("put", "/a", b"%d" % number)
+        driver.execute("put", "/a", b"%d" % number)
     there = moved(driver)
     last = driver.machine.revision
     for revision in (1, last, last + 1, last + RECOVERY_BUMP - 1):
@@ -104,17 +104,17 @@ def test_whoever_goes_on_from_the_old_cluster_is_told_that_its_past_is_gone():
         with pytest.raises(Compacted):
             there.watch(start, "/a", start)
     there.watch("new", "/a", last + RECOVERY_BUMP + 1)
-    there.do("put", "/a", b"new")
+    there.execute("put", "/a", b"new")
     assert [event[1][MOD_REVISION] for event in there.events()["new"]] == [last + RECOVERY_BUMP + 1]
 
 
 def test_what_was_read_before_the_backup_still_compares_equal_and_what_came_later_does_not():
     driver = Driver()
-    known = driver.do("put", "/a", b"1")[0]
+    known = driver.execute("put", "/a", b"1")[0]
     there = moved(driver)
-    lost = driver.do("put", "/a", b"2")[0]
-    assert there.do("compare_and_swap", "/a", lost, b"3")[0] is False
-    assert there.do("compare_and_swap", "/a", known, b"3")[0] is True
+    lost = driver.execute("put", "/a", b"2")[0]
+    assert there.execute("compare_and_swap", "/a", lost, b"3")[0] is False
+    assert there.execute("compare_and_swap", "/a", known, b"3")[0] is True
 
 
 def test_a_write_that_is_repeated_happens_once_in_the_restored_store():
@@ -131,13 +131,13 @@ def test_a_write_that_is_repeated_happens_once_in_the_restored_store():
     assert again is not None
     assert again[0][0] == 0
     assert there.value("/late") == b""
-    assert there.do("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
+    assert there.execute("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
     there.check_equal()
 
 
 def test_a_lease_has_the_time_that_it_had_left():
     driver = Driver()
-    driver.do("put_with_ttl", "/a", b"", 1_000)
+    driver.execute("put_with_ttl", "/a", b"", 1_000)
     driver.tick(600)
     there = moved(driver)
     there.now += 399
@@ -151,7 +151,7 @@ def test_a_lease_has_the_time_that_it_had_left():
 def test_batches_of_the_old_nodes_mean_nothing_any_more():
     """The new cluster may allocate the same node ids, however unlikely."""
     driver = Driver()
-    driver.do("put", "/a", b"1")
+    driver.execute("put", "/a", b"1")
     there = moved(driver)
     origin = (7, 1, 1)
     assert there.batch([request("put", "/b", b"")], origin) is not None
@@ -160,7 +160,7 @@ def test_batches_of_the_old_nodes_mean_nothing_any_more():
 def test_a_counter_that_has_no_ids_left_hands_out_none():
     driver = Driver()
     for _ in range(2):
-        driver.do("allocate_id", "n", 1_000_000)
+        driver.execute("allocate_id", "n", 1_000_000)
     key = COUNTERS_PREFIX + "n"
     for machine in (driver.machine, driver.twin):
         record = machine.history.records[key]
@@ -169,7 +169,7 @@ def test_a_counter_that_has_no_ids_left_hands_out_none():
     there = moved(driver)
     assert there.value(key) == b"%d" % MAX_INTEGER
     with pytest.raises(InvalidArgument, match="has 0 IDs left"):
-        there.do("allocate_id", "n")
+        there.execute("allocate_id", "n")
 
 
 def test_a_store_whose_revisions_are_used_up_does_not_move():
@@ -181,7 +181,7 @@ def test_a_store_whose_revisions_are_used_up_does_not_move():
 
 def test_the_new_cluster_goes_on_behind_the_last_entry():
     machine = Machine()
-    for entry in entries(20, 10):
+    for entry in random_entries(20, 10):
         machine.apply(entry)
     after = copied(machine)
     relocate(after, NEW)

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from kv_driver import Driver, code, kept_serials, request
+from kv_driver import Driver, cached_serials, code, request
 from payloads import payload
 
 from danube_raft.errors import Overloaded, StaleSerial
@@ -60,7 +60,7 @@ def test_what_is_below_the_low_water_is_forgotten_and_refused(store):
     for serial in range(1, 6):
         _put(store, serial, 1)
     _put(store, 6, 5)
-    assert kept_serials(store.machine) == {1: [5, 6]}
+    assert cached_serials(store.machine) == {1: [5, 6]}
     assert _put(store, 4, 1)[0] == code(StaleSerial)
     assert store.read("get", "/a")[0][4] == 6
 
@@ -68,7 +68,7 @@ def test_what_is_below_the_low_water_is_forgotten_and_refused(store):
 def test_without_a_low_water_each_serial_gives_up_the_ones_before(store):
     for serial in range(1, 1_000):
         assert _put(store, serial)[0] == 0
-    assert kept_serials(store.machine) == {1: [999]}
+    assert cached_serials(store.machine) == {1: [999]}
     assert _put(store, 999)[1] == 1_000
     assert _put(store, 998)[0] == code(StaleSerial)
 
@@ -100,7 +100,7 @@ def test_an_idle_session_is_dropped_by_cluster_time(store):
     _put(store, 1, client_id=2)
     store.now += limits.SESSION_IDLE_MS - 1_000
     store.tick(0)
-    assert list(kept_serials(store.machine)) == [2]
+    assert list(cached_serials(store.machine)) == [2]
     _put(store, 2, client_id=2)
     store.now += limits.SESSION_IDLE_MS - 1
     store.tick(0)
@@ -118,7 +118,7 @@ def test_a_new_client_takes_the_place_of_the_one_that_wrote_longest_ago(store, m
     store.now += WRITE_SETTLED_MS
     _put(store, 2, client_id=1)
     _put(store, 1, client_id=4)
-    assert list(kept_serials(store.machine)) == [3, 1, 4]
+    assert list(cached_serials(store.machine)) == [3, 1, 4]
     store.check_equal()
 
 
@@ -138,7 +138,7 @@ def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypa
     assert store.machine.revision == revision
     store.now += 1
     assert _put(store, 1, client_id=4)[0] == 0
-    assert list(kept_serials(store.machine)) == [3, 1, 4]
+    assert list(cached_serials(store.machine)) == [3, 1, 4]
     store.check_equal()
 
 
@@ -184,10 +184,10 @@ def test_a_low_water_that_jumps_keeps_what_is_at_it(store):
     for serial in (1, 2, 900):
         _put(store, serial, 1)
     _put(store, 901, 900)
-    assert kept_serials(store.machine) == {1: [900, 901]}
+    assert cached_serials(store.machine) == {1: [900, 901]}
     _put(store, 2_000, 901)
     _put(store, 2_001, 2_000)
-    assert kept_serials(store.machine) == {1: [2_000, 2_001]}
+    assert cached_serials(store.machine) == {1: [2_000, 2_001]}
 
 
 @pytest.mark.parametrize("seed", range(40))

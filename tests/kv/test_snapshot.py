@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from kv_driver import CREDIT, Driver, dump, kept_serials, request
-from kv_replica import entries
-from kv_snapshots import grown, whole
+from kv_driver import CREDIT, Driver, cached_serials, dump, request
+from kv_replica import random_entries
+from kv_snapshots import encode_snapshot, populated_machine
 
 from danube_raft.errors import Rejected
 from danube_raft.kv import snapshot
@@ -50,16 +50,16 @@ def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_neve
     """Compare results, state and bytes every few entries, which would reveal missing sessions, leases or counters."""
     machine, other = Machine(), Machine()
     rng = random.Random(seed)
-    for entry in entries(seed, 300):
+    for entry in random_entries(seed, 300):
         assert other.apply(entry) == machine.apply(entry)
         if rng.random() < 0.1:
-            data = whole(machine)
-            assert whole(other) == data
+            data = encode_snapshot(machine)
+            assert encode_snapshot(other) == data
             other = restore([data])
             assert digest(other) == digest(machine)
             assert dump(other) == dump(machine)
             assert other.state_bytes == machine.state_bytes
-    assert whole(other) == whole(machine)
+    assert encode_snapshot(other) == encode_snapshot(machine)
 
 
 def test_the_bytes_do_not_depend_on_hash_seeds_or_on_who_made_the_batches():
@@ -83,21 +83,21 @@ def test_the_bytes_do_not_depend_on_hash_seeds_or_on_who_made_the_batches():
 
 
 def test_orders_that_decide_nothing_are_not_in_the_bytes():
-    machine, other = grown(), grown()
+    machine, other = populated_machine(), populated_machine()
     other.origins = dict(reversed(other.origins.items()))
     other.history.records = dict(reversed(other.history.records.items()))
     other.history.chains = dict(reversed(other.history.chains.items()))
     for *_, results in other.sessions.export():
         for serial in sorted(results, reverse=True):
             results[serial] = results.pop(serial)
-    assert whole(other) == whole(machine)
+    assert encode_snapshot(other) == encode_snapshot(machine)
     assert digest(other) == digest(machine)
 
 
 def test_a_restore_reports_its_progress_with_each_block_that_it_builds(monkeypatch):
     """Millions of keys take longer than the watchdog allows without a report."""
     monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 10)
-    data = whole(grown())
+    data = encode_snapshot(populated_machine())
     _, *blocks = codec.unpack_stream(data[1:])
     assert len(blocks) > 2 * len(snapshot.SECTIONS)
     seen = []
@@ -111,31 +111,31 @@ def test_a_restore_reports_its_progress_with_each_block_that_it_builds(monkeypat
 
 
 def test_the_order_of_sessions_is_in_the_bytes_because_the_oldest_goes_first():
-    machine = grown()
-    before = list(kept_serials(machine))
+    machine = populated_machine()
+    before = list(cached_serials(machine))
     again = restore(encode(machine))
-    assert list(kept_serials(again)) == before
+    assert list(cached_serials(again)) == before
     assert before != sorted(before)
 
 
 def test_an_index_is_not_state():
     """The heap of deadlines differs between a node that looked for expired leases and the others."""
     driver = Driver()
-    driver.do("put_with_ttl", "/a", b"1", 10)
-    driver.do("put_with_ttl", "/a", b"1", 500)
+    driver.execute("put_with_ttl", "/a", b"1", 10)
+    driver.execute("put_with_ttl", "/a", b"1", 500)
     driver.machine.leases.find_expired(driver.now + 50, 5)
     assert driver.machine.leases.all()[0].heap_deadline_ms != driver.twin.leases.all()[0].heap_deadline_ms
-    assert whole(driver.machine) == whole(driver.twin)
+    assert encode_snapshot(driver.machine) == encode_snapshot(driver.twin)
 
 
 def test_the_machine_may_go_on_while_its_chunks_are_taken(monkeypatch):
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 200)
     monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 5)
-    stream = list(entries(23, 300))
+    stream = list(random_entries(23, 300))
     machine = Machine()
     for entry in stream[:200]:
         machine.apply(entry)
-    expected = whole(machine)
+    expected = encode_snapshot(machine)
     chunks = encode(machine)
     taken = [next(chunks)]
     for entry in stream[200:]:
@@ -150,7 +150,7 @@ def test_the_machine_may_go_on_while_its_chunks_are_taken(monkeypatch):
 
 def test_an_event_and_the_present_record_are_one_object_and_a_key_is_one_string():
     """Otherwise the store would take twice its memory after every restart."""
-    machine = restore(encode(grown()))
+    machine = restore(encode(populated_machine()))
     history = machine.history
     names = {}
     held = [*history.records, *history.chains, *(r[KEY] for r in history.records.values())]
@@ -168,7 +168,7 @@ def test_an_event_and_the_present_record_are_one_object_and_a_key_is_one_string(
 def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
     """Covers reads at past revisions, expiry order, watches over all retained events, and dropped sessions."""
     driver = Driver()
-    for entry in entries(seed, 150):
+    for entry in random_entries(seed, 150):
         driver.machine.apply(entry)
     driver.twin = restore(encode(driver.machine))
     history, other = driver.machine.history, driver.twin.history
@@ -190,12 +190,12 @@ def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
     assert len(driver.machine.sessions) == len(driver.twin.sessions) == 0
     driver.result("compact", driver.machine.revision)
     driver.check_equal()
-    assert whole(driver.twin) == whole(driver.machine)
+    assert encode_snapshot(driver.twin) == encode_snapshot(driver.machine)
 
 
 def test_a_retried_write_finds_its_first_result_in_the_snapshot():
     driver = Driver()
-    driver.do("put", "/big", b"x" * 70_000)
+    driver.execute("put", "/big", b"x" * 70_000)
     header = {"client_id": 5, "low_water": 1}
     commands = [
         request("put", "/a", b"1", client_id=5, serial=1, low_water=1),
@@ -230,9 +230,9 @@ def test_a_kept_result_may_be_nested(monkeypatch):
 def test_an_empty_store_and_one_that_is_compacted_to_its_end_are_restored():
     driver = Driver()
     assert dump(restore(encode(driver.machine))) == dump(driver.machine)
-    driver.do("put", "/a", b"1")
-    driver.do("delete", "/a")
-    driver.do("compact", driver.machine.revision)
+    driver.execute("put", "/a", b"1")
+    driver.execute("delete", "/a")
+    driver.execute("compact", driver.machine.revision)
     assert driver.machine.history.events == []
     again = restore(encode(driver.machine))
     assert dump(again) == dump(driver.machine)
@@ -254,7 +254,7 @@ def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere()
     driver = Driver()
     driver.batch([request("put", f"/k/{number:05}", b"") for number in range(9_000)])
     for number in range(6):
-        driver.do("put", f"/v/{number}", bytes([number]) * 600_000)
+        driver.execute("put", f"/v/{number}", bytes([number]) * 600_000)
     chunks = list(encode(driver.machine))
     assert all(256 << 10 < len(chunk) < 2 << 20 for chunk in chunks[:-1])
     assert len(chunks) > 6
@@ -270,13 +270,13 @@ def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere()
 
 def test_watches_go_on_over_a_restored_history():
     driver = Driver()
-    driver.do("put", "/a", b"1")
-    driver.do("put", "/a", b"2")
+    driver.execute("put", "/a", b"1")
+    driver.execute("put", "/a", b"2")
     driver.machine = restore(encode(driver.machine))
     driver.watches.attach(driver.machine.history)
     assert driver.watch("w", "/a", 2, prev=True) == 2
     driver.watches.add_credit("w", CREDIT, CREDIT)
-    driver.do("delete", "/a")
+    driver.execute("delete", "/a")
     assert [event[1][3] for event in driver.events()["w"]] == [2, 3, 4]
 
 
@@ -284,8 +284,8 @@ def test_an_entry_that_is_refused_is_refused_alike_after_a_restore():
     driver = Driver()
     driver.machine.leases = Leases.restore(1 << 40, [])
     driver.twin = restore(encode(driver.machine))
-    assert driver.do("put_with_ttl", "/a", b"", 5)[0] == 2
+    assert driver.execute("put_with_ttl", "/a", b"", 5)[0] == 2
     assert driver.twin.leases.all()[0].id == 1 << 40
     with pytest.raises(Rejected):
-        driver.do("compact", 99)
+        driver.execute("compact", 99)
     driver.check_equal()

@@ -7,7 +7,7 @@ On-disk corruption does not reach this layer, because the file's checksums detec
 import random
 
 import pytest
-from kv_snapshots import grown, whole
+from kv_snapshots import encode_snapshot, populated_machine
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv import restorer, snapshot
@@ -19,13 +19,13 @@ from danube_raft.wire import codec
 @pytest.fixture(scope="module")
 def rich():
     """A snapshot that has items in every section."""
-    machine = grown()
+    machine = populated_machine()
     machine.set_feature_level(3)
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
         machine.users.change_accounts("user_create", (name, b"hash", b"s" * 32))
         machine.users.change_accounts("role_add", (name,))
-    data = whole(machine)
+    data = encode_snapshot(machine)
     assert min(next(codec.unpack_stream(data[1:]))[-1]) > 2
     return data
 

@@ -14,10 +14,10 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_STEPS
 def store():
     """/a has the value 1 and was written twice, /b is under lease 1."""
     driver = Driver()
-    driver.do("put", "/a", b"0")
-    driver.do("put", "/a", b"1")
-    driver.do("lease_grant", 10_000)
-    driver.do("put", "/b", b"2", False, 1)
+    driver.execute("put", "/a", b"0")
+    driver.execute("put", "/a", b"1")
+    driver.execute("lease_grant", 10_000)
+    driver.execute("put", "/b", b"2", False, 1)
     return driver
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kv_driver import Driver, code, dump
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import (
     InvalidArgument,
@@ -234,7 +234,7 @@ def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
     assert store.result_for(KEY, "put", "/a", b"v", client_id=2, serial=2)[0] == 0
     store.do("put", "/a", b"v", client_id=3, serial=1)
-    store.machine = restore([whole(store.machine)])
+    store.machine = restore([encode_snapshot(store.machine)])
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
     store.tick(limits.SESSION_IDLE_MS)
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == 0
@@ -246,11 +246,11 @@ def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
 def test_a_snapshot_and_a_recovered_cluster_have_the_users(store):
     with_user(store, write=("/a",))
     store.result_for(KEY, "put", "/a", b"v", client_id=5, serial=1)
-    copy = restore([whole(store.machine)])
+    copy = restore([encode_snapshot(store.machine)])
     assert dump(copy) == dump(store.machine)
     assert copy.users.by_key[KEY][:2] == ("u", "h")
     relocate(copy, pack_configuration(Configuration()))
-    copy = restore([whole(copy)])
+    copy = restore([encode_snapshot(copy)])
     assert copy.users.by_key[KEY][:2] == ("u", "h")
 
 
@@ -298,16 +298,16 @@ def test_a_lease_is_there_for_the_one_who_granted_it(store):
 def test_no_public_key_is_what_stands_for_a_user():
     """Otherwise two users would share an entry of `by_key`, and the second one to be removed would stop every replica."""
     driver = Driver()
-    driver.do("user_set", "alice", (), (), False)
+    driver.execute("user_set", "alice", (), (), False)
     with pytest.raises(InvalidArgument):
-        driver.do("user_key_add", "alice", "host", key_of_user("bob"))
-    driver.do("user_set", "bob", (), ("/b",), False)
+        driver.execute("user_key_add", "alice", "host", key_of_user("bob"))
+    driver.execute("user_set", "bob", (), ("/b",), False)
     assert driver.result_for(key_of_user("bob"), "put", "/b", b"")[0] == 0
 
 
 def test_the_right_to_one_key_covers_the_span_that_has_only_this_key():
     driver = Driver()
-    driver.do("user_set", "bob", (), ("/b",), False)
+    driver.execute("user_set", "bob", (), ("/b",), False)
     for end, status in (("/b\0", 0), ("/b\0\0", code(PermissionDenied)), ("/b\1", code(PermissionDenied))):
         step = "range", "", None, False, "/b", end
         assert driver.result_for(key_of_user("bob"), "txn", (), (step,))[0] == status

@@ -301,14 +301,14 @@ def test_watches_go_on_over_an_installed_snapshot(store):
     ahead = Driver()
     for target in (store, ahead):
         for n in range(3):
-            target.do("put", "/a", b"%d" % n)
+            target.execute("put", "/a", b"%d" % n)
     store.watch("front", "/a")
     store.watches.add("slow", "/a", 3, 0)
     store.watch("future", "/a", 6)
     store.events()
-    ahead.do("put", "/a", b"new")
-    ahead.do("put", "/a", b"newer")
-    ahead.do("compact", 3)
+    ahead.execute("put", "/a", b"new")
+    ahead.execute("put", "/a", b"newer")
+    ahead.execute("compact", 3)
     store.watches.attach(ahead.machine.history)
     found = {k: _short(v) for k, v in store.events().items()}
     assert found == {"front": [(0, "/a", 5), (0, "/a", 6)], "slow": ["compacted"], "future": [(0, "/a", 6)]}
@@ -319,8 +319,8 @@ def test_an_installed_snapshot_that_lacks_events_says_compacted(store):
     store.events()
     ahead = Driver()
     for _ in range(5):
-        ahead.do("put", "/a", b"x")
-    ahead.do("compact", 4)
+        ahead.execute("put", "/a", b"x")
+    ahead.execute("compact", 4)
     store.watches.attach(ahead.machine.history)
     assert store.events() == {"front": ["compacted"]}
 

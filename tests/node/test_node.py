@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from stepped import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
+from stepped_node import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -29,11 +29,11 @@ def ready_node():
 
 def test_single_node_reports_itself_as_leader():
     node = ready_node()
-    status = node.ask("status")[2]
+    status = node.call("status")[2]
     assert node.open
     assert (status["role"], status["leader_id"], status["node_id"]) == ("leader", NODE_ID, NODE_ID)
     assert status["applied_index"] == status["commit_index"] == status["durable_index"] == status["last_index"] > 0
-    (member,) = node.ask("members")[2]
+    (member,) = node.call("members")[2]
     assert (member["node_id"], member["kind"], member["is_leader"]) == (NODE_ID, "voter", True)
 
 
@@ -42,19 +42,19 @@ def test_put_is_acknowledged_only_after_fsync():
     number = node.send("put", "/a", b"1")
     node.paused = {LOG}
     node.settle()
-    assert node.take(number) == []
+    assert node.pop_replies(number) == []
     node.paused = set()
     node.settle()
-    assert len(node.take(number)) == 1
+    assert len(node.pop_replies(number)) == 1
 
 
 def test_client_port_opens_after_log_replay():
     node = SteppedNode(replace(Config(), read_log_max_bytes=1_024, log_cache_bytes=1 << 20))
     for number in range(50):
-        node.ask("put", f"/k{number}", b"v" * 300)
+        node.call("put", f"/k{number}", b"v" * 300)
     node.power_loss()
     assert node.open
-    assert node.ask("range", "/k", None, None, None, False, True)[5] == 50
+    assert node.call("range", "/k", None, None, None, False, True)[5] == 50
 
 
 # ---------------------------------------------------------------- writes are applied exactly once
@@ -63,20 +63,21 @@ def test_client_port_opens_after_log_replay():
 def test_retried_write_returns_its_first_result():
     node = SteppedNode()
     session = {"client_id": 9, "serial": 1, "low_water": 1}
-    first = node.ask("put", "/a", b"1", **session)
-    node.ask("put", "/a", b"2")
+    first = node.call("put", "/a", b"1", **session)
+    node.call("put", "/a", b"2")
     assert (
-        node.ask("put", "/a", b"1", **session)[:1] + node.ask("put", "/a", b"1", **session)[2:] == first[:1] + first[2:]
+        node.call("put", "/a", b"1", **session)[:1] + node.call("put", "/a", b"1", **session)[2:]
+        == first[:1] + first[2:]
     )
-    assert node.ask("get", "/a")[2][1] == b"2"
+    assert node.call("get", "/a")[2][1] == b"2"
     node.power_loss()
-    assert node.ask("put", "/a", b"1", **session)[2:] == first[2:], "sessions are part of the log"
+    assert node.call("put", "/a", b"1", **session)[2:] == first[2:], "sessions are part of the log"
 
 
 def test_retried_failed_write_returns_same_error():
     node = SteppedNode()
     for _ in range(2):
-        response = node.ask("compact", 9, client_id=5, serial=1)
+        response = node.call("compact", 9, client_id=5, serial=1)
         assert response == (errors.FutureRevision.code, 1, "the store is at revision 1", 1)
 
 
@@ -89,9 +90,9 @@ def test_batch_proposed_twice_is_applied_once():
     assert node.sent[local.Propose] >= 2
     node.paused = set()
     node.settle()
-    ((*_, version, _),) = node.take(number)
+    ((*_, version, _),) = node.pop_replies(number)
     assert version == 1
-    assert node.ask("get", "/a")[2][4] == 1
+    assert node.call("get", "/a")[2][4] == 1
     assert node.sent[local.Write] == 1, "what is in the log of this leadership is not appended again"
 
 
@@ -101,12 +102,12 @@ def test_proposed_write_is_uncertain_at_deadline():
     node.paused = {LOG}
     node.settle()
     node.advance(400)
-    ((_, _, status, *_),) = node.take(number)
+    ((_, _, status, *_),) = node.pop_replies(number)
     assert status == errors.Uncertain.code
     node.paused = set()
     node.settle()
-    assert node.take(number) == [], "answered once"
-    assert node.ask("get", "/a")[2][1] == b"1"
+    assert node.pop_replies(number) == [], "answered once"
+    assert node.call("get", "/a")[2][1] == b"1"
 
 
 def test_hung_disk_loses_leadership_and_fails_requests():
@@ -119,18 +120,18 @@ def test_hung_disk_loses_leadership_and_fails_requests():
     number = node.send("put", "/b", b"1", timeout_ms=100)
     node.settle()
     node.advance(200)
-    ((_, _, status, *_),) = node.take(number)
+    ((_, _, status, *_),) = node.pop_replies(number)
     assert status == errors.NoLeader.code
     read = node.send("get", "/a", consistency="linearizable", timeout_ms=100)
     node.settle()
     node.advance(400)
-    ((_, _, status, *_),) = node.take(read)
+    ((_, _, status, *_),) = node.pop_replies(read)
     assert status == errors.NoLeader.code
     node.paused = set()
     node.advance(1_000)
     assert node.status()["role"] == "leader"
-    assert node.ask("get", "/a")[2][1] == b"1"
-    assert node.ask("get", "/b")[2] is None
+    assert node.call("get", "/a")[2][1] == b"1"
+    assert node.call("get", "/b")[2] is None
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -146,7 +147,7 @@ def test_power_losses_lose_no_acknowledged_write(seed):
         for _ in range(rng.randrange(6)):
             node.step(rng.choice([LOG, CONSENSUS, KV]))
         for number in list(sent):
-            for reply in node.take(number):
+            for reply in node.pop_replies(number):
                 assert reply[2] == 0
                 written_key, written_value = sent.pop(number)
                 acknowledged[written_key] = max(acknowledged.get(written_key, -1), written_value)
@@ -154,7 +155,7 @@ def test_power_losses_lose_no_acknowledged_write(seed):
             sent.clear()
             node.power_loss(rng.randrange(3))
             for written_key, written_value in acknowledged.items():
-                assert int(node.ask("get", written_key)[2][1]) >= written_value
+                assert int(node.call("get", written_key)[2][1]) >= written_value
     assert len(acknowledged) == 5
 
 
@@ -164,7 +165,7 @@ def test_failed_disk_write_is_never_acknowledged():
     number = node.send("put", "/a", b"1")
     with pytest.raises(errors.DiskFailed):
         node.settle()
-    assert node.take(number) == []
+    assert node.pop_replies(number) == []
 
 
 # ---------------------------------------------------------------- time
@@ -173,67 +174,67 @@ def test_failed_disk_write_is_never_acknowledged():
 def test_ttl_key_expires_on_time_with_one_event():
     node = SteppedNode()
     watch = node.send("watch", "/broker")
-    node.ask("put_with_ttl", "/broker/1", b"x", 1_000)
+    node.call("put_with_ttl", "/broker/1", b"x", 1_000)
     node.advance(999)
-    assert node.ask("get", "/broker/1")[2] is not None
+    assert node.call("get", "/broker/1")[2] is not None
     node.advance(2 + node.config.expiry_check_ms)
-    assert node.ask("get", "/broker/1")[2] is None
+    assert node.call("get", "/broker/1")[2] is None
     assert [(kind, key) for kind, key, _ in node.events(watch)] == [(0, "/broker/1"), (1, "/broker/1")]
 
 
 def test_ttl_renewal_keeps_key_and_version():
     node = SteppedNode()
     for _ in range(5):
-        assert node.ask("put_with_ttl", "/broker/1", b"x", 1_000)[0] == 0
+        assert node.call("put_with_ttl", "/broker/1", b"x", 1_000)[0] == 0
         node.advance(700)
-    assert node.ask("get", "/broker/1")[2][4] == 1
+    assert node.call("get", "/broker/1")[2][4] == 1
     node.advance(1_000)
-    assert node.ask("get", "/broker/1")[2] is None
+    assert node.call("get", "/broker/1")[2] is None
 
 
 @pytest.mark.parametrize("jump_ms", [DAY_MS, -DAY_MS])
 def test_wall_clock_jump_does_not_affect_ttl(jump_ms):
     node = SteppedNode()
-    node.ask("put_with_ttl", "/t", b"x", 1_000)
+    node.call("put_with_ttl", "/t", b"x", 1_000)
     node.wall_ms += jump_ms
-    node.ask("put", "/other", b"y")
+    node.call("put", "/other", b"y")
     node.advance(900)
-    assert node.ask("get", "/t")[2] is not None
+    assert node.call("get", "/t")[2] is not None
     node.advance(300)
-    assert node.ask("get", "/t")[2] is None
+    assert node.call("get", "/t")[2] is None
 
 
 def test_node_pause_expires_no_lease():
     """Time during which the leader was paused does not count against any lease."""
     node = SteppedNode()
-    node.ask("put_with_ttl", "/t", b"x", 2_000)
+    node.call("put_with_ttl", "/t", b"x", 2_000)
     node.now += 60_000
     node.settle()
     node.advance(500)
-    assert node.ask("get", "/t")[2] is not None
+    assert node.call("get", "/t")[2] is not None
     node.advance(3_000)
-    assert node.ask("get", "/t")[2] is None
+    assert node.call("get", "/t")[2] is None
 
 
 def test_lease_keeps_remaining_ttl_after_power_loss():
     node = SteppedNode()
-    node.ask("put_with_ttl", "/t", b"x", 2_000)
+    node.call("put_with_ttl", "/t", b"x", 2_000)
     node.advance(1_500)
-    node.ask("put", "/mark", b"y")
+    node.call("put", "/mark", b"y")
     node.power_loss()
     node.advance(400)
-    assert node.ask("get", "/t")[2] is not None
+    assert node.call("get", "/t")[2] is not None
     node.advance(300)
-    assert node.ask("get", "/t")[2] is None
+    assert node.call("get", "/t")[2] is None
 
 
 def test_idle_leader_checkpoints_lease_time():
     node = SteppedNode()
-    node.ask("put_with_ttl", "/t", b"x", 10_000)
+    node.call("put_with_ttl", "/t", b"x", 10_000)
     node.advance(9_000)
     node.power_loss()
     node.advance(1_000 + node.config.lease_checkpoint_ms + 2 * node.config.expiry_check_ms)
-    assert node.ask("get", "/t")[2] is None
+    assert node.call("get", "/t")[2] is None
     write_count = node.sent[local.Write]
     node.advance(60_000)
     assert node.sent[local.Write] == write_count, "without leases an idle leader writes nothing"
@@ -259,7 +260,7 @@ def test_watch_pauses_without_credit_and_resumes():
     node = SteppedNode()
     watch = node.send("watch", "/a", None, 1)
     for value in range(3):
-        node.ask("put", "/a", b"%d" % value)
+        node.call("put", "/a", b"%d" % value)
     assert [revision for *_, revision in node.events(watch)] == [2]
     node.send("watch_credit", watch, 1_000)
     node.settle()
@@ -268,10 +269,10 @@ def test_watch_pauses_without_credit_and_resumes():
 
 def test_watch_starts_with_progress_frame():
     node = SteppedNode()
-    node.ask("put", "/a", b"1")
+    node.call("put", "/a", b"1")
     watch = node.send("watch", "/a", 2)
     node.settle()
-    assert [reply[7] for reply in node.take(watch)] == [1, 0]
+    assert [reply[7] for reply in node.pop_replies(watch)] == [1, 0]
 
 
 @pytest.mark.parametrize("key", ["/a", "/ä", b"/\xff"])
@@ -279,12 +280,12 @@ def test_key_watch_ignores_longer_keys(key):
     node = SteppedNode()
     for _ in range(20):
         node.advance(100)
-    assert node.ask("status")[2]["feature_level"] == FEATURE_LEVEL
+    assert node.call("status")[2]["feature_level"] == FEATURE_LEVEL
     longer_key = key + ("2" if isinstance(key, str) else b"2")
     live_watch, prefix = node.send("watch_key", key), node.send("watch", key)
-    node.ask("put", longer_key, b"1")
-    node.ask("put", key, b"2")
-    node.ask("delete_prefix", key)
+    node.call("put", longer_key, b"1")
+    node.call("put", key, b"2")
+    node.call("delete_prefix", key)
     late_watch = node.send("watch_key", key, 2)
     node.settle()
     assert list(node.events(live_watch)) == list(node.events(late_watch)) == [(0, key, 3), (1, key, 4)]
@@ -295,24 +296,24 @@ def test_watch_without_keep_alive_is_closed_with_timeout():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
-    node.take(watch)
+    node.pop_replies(watch)
     node.advance(node.config.watch_keep_alive_ms + node.config.watch_progress_ms + 1)
-    replies = node.take(watch)
+    replies = node.pop_replies(watch)
     assert replies[-1][2] == errors.Timeout.code
-    assert node.ask("status")[2]["watchers"] == 0
+    assert node.call("status")[2]["watchers"] == 0
 
 
 def test_watch_gets_progress_marks_for_other_keys():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
-    assert [reply[7:] for reply in node.take(watch)] == [(1, 1)]
-    node.ask("put", "/b", b"1")
+    assert [reply[7:] for reply in node.pop_replies(watch)] == [(1, 1)]
+    node.call("put", "/b", b"1")
     node.advance(node.config.watch_progress_ms + 1)
-    assert [reply[7:] for reply in node.take(watch)] == [(1, 2)]
+    assert [reply[7:] for reply in node.pop_replies(watch)] == [(1, 2)]
     node.send("watch_progress", watch)
     node.settle()
-    assert [reply[7:] for reply in node.take(watch)] == [(1, 2)]
+    assert [reply[7:] for reply in node.pop_replies(watch)] == [(1, 2)]
 
 
 def test_disconnect_closes_the_clients_watches():
@@ -320,7 +321,7 @@ def test_disconnect_closes_the_clients_watches():
     node.send("watch", "/a")
     node.settle()
     node.kv.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]), node.now)
-    assert node.ask("status")[2]["watchers"] == 0
+    assert node.call("status")[2]["watchers"] == 0
     # Regression: the deadline of their next progress mark woke the process in a busy loop.
     node.advance(node.config.watch_progress_ms + 1)
 
@@ -329,20 +330,20 @@ def test_full_queue_closes_watch_and_retries_the_error():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
-    node.take(watch)
-    node.full = {ENVELOPE[0]}
+    node.pop_replies(watch)
+    node.full_connections = {ENVELOPE[0]}
     other_envelope = (b"other", b"")
     node.send("put", "/a", b"1", envelope=other_envelope)
     node.settle()
     node.advance(5 * NOTIFY_RETRY_MS)
-    node.full = set()
+    node.full_connections = set()
     node.send("put", "/a", b"2", envelope=other_envelope)
     node.settle()
-    assert node.take(watch) == [], "nothing follows the lost frame"
+    assert node.pop_replies(watch) == [], "nothing follows the lost frame"
     node.advance(NOTIFY_RETRY_MS)
-    assert [reply[2] for reply in node.take(watch)] == [errors.Overloaded.code]
+    assert [reply[2] for reply in node.pop_replies(watch)] == [errors.Overloaded.code]
     node.advance(10 * NOTIFY_RETRY_MS)
-    assert node.take(watch) == []
+    assert node.pop_replies(watch) == []
     new_watch = node.send("watch", "/a", 2)
     node.settle()
     assert [revision for *_, revision in node.events(new_watch)] == [2, 3]
@@ -351,7 +352,7 @@ def test_full_queue_closes_watch_and_retries_the_error():
 def test_watch_resumes_without_gap_after_power_loss():
     node = SteppedNode()
     for value in range(5):
-        node.ask("put", "/a", b"%d" % value)
+        node.call("put", "/a", b"%d" % value)
     node.power_loss()
     watch = node.send("watch", "/a", 4)
     node.settle()
@@ -361,12 +362,12 @@ def test_watch_resumes_without_gap_after_power_loss():
 def test_watch_before_compaction_gets_compacted_error():
     node = SteppedNode(replace(Config(), history_max_events=20))
     for value in range(60):
-        node.ask("put", "/a", b"%d" % value)
+        node.call("put", "/a", b"%d" % value)
     node.advance(Config().expiry_check_ms)
-    status = node.ask("status")[2]
+    status = node.call("status")[2]
     assert status["compaction_revision"] > 0
     assert status["history_events"] <= 26
-    code, _, message, revision = node.ask("watch", "/a", 2)
+    code, _, message, revision = node.call("watch", "/a", 2)
     assert (code, revision) == (errors.Compacted.code, status["compaction_revision"])
     assert "compacted" in message
 
@@ -375,16 +376,16 @@ def test_long_poll_waits_for_event_or_timeout():
     node = SteppedNode()
     empty_poll = node.send("watch_poll", "/a", 1, 500)
     node.settle()
-    assert node.take(empty_poll) == []
+    assert node.pop_replies(empty_poll) == []
     node.advance(501)
-    ((*_, events, after, more),) = node.take(empty_poll)
+    ((*_, events, after, more),) = node.pop_replies(empty_poll)
     assert (events, after, more) == ((), 1, False)
     number = node.send("watch_poll", "/a", 1, 500)
     node.settle()
-    node.ask("put", "/b", b"0")
-    assert node.take(number) == []
-    node.ask("put", "/a", b"1")
-    ((*_, events, after, more),) = node.take(number)
+    node.call("put", "/b", b"0")
+    assert node.pop_replies(number) == []
+    node.call("put", "/a", b"1")
+    ((*_, events, after, more),) = node.pop_replies(number)
     assert [(kind, record[0], record[3]) for kind, record, _ in events] == [(0, "/a", 3)]
     assert (after, more) == (3, False)
 
@@ -402,10 +403,10 @@ def test_garbage_requests_are_rejected_and_counted():
         node.kv.receive(CLIENTS, FromClient((b"noise", b""), bytes(corrupted)), node.now)
         node.kv.receive(CLIENTS, FromClient((b"noise", b""), rng.randbytes(rng.randrange(60))), node.now)
     node.settle()
-    counters = node.ask("status")[2]["counters"]
+    counters = node.call("status")[2]["counters"]
     assert counters["client_bodies_malformed"] > 500
     assert counters["client_requests_refused"] > 500
-    assert node.ask("put", "/fine", b"1")[0] == 0
+    assert node.call("put", "/fine", b"1")[0] == 0
 
 
 @pytest.mark.parametrize(
@@ -435,7 +436,7 @@ def test_each_kind_of_bad_request_gets_its_error(body, error):
     node.settle()
     codes = [reply[2] for reply in node.replies.get(ENVELOPE, [])]
     assert codes == [error.code]
-    assert node.ask("put", "/fine", b"1")[0] == 0
+    assert node.call("put", "/fine", b"1")[0] == 0
 
 
 @pytest.mark.parametrize("item", [b"\x01", b"\xc0", b"\x90", b"\x93\x01\xa0\xa0"])
@@ -445,7 +446,7 @@ def test_body_of_non_requests_gets_one_error(item):
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, item * (1_000_000 // len(item))), node.now)
     node.settle()
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(0, errors.InvalidArgument.code)]
-    assert node.ask("status")[2]["counters"]["client_bodies_malformed"] == 1
+    assert node.call("status")[2]["counters"]["client_bodies_malformed"] == 1
 
 
 def test_internal_value_error_is_not_a_bad_request(monkeypatch):
@@ -469,7 +470,7 @@ def test_requests_per_body_are_limited():
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 4), node.now)
     node.settle()
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3 + [(0, errors.InvalidArgument.code)]
-    assert node.ask("get", "/a")[0] == 0
+    assert node.call("get", "/a")[0] == 0
 
 
 def test_malformed_request_drops_only_rest_of_body():
@@ -484,9 +485,9 @@ def test_messages_from_non_members_are_rejected_and_counted():
     node = SteppedNode()
     for header in (peer.Header(5, 2, NODE_ID, 9, 1), peer.Header(CLUSTER_ID, 2, NODE_ID, 9, 1),
                    peer.Header(CLUSTER_ID, 2, 3, 9, 1), peer.Header(CLUSTER_ID, NODE_ID, NODE_ID, 9, 1)):  # fmt: skip
-        node.peer_message(FromPeer((b"p",), header, peer.RequestVote(99, 9, False)))
+        node.queue_peer_message(FromPeer((b"p",), header, peer.RequestVote(99, 9, False)))
     node.settle()
-    status = node.ask("status")[2]
+    status = node.call("status")[2]
     assert status["counters"]["peer_messages_refused"] == 4
     assert (status["role"], status["term"]) == ("leader", 2)
 
@@ -494,10 +495,10 @@ def test_messages_from_non_members_are_rejected_and_counted():
 def test_member_replies_to_probe_and_rejects_prepare_init():
     node = SteppedNode()
     header = peer.Header(0, 8, 0, 0, 1)
-    node.peer_message(FromPeer((b"p", b""), header, peer.GetNodeInfo(41)))
-    node.peer_message(FromPeer((b"p", b""), header, peer.PrepareInit(5, b"", 0)))
+    node.queue_peer_message(FromPeer((b"p", b""), header, peer.GetNodeInfo(41)))
+    node.queue_peer_message(FromPeer((b"p", b""), header, peer.PrepareInit(5, b"", 0)))
     node.settle()
-    (_, info), (_, prepare_reply) = [(envelope, peer.unpack(body)[1]) for envelope, body in node.peer_answers]
+    (_, info), (_, prepare_reply) = [(envelope, peer.unpack(body)[1]) for envelope, body in node.peer_replies]
     assert (info.node_id, info.cluster_id, info.initialised, info.nonce) == (NODE_ID, CLUSTER_ID, True, 41)
     assert not prepare_reply.promised
     assert str(CLUSTER_ID) in prepare_reply.reason
@@ -507,5 +508,5 @@ def test_writes_beyond_queue_limit_get_overloaded():
     node = SteppedNode(replace(Config(), waiting_max_commands=10))
     request_ids = [node.send("put", f"/k{n}", b"v") for n in range(15)]
     node.settle()
-    codes = [node.take(number)[0][2] for number in request_ids]
+    codes = [node.pop_replies(number)[0][2] for number in request_ids]
     assert codes == [0] * 2 + [errors.Overloaded.code] * 13, "one client gets a quarter"

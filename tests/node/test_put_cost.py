@@ -48,11 +48,11 @@ def test_put_stays_within_iteration_and_call_budget(role):
     leader = cluster.await_leader()
     # Until the cluster has reached its feature level, digests also cost iterations.
     cluster.advance(3_000)
-    node = next(candidate for candidate in cluster.up() if (candidate is leader) == (role == "leader"))
+    node = next(candidate for candidate in cluster.running_nodes() if (candidate is leader) == (role == "leader"))
     TOTALS.clear()
     for _ in range(PUTS):
         number = node.send("put", "/key", b"value", timeout_ms=5_000)
-        while not node.take(number):
+        while not node.pop_replies(number):
             cluster.step()
         cluster.advance(PAUSE_MS)
     assert TOTALS["turns"] / PUTS <= MAX_ITERATIONS[role]

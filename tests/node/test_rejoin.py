@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, MEMBER, NODE, made
+from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, DiskFailed
@@ -22,7 +22,7 @@ SEED = "127.0.0.1:9"
 @pytest.fixture
 def locked_dir(tmp_path):
     """The data directory of a node that has run before and is the only member in its log."""
-    directory = DataDir(made(tmp_path / "data"))
+    directory = DataDir(build_data_dir(tmp_path / "data"))
     directory.acquire()
     yield directory
     directory.release()

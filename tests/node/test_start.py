@@ -8,7 +8,7 @@ import sys
 from contextlib import nullcontext
 
 import pytest
-from fake_names import FakeNames, has_ipv6
+from fake_resolver import FakeResolver, has_ipv6
 from ports import free_ports
 from real_node import WAIT_S
 from skip_policy import NO_IPV6
@@ -62,7 +62,7 @@ def test_stop_before_locking_data_dir_is_logged(tmp_path):
 def test_port_check_uses_the_listen_address(monkeypatch, occupied_host, is_free):
     if not has_ipv6():
         pytest.skip(NO_IPV6)
-    FakeNames(monkeypatch).addresses["host1"] = ["::1", "127.0.0.1"]
+    FakeResolver(monkeypatch).addresses["host1"] = ["::1", "127.0.0.1"]
     family = socket.AF_INET6 if occupied_host == "::1" else socket.AF_INET
     with (
         socket.create_server((occupied_host, 0), family=family) as occupant,

@@ -6,7 +6,7 @@ The figures in the docstrings were measured on two busy cores, without and with 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from attackers import attack, peak_mib, requests, worst_ms
+from attackers import attack, max_latency_ms, pack_requests, peak_mib
 from real_node import RealNode, until
 
 pytestmark = pytest.mark.process
@@ -25,7 +25,7 @@ def node(tmp_path_factory):
 
 def test_flood_of_large_bodies_keeps_memory_bounded(node):
     """1,280 MiB before, 70 after."""
-    with attack(node, requests("get", "/t/000001" + "x" * 180, count=9_000)) as (attacker,):
+    with attack(node, pack_requests("get", "/t/000001" + "x" * 180, count=9_000)) as (attacker,):
         until(lambda: attacker.sent > 40, "the node to answer a few bodies")
     assert peak_mib(node) < 200
 
@@ -33,23 +33,23 @@ def test_flood_of_large_bodies_keeps_memory_bounded(node):
 @pytest.mark.parametrize(
     "body",
     [
-        requests("range", "/t/", count=1_000),
-        requests("status", count=1_000),
+        pack_requests("range", "/t/", count=1_000),
+        pack_requests("status", count=1_000),
         # They go on waiting when their clients have gone.
-        requests("watch_poll", "/none", 1, 30_000, count=1_000),
+        pack_requests("watch_poll", "/none", 1, 30_000, count=1_000),
     ],
     ids=["ranges", "status", "polls"],
 )
 def test_greedy_client_does_not_starve_others(node, body):
     """Beside two of them, requests failed after 5 s. Then the worst took 0.5, 0.3 and 1.1 s."""
     with attack(node, body, connections=2), node.store() as store:
-        assert worst_ms(lambda: store.get("/t/000001"), 1) < 4_000
-        assert worst_ms(lambda: store.put("/honest", 1), 1) < 4_000
+        assert max_latency_ms(lambda: store.get("/t/000001"), 1) < 4_000
+        assert max_latency_ms(lambda: store.put("/honest", 1), 1) < 4_000
     assert peak_mib(node) < 200
 
 
 def test_client_that_never_reads_keeps_memory_bounded(node):
     """580 MiB before, 200 after."""
-    with attack(node, requests("range", "/t/"), reads=False) as (attacker,):
+    with attack(node, pack_requests("range", "/t/"), reads=False) as (attacker,):
         until(lambda: attacker.sent > 2_000, "the node to answer many requests")
     assert peak_mib(node) < 400

@@ -55,7 +55,7 @@ def test_nodes_share_backup_dir_and_backup_is_restorable(tmp_path):
             )
 
         for _, path in cluster.until(has_only_new_backups, "two more backups to replace the earlier ones"):
-            assert sum(node.logged(f"{path.name} written") for node in cluster.nodes) == 1
+            assert sum(node.count_in_log(f"{path.name} written") for node in cluster.nodes) == 1
         for node in cluster.nodes:
             assert not cluster.status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
         cluster.kill_everything()
@@ -78,7 +78,7 @@ def test_unusable_backup_dir_is_reported_until_fixed(tmp_path):
     settings = {"backup_dir": directory, "backup_ms": 2_000, "health_listen": f"127.0.0.1:{port}"}
     with RealNode(tmp_path / "data", cluster_key_file=keys.path, progress_ms=100, **settings) as node:
         until(lambda: scrape_metrics(port)["backups_failed_total"], "a backup to fail")
-        assert node.logged(f"backup failed: cannot use backup_dir {directory}")
+        assert node.count_in_log(f"backup failed: cannot use backup_dir {directory}")
         assert scrape_metrics(port)["backup_bytes"] == 0
         directory.unlink()
         directory.mkdir()

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import pytest
-from failing_disk import failing_sync, why_not
+from failing_disk import failing_sync, tracing_obstacle
 from real_node import WAIT_S, RealNode, until
 
 from danube_raft.errors import DanubeRaftError
@@ -17,7 +17,7 @@ from danube_raft.errors import DanubeRaftError
 pytestmark = pytest.mark.process
 
 
-needs_strace = pytest.mark.skipif(bool(why_not()), reason=why_not() or "it works")
+needs_strace = pytest.mark.skipif(bool(tracing_obstacle()), reason=tracing_obstacle() or "it works")
 
 
 def log_writer_pid(node):
@@ -53,12 +53,12 @@ def test_node_restarts_after_io_error_without_data_loss(tmp_path):
         assert after["boot_epoch"] == before["boot_epoch"] + 1
         assert after["term"] > before["term"]
         assert (
-            node.logged(
+            node.count_in_log(
                 r"log-writer .*terminated: exit code 12: cannot write the (log|durable mark).*restarting the core processes in 0 ms"
             )
             == 1
         )
-        assert not node.logged("Traceback")
+        assert not node.count_in_log("Traceback")
 
 
 @needs_strace
@@ -91,7 +91,7 @@ def test_io_error_after_stable_period_restarts_again(tmp_path):
                 attempt_write(node)
                 until(lambda old_pid=old_pid: was_replaced(node, old_pid), "another log-writer")
             store.put("/after", number)
-        assert node.logged("restarting the core processes") == 2
+        assert node.count_in_log("restarting the core processes") == 2
 
 
 def test_consensus_opens_no_data_files(tmp_path):

@@ -43,14 +43,14 @@ def read_json(node, name):
 
 def await_log(node, pattern):
     until(
-        lambda: node.log_path.exists() and node.logged(pattern),
+        lambda: node.log_path.exists() and node.count_in_log(pattern),
         f"{pattern!r} in the log of {node.raft_endpoint}",
     )
 
 
 def await_serving(node):
     process = node.process
-    until(lambda: node.logged("supervisor ready ") or process.poll() is not None, "a node that serves")
+    until(lambda: node.count_in_log("supervisor ready ") or process.poll() is not None, "a node that serves")
     assert process.poll() is None, node.log_path.read_text()
 
 
@@ -63,12 +63,12 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
         await_log(two, f"waiting for {three.raft_endpoint} to respond")
         await_log(one, f"waiting for {three.raft_endpoint} to respond")
         assert not any((node.data_dir / "founding.json").exists() for node in nodes)
-        assert [len(node.family()) for node in (one, two)] == [1, 1]
+        assert [len(node.processes()) for node in (one, two)] == [1, 1]
         three.spawn()
         for node in nodes:
             await_serving(node)
-            assert node.logged("joined cluster") == 1
-            assert not node.logged("Traceback|cannot listen")
+            assert node.count_in_log("joined cluster") == 1
+            assert not node.count_in_log("Traceback|cannot listen")
         foundings = [read_json(node, "founding.json") for node in nodes]
         assert foundings[0] == foundings[1] == foundings[2]
         identities = [read_json(node, "identity.json") for node in nodes]
@@ -88,7 +88,7 @@ def test_stop_during_bootstrap_is_quick_and_clean(tmp_path):
         code, elapsed_s = nodes[0].stop(signal.SIGINT)
         assert (code, nodes[0].survivors()) == (0, [])
         assert elapsed_s < 2
-        assert not nodes[0].logged("Traceback")
+        assert not nodes[0].count_in_log("Traceback")
 
 
 def test_node_killed_during_bootstrap_restarts_and_joins(tmp_path):

@@ -29,7 +29,7 @@ class KillScenario:
     """Kills a follower when every writer has begun, and ends when every writer has written `PUTS` times since."""
 
     def __init__(self, cluster, writers):
-        cluster.await_whole()
+        cluster.await_converged()
         self._victim = cluster.follower()
         others = [node.endpoint for node in cluster.nodes if node is not self._victim]
         self.endpoints = [self._victim.endpoint, *others]

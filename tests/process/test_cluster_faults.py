@@ -3,7 +3,7 @@
 Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster. A round waits until the cluster is healthy, injects the
 fault, waits until writes are acknowledged again, removes the fault, and waits until every node accepts writes. By
 default, each `SMOKE_CASES` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
-`lasting_cases.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed right
+`slow_fault_scenarios.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed right
 after it restarts eventually detects a crash loop (`node/supervisor/restarts.py`).
 
 The tests assert that each fault took effect, and check the whole history at the end (`history_checks.py`). Patient
@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from cluster_cases import CASES
+from fault_scenarios import SCENARIOS
 from history import UNCERTAIN, History
 from history_checks import Fault, check_history
-from lasting_cases import LASTING_CASES
-from real_cluster import RealCluster, waited
+from real_cluster import RealCluster, hold_for
+from slow_fault_scenarios import SLOW_SCENARIOS
 
 pytestmark = [pytest.mark.process]
 
@@ -48,7 +48,9 @@ SMOKE_CASES = (
 """One of each kind. The others differ in the process that dies, which takes the rest of its node along, or in the direction of a
 cut, which the simulator tries in every world. Restarts, transfers and new addresses have tests of their own in this
 folder."""
-SELECTED_CASES = {name: CASES[name] for name in SMOKE_CASES} if REQUESTED_ROUNDS is None else CASES | LASTING_CASES
+SELECTED_CASES = (
+    {name: SCENARIOS[name] for name in SMOKE_CASES} if REQUESTED_ROUNDS is None else SCENARIOS | SLOW_SCENARIOS
+)
 
 
 class RecoveryTimes(NamedTuple):
@@ -119,42 +121,46 @@ def test_cluster_recovers_from_fault_with_valid_history(name, clusters):
 
 
 def run_case(name, case, cluster):
-    history, manual_starts = History(name, cluster.endpoints), cluster.started_by_hand
+    history, manual_starts = History(name, cluster.endpoints), cluster.manual_restarts
     try:
         history.start()
         faults, recovery_times = zip(*(run_round(case, cluster, history) for _ in range(ROUNDS)), strict=True)
         history.finish()
     finally:
         history.close()
-    append_table_row(name, recovery_times, history, cluster.started_by_hand - manual_starts)
+    append_table_row(name, recovery_times, history, cluster.manual_restarts - manual_starts)
     check_history(history, faults)
     assert history.errors() == []
-    assert history.given_up() or not case.new_term, "nobody noticed that there was no leader"
+    assert history.timed_out_operations() or not case.new_term, "nobody noticed that there was no leader"
     if case.next_write_max_s is not None:
         assert max(item.next_write for item in recovery_times) <= case.next_write_max_s, recovery_times
 
 
 def run_round(case, cluster, history):
     """One round."""
-    cluster.await_whole()
+    cluster.await_converged()
     await_more_writes(cluster, history)
     term = cluster.term()
     started_at = time.monotonic()
-    undo = case.strike(cluster)
+    undo = case.inject(cluster)
     injected_at = time.monotonic()
     cluster.until(lambda: history.next_write(injected_at), "a write after the fault", WAIT_S)
-    waited(max(0.0, injected_at + case.lasts_s - time.monotonic()))
+    hold_for(max(0.0, injected_at + case.duration_s - time.monotonic()))
     repair_started_at = time.monotonic()
     undo()
     repaired_at = time.monotonic()
-    cluster.until(lambda: history.all_wrote(history.roamers, injected_at), "a write of every roamer", WAIT_S)
-    cluster.until(lambda: history.all_wrote(history.residents, repaired_at), "a write through every node", WAIT_S)
+    cluster.until(
+        lambda: history.time_when_all_wrote(history.failover_clients, injected_at), "a write of every roamer", WAIT_S
+    )
+    cluster.until(
+        lambda: history.time_when_all_wrote(history.pinned_clients, repaired_at), "a write through every node", WAIT_S
+    )
     await_more_writes(cluster, history)
     new_term = cluster.term()
     assert case.new_term is None or (new_term > term) is case.new_term, f"term {new_term} after {term}"
     first_write_at = history.next_write(injected_at)
-    roamers_wrote_at = history.all_wrote(history.roamers, injected_at)
-    all_nodes_wrote_at = history.all_wrote(history.residents, repaired_at)
+    roamers_wrote_at = history.time_when_all_wrote(history.failover_clients, injected_at)
+    all_nodes_wrote_at = history.time_when_all_wrote(history.pinned_clients, repaired_at)
     return Fault(started_at, repair_started_at, repaired_at), RecoveryTimes(
         first_write_at - started_at, roamers_wrote_at - started_at, all_nodes_wrote_at - repair_started_at
     )

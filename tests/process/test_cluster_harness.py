@@ -7,7 +7,7 @@ import sys
 import psutil
 import pytest
 from real_cluster import RealCluster
-from real_node import WAIT_S, runs, until
+from real_node import WAIT_S, is_running, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(90, method="signal")]
 
@@ -30,9 +30,9 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
         nodes += [psutil.Process(int(pid)) for pid in test_run.stdout.readline().split()]
         assert len(nodes) >= 4
         test_run.send_signal(signal.SIGKILL)
-        until(lambda: not any(map(runs, nodes)), "the nodes to end")
+        until(lambda: not any(map(is_running, nodes)), "the nodes to end")
     finally:
-        for process in filter(runs, nodes):
+        for process in filter(is_running, nodes):
             process.kill()
         test_run.kill()
         test_run.wait(WAIT_S)
@@ -45,11 +45,11 @@ def test_failing_test_leaves_no_process(tmp_path):
 
     def failing_test():
         with RealCluster(tmp_path, nodes=1) as cluster:
-            processes.extend(cluster.nodes[0].family())
-            cluster.nodes[0].stop_all()
+            processes.extend(cluster.nodes[0].processes())
+            cluster.nodes[0].pause()
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         failing_test()
     assert len(processes) >= 4
-    assert not any(map(runs, processes))
+    assert not any(map(is_running, processes))

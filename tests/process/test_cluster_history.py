@@ -4,8 +4,8 @@ Each test changes one detail of a small, hand-written, valid history.
 """
 
 import pytest
-from history import OK, PUT, READ, REJECTED, SESSION_READ, SWAP, TAKE_ID, UNCERTAIN, Operation
-from history_checks import Applied, check_all, check_registers
+from history import ALLOCATE_ID, OK, PUT, READ, REJECTED, SESSION_READ, SWAP, UNCERTAIN, Operation
+from history_checks import AppliedChanges, check_all, check_registers
 
 from danube_raft import Event, Record
 from danube_raft.client.value import JSON
@@ -43,14 +43,14 @@ def operations():
         "read": Operation("c2", READ, "/a", 3, 4, OK, None, put, 10, 1),
         "swap": Operation("c2", SWAP, "/a", 5, 6, OK, swap, swap, 11, 2, expected=10),
         "lost": Operation("c1", SWAP, "/a", 5.5, 7, OK, value("c1", 2), swap, 11, 2, expected=10),
-        "id": Operation("c2", TAKE_ID, "h", 7, 8, OK, id=7),
+        "id": Operation("c2", ALLOCATE_ID, "h", 7, 8, OK, id=7),
         "other": Operation("c1", PUT, "/b", 9, 10, OK, value("c1", 3), value("c1", 3), 13, 1),
         "refused": Operation("c1", PUT, "/b", 10, 11, REJECTED, value("c1", 4), error="Overloaded"),
         "vanished": Operation("c2", PUT, "/a", 10, 11, UNCERTAIN, value("c2", 2), error="Uncertain"),
         "unanswered": Operation("c2", PUT, "/a", 11, 20, UNCERTAIN, value("c2", 3), error="Uncertain"),
         "session": Operation("c1", SESSION_READ, "/a", 12, 13, OK, None, swap, 11, 2),
         "late": Operation("c1", READ, "/a", 14, 15, OK, None, value("c2", 3), 14, 3),
-        "second id": Operation("c1", TAKE_ID, "h", 16, 17, OK, id=8),
+        "second id": Operation("c1", ALLOCATE_ID, "h", 16, 17, OK, id=8),
         "none": Operation("c1", READ, "/c", 18, 19, OK),
     }
 
@@ -133,7 +133,7 @@ def test_checker_rejects_duplicated_id_allocation(repeated_id):
     watch_log = [*changes()[:6], [event(16, "/counters/h", 3, repeated_id)], [event(17, "/end", 1, ("end", 1))]]
     with pytest.raises(AssertionError, match="h moved 3 times for 2 to 2 ids"):
         check_all(list(operations().values()), [watch_log], FIRST_REVISION, LAST_REVISION + 1)
-    uncertain_allocation = Operation("c1", TAKE_ID, "h", 18, 20, UNCERTAIN, error="Uncertain")
+    uncertain_allocation = Operation("c1", ALLOCATE_ID, "h", 18, 20, UNCERTAIN, error="Uncertain")
     all_operations = [*operations().values(), uncertain_allocation]
     if repeated_id == 8:
         with pytest.raises(AssertionError, match="id 8 of h was told, and allocated 2 times"):
@@ -153,7 +153,7 @@ def test_checker_rejects_duplicated_id_allocation(repeated_id):
     ],
 )
 def test_register_check_rejects_non_linearizable_values(name, change):
-    applied = Applied(changes())
+    applied = AppliedChanges(changes())
     check_registers(list(operations().values()), applied)
     history = operations()
     history[name] = history[name]._replace(**change)

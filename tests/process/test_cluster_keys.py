@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from cluster_keys import ClusterKeys
 from real_cluster import RealCluster
-from real_node import WAIT_S, own_node, until
+from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import Unauthenticated
@@ -30,7 +30,7 @@ def keys(tmp_path, monkeypatch):
 
 def test_threaded_node_requires_access_key(tmp_path, keys):
     """Both ports are in one process then."""
-    with own_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
+    with embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
         with MetadataStore(node.endpoint) as store:
             assert store.put("/a", 1).version == 1
         with MetadataStore(node.endpoint, key_file="") as store, pytest.raises(Unauthenticated):
@@ -55,7 +55,7 @@ def test_joining_requires_admin_even_for_former_member(tmp_path, keys):
         with cluster.store(timeout_ms=CHANGE_MS) as store:
             last.arguments = (*last.arguments, "--join")
             last.spawn()
-            until(lambda: last.logged("members add"), "the command that adds it")
+            until(lambda: last.count_in_log("members add"), "the command that adds it")
             store.add_member(last.raft_endpoint)
             last.await_ready()
             cluster.await_voters(cluster.nodes)
@@ -65,5 +65,5 @@ def test_joining_requires_admin_even_for_former_member(tmp_path, keys):
             shutil.rmtree(last.data_dir)
             last.log_path.unlink()
             last.spawn()
-            until(lambda: last.logged("members add"), "the command that adds it again")
+            until(lambda: last.count_in_log("members add"), "the command that adds it again")
             cluster.await_voters(first)

@@ -156,4 +156,4 @@ def test_fault_affects_only_its_source(echo):
         assert is_closed(one)
         assert round_trip(two, b"passes") == b"passes"
         assert (proxy.connections("one"), proxy.connections("two")) == (0, 1)
-        assert proxy.passed_bytes(TO_TARGET, "one") == 1
+        assert proxy.forwarded_bytes(TO_TARGET, "one") == 1

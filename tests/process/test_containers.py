@@ -16,7 +16,7 @@ from urllib.request import urlopen
 
 import pytest
 import yaml
-from own_names import enter, needs_namespaces, run_inside
+from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from real_cluster import ClusterNode, Guard, has_voters
 from real_node import WAIT_S, until
 
@@ -76,7 +76,7 @@ class Pod(ClusterNode):
 
 @needs_namespaces
 def test_pods_find_each_other_despite_late_and_changing_dns(tmp_path):
-    print(run_inside(__file__, tmp_path, 110))
+    print(run_in_namespaces(__file__, tmp_path, 110))
 
 
 def _await_all_ready(pods, hosts, step_name):
@@ -93,7 +93,7 @@ def _await_all_ready(pods, hosts, step_name):
 
 
 def _run_in_namespace(directory):
-    hosts, guard = enter(directory), Guard()
+    hosts, guard = set_up_namespaces(directory), Guard()
     subprocess.run([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
     pods = [Pod(number, directory, guard) for number in range(4)]

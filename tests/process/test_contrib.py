@@ -13,7 +13,7 @@ from certificates import issue, settings
 from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
-from real_node import ran, until
+from real_node import run_command, until
 
 from danube_raft.errors import LeaseNotFound
 from danube_raft.wire.status import JobFailures, MemberStatus, NodeDiagnostics, NodeStatus
@@ -83,13 +83,13 @@ def reports(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def samples(reports):
-    return [item for family in text_string_to_metric_families(reports.page) for item in family.samples]
+    return [item for family in text_string_to_metric_families(reports.page_size) for item in family.samples]
 
 
 @pytest.mark.process
 def test_node_exports_exactly_the_declared_metrics(reports):
     """The reference page lists `declared()`. A metric whose key no process reports would be missing here."""
-    actual, expected = exported(reports.page), declared()
+    actual, expected = exported(reports.page_size), declared()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
     actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]
     assert actual == expected
@@ -137,7 +137,7 @@ def test_promtool_accepts_all_queries(tmp_path):
         for index, item in enumerate(panels())
     ]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
-    result = ran("promtool", "check", "rules", ALERTS, tmp_path / "panels.yaml")
+    result = run_command("promtool", "check", "rules", ALERTS, tmp_path / "panels.yaml")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -230,5 +230,5 @@ def assert_promtool_passes(tmp_path, series, query):
         "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}],
     }
     (tmp_path / "case.yaml").write_text(yaml.safe_dump(case))
-    result = ran("promtool", "test", "rules", tmp_path / "case.yaml")
+    result = run_command("promtool", "test", "rules", tmp_path / "case.yaml")
     assert result.returncode == 0, result.stdout + result.stderr

@@ -50,4 +50,4 @@ def test_lone_node_with_data_loss_exits_with_remedy(tmp_path, damage, reason):
         node.kill_all()
         damage(node.data_dir)
         assert node.spawn().wait(EXIT_LIMIT_S) == 11
-        assert node.logged(f"{reason}.*danube-raft node recover --data-dir {node.data_dir}")
+        assert node.count_in_log(f"{reason}.*danube-raft node recover --data-dir {node.data_dir}")

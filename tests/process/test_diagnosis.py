@@ -84,7 +84,7 @@ def test_etcd_process_crash_loop_is_reported_with_cause(tmp_path):
         hidden_key_file.rename(tmp_path / "host1-key.pem")
         until(lambda: not unready_reasons(node), "the etcd port")
         until(lambda: "nodes" not in dict(doctor(node.endpoint)), "doctor to find the node ready")
-        assert samples(node)["restarts_total",] == node.logged("restarting it in")
+        assert samples(node)["restarts_total",] == node.count_in_log("restarting it in")
 
         node.kill_child("consensus")
         until(lambda: ("last_restart_info", "SIGKILL", "consensus") in samples(node), "the cause")

@@ -3,7 +3,7 @@ the leader's state, and serves no client until then.
 """
 
 import pytest
-from falsified import RIGHT, falsify
+from falsified_snapshots import TRUE_VALUE, falsify
 from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
@@ -61,7 +61,7 @@ def assert_serves_no_wrong_value(node):
             record = store.get("/truth", consistency="stale")
         except (NoConnection, NoLeader, Timeout):
             return
-    assert record.raw == RIGHT
+    assert record.raw == TRUE_VALUE
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def cluster(tmp_path_factory):
     """It has written /truth. Each test leaves it whole."""
     with RealCluster(tmp_path_factory.mktemp("cluster"), **SETTINGS) as cluster:
         with cluster.store(raw=True) as store:
-            store.put("/truth", RIGHT)
+            store.put("/truth", TRUE_VALUE)
         yield cluster
 
 
@@ -87,13 +87,13 @@ def follower_with_purged_log(cluster):
 
 def assert_states_agree(cluster, victim):
     """All are whole, and have the same state."""
-    cluster.await_whole()
+    cluster.await_converged()
     result = run_digest(cluster)
     assert result.returncode == 0, result
     assert result.stdout.count(" agrees") == 3
     with MetadataStore(victim.endpoint, raw=True) as store:
         record = store.get("/truth", consistency="stale")
-        assert record.raw == RIGHT
+        assert record.raw == TRUE_VALUE
 
 
 def test_diverged_node_is_reported_and_loads_leader_state(cluster):
@@ -104,9 +104,9 @@ def test_diverged_node_is_reported_and_loads_leader_state(cluster):
     diverged = [line for line in result.stdout.splitlines() if "DIFFERS" in line]
     assert len(diverged) == 1
     assert diverged[0].startswith(f"{victim.node_id} "), result
-    cluster.until(lambda: victim.logged(DIVERGED_LOG_LINE), "a start without the wrong state")
+    cluster.until(lambda: victim.count_in_log(DIVERGED_LOG_LINE), "a start without the wrong state")
     assert (
-        victim.logged(
+        victim.count_in_log(
             "the state of this node has diverged: its digest at index .*; restarting the core processes in 0 ms"
         )
         == 1

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
-from own_names import SILENT_DNS, enter, needs_namespaces, run_inside
+from namespaces import NAME_SERVER, needs_namespaces, run_in_namespaces, set_up_namespaces
 from ports import free_ports
 
 NAMES = ("host1", "host2", "host3")
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.process
 
 @needs_namespaces
 def test_dns_timeout_for_dead_node_does_not_delay_writes(tmp_path):
-    output = run_inside(__file__, tmp_path, 90)
+    output = run_in_namespaces(__file__, tmp_path, 90)
     assert max(map(float, output.split())) < LIMIT_MS, output
 
 
@@ -34,14 +34,14 @@ def _run_in_namespace(directory):
     """In the namespaces: print how long each put took with one of three nodes gone, and its name with it."""
     from danube_raft import MetadataStore
 
-    hosts = enter(directory)
+    hosts = set_up_namespaces(directory)
     hosts.write(dict.fromkeys(NAMES, "127.0.0.1"))
     ports = free_ports(2 * len(NAMES))
     raft = [f"{name}:{port}" for name, port in zip(NAMES, ports, strict=False)]
     clients = [f"{name}:{port}" for name, port in zip(NAMES, ports[len(NAMES) :], strict=True)]
     seeds = ("--seed-nodes", ",".join(raft))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent_dns:
-        silent_dns.bind((SILENT_DNS, 53))
+        silent_dns.bind((NAME_SERVER, 53))
         nodes = [
             subprocess.Popen(
                 [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", str(directory / name), "--insecure",

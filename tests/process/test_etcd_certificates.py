@@ -8,7 +8,7 @@ from contextlib import closing
 from http.client import HTTPSConnection
 
 import pytest
-from certificates import as_documented, client_context, issue, settings
+from certificates import client_context, create_as_documented, issue, settings
 from ports import free_ports
 from real_node import RealNode, until
 
@@ -32,7 +32,7 @@ def post(port, directory, path, **fields):
 
 
 def test_client_certificate_gets_its_users_permissions(tmp_path):
-    as_documented(tmp_path)
+    create_as_documented(tmp_path)
     (port,) = free_ports(1)
     node = RealNode(
         tmp_path / "data",

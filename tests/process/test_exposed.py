@@ -6,7 +6,7 @@ Nodes in threads only pretend to be exposed, so that all ports stay on loopback.
 import socket
 
 import pytest
-from real_node import RealNode, own_node
+from real_node import RealNode, embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft.config import Config
@@ -42,7 +42,7 @@ def check_start_is_rejected(node):
 
 def test_exposed_node_rejects_enabling_auth(tmp_path, expose):
     expose()
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         with pytest.raises(InvalidArgument, match=REMEDY):
             store.enable_auth()
@@ -74,23 +74,23 @@ def test_exposed_node_does_not_start_on_auth_enabled_data(tmp_path):
 
 def test_exposed_node_without_marker_exits_after_replay(tmp_path, expose):
     marker = AuthMarker(tmp_path / "data")
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         store.enable_auth()
     marker.path.unlink()
     expose()
-    with pytest.raises(ConfigInvalid, match=REMEDY), own_node(tmp_path / "data"):
+    with pytest.raises(ConfigInvalid, match=REMEDY), embedded_node(tmp_path / "data"):
         pass
     assert marker.read()
 
 
 def test_exposed_node_starts_if_auth_was_disabled_again(tmp_path, expose):
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         store.enable_auth()
         store.disable_auth()
     expose()
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         assert list(store.users()) == ["root"]
 
 
@@ -99,6 +99,6 @@ def test_exposed_node_exits_on_joining_auth_cluster(tmp_path, expose):
         add_root(store)
         store.enable_auth()
         expose()
-        joining = own_node(tmp_path / "joining", seed_nodes=[first.raft_endpoint], join=True)
+        joining = embedded_node(tmp_path / "joining", seed_nodes=[first.raft_endpoint], join=True)
         with pytest.raises(ConfigInvalid, match=REMEDY), joining:
             pass

@@ -107,7 +107,7 @@ def test_full_disk_makes_node_read_only_until_space_frees(small_disk, tmp_path):
         store.put("/new", 1)
         assert store.status()["boot_epoch"] > epoch
         assert (node.data_dir / "ballast").stat().st_size == BALLAST_BYTES
-        assert not node.logged("Traceback")
+        assert not node.count_in_log("Traceback")
 
 
 def test_node_starts_read_only_on_full_disk(small_disk, tmp_path):
@@ -157,7 +157,7 @@ def test_node_survives_disk_that_is_refilled_continuously(small_disk, tmp_path):
         with keep_disk_full(small_disk):
             put_until_rejected(store)
             until(
-                lambda: node.logged(f"restarting the core processes in {NO_SPACE_RETRY_MS} ms"),
+                lambda: node.count_in_log(f"restarting the core processes in {NO_SPACE_RETRY_MS} ms"),
                 "a node without any room",
             )
         assert node.process.poll() is None

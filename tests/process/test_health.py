@@ -122,7 +122,7 @@ def test_frozen_process_fails_probes_and_is_restarted(tmp_path):
         until(lambda: "made no progress" in reasons(node, "/health")[1], "health to say what was wrong")
         until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready again")
         assert http_get(node, "/health")[0] == 200
-        assert metrics(node)["restarts_total"] == node.logged("restarting the core processes") > 0
+        assert metrics(node)["restarts_total"] == node.count_in_log("restarting the core processes") > 0
 
 
 KILLS_MAX = 8
@@ -183,7 +183,7 @@ def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
 def test_json_log_format_survives_process_restart(tmp_path):
     with node_with_http(tmp_path / "data", log_format="json") as node:
         node.kill_child("kv-server")
-        until(lambda: node.logged('"message": "ready ') == 2, "the second start")
+        until(lambda: node.count_in_log('"message": "ready ') == 2, "the second start")
         assert node.stop()[0] == 0
     lines = [json.loads(line) for line in node.log_path.read_text().splitlines()]
     assert {line["process"] for line in lines} == {"supervisor", "consensus", "kv-server"}

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from real_node import own_node
+from real_node import embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
@@ -37,7 +37,7 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def web_ui(tmp_path_factory):
     with (
-        own_node(tmp_path_factory.mktemp("browser") / "data") as node,
+        embedded_node(tmp_path_factory.mktemp("browser") / "data") as node,
         MetadataStore(node.endpoint, raw=True) as store,
         UiServer(0, UiApi(store, node.endpoint)) as server,
     ):

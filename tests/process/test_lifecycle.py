@@ -8,8 +8,8 @@ import subprocess
 import time
 
 import pytest
-from data_dirs import made
-from real_node import PROCESSES, WAIT_S, RealNode, own_node, until
+from data_dirs import build_data_dir
+from real_node import PROCESSES, WAIT_S, RealNode, embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
@@ -63,7 +63,7 @@ def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
         assert elapsed_s < 3
-        assert node.logged("stopping: received SIGTERM") == 1
+        assert node.count_in_log("stopping: received SIGTERM") == 1
 
 
 def test_data_files_are_private_to_the_nodes_user(tmp_path):
@@ -97,12 +97,12 @@ def test_stop_during_startup_is_clean(tmp_path, delay_s):
 def test_sigterm_to_all_processes_stops_cleanly(tmp_path):
     """systemd signals all processes of a service at once."""
     with RealNode(tmp_path / "data") as node:
-        for child in node.family()[1:]:
+        for child in node.processes()[1:]:
             child.terminate()
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
         assert elapsed_s < 3
-        assert not node.logged("Traceback")
+        assert not node.count_in_log("Traceback")
 
 
 def test_processes_have_names_and_default_scheduling(shared_node):
@@ -138,7 +138,7 @@ def test_occupied_port_exits_with_one_error_line(tmp_path):
 
 
 def test_newer_or_corrupt_data_exits_with_its_code(tmp_path):
-    node = RealNode(made(tmp_path / "data"))
+    node = RealNode(build_data_dir(tmp_path / "data"))
     identity = node.data_dir / "identity.json"
     original = identity.read_bytes()
     identity.write_bytes(original.replace(b'"node_id": ', b'"node_id": 1'))
@@ -160,7 +160,7 @@ def test_older_version_exits_at_higher_feature_level(tmp_path, monkeypatch):
     """What comes after that may mean something else to it. The node in threads plays the later version."""
     level = limits.FEATURE_LEVEL + 1
     monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
-    newer_node = own_node(tmp_path / "data")
+    newer_node = embedded_node(tmp_path / "data")
     with newer_node, MetadataStore(newer_node.endpoint) as store:
         assert store.status()["feature_level"] == level
         store.put("/a", 1)

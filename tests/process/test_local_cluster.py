@@ -14,7 +14,7 @@ import pytest
 from cluster_keys import ClusterKeys
 from ports import free_ports
 from real_cluster import Guard
-from real_node import WAIT_S, runs, until
+from real_node import WAIT_S, is_running, until
 
 from danube_raft import MetadataStore
 from danube_raft.config import load
@@ -63,7 +63,7 @@ class ClusterCommand:
             stream.close()
         self._guard.close()
         # The supervisors hear from their pipe that the parent is gone.
-        until(lambda: not any(map(runs, self.processes)), "every process of the cluster to end")
+        until(lambda: not any(map(is_running, self.processes)), "every process of the cluster to end")
 
 
 @pytest.fixture
@@ -121,7 +121,7 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
     stderr = cluster.process.stderr.read().decode()
     assert "has exited" in stderr
     assert "node start --config" in stderr
-    assert not any(map(runs, cluster.processes))
+    assert not any(map(is_running, cluster.processes))
 
     restarted = ClusterCommand(tmp_path / "c", base_port)
     clusters_to_close.append(restarted)

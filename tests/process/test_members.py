@@ -60,7 +60,7 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
         three.spawn()
         advice = until(lambda: "members add" in (reason := unready_reasons(two)) and reason, "the command that adds it")
         command = advice[advice.index("danube-raft members add") :]
-        assert two.logged(command)
+        assert two.count_in_log(command)
         with one.store(timeout_ms=CHANGE_MS) as store:
             with pytest.raises(Rejected, match=r"was started without seed nodes.*Restart it with --seed-nodes"):
                 store.add_member(two.raft_endpoint)
@@ -68,7 +68,7 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
             one.arguments = seeds
             one.start()
 
-            history = History("members", cluster.endpoints, lasting=[one.endpoint])
+            history = History("members", cluster.endpoints, permanent_endpoints=[one.endpoint])
             try:
                 history.start()
                 result = two.run(*shlex.split(command)[1:])

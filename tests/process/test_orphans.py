@@ -5,7 +5,7 @@ parent-death signal is missed if the supervisor exits too early, and another pro
 import sys
 
 import pytest
-from real_node import WAIT_S, RealNode, runs, until
+from real_node import WAIT_S, RealNode, is_running, until
 
 pytestmark = pytest.mark.process
 
@@ -58,8 +58,8 @@ def test_each_mechanism_alone_stops_orphaned_children(tmp_path, patch):
     node = PatchedNode(tmp_path / "data")
     node.patch = patch
     with node:
-        children = node.family()[1:]
+        children = node.processes()[1:]
         assert len(children) >= 3
         node.process.kill()
         node.process.wait(WAIT_S)
-        until(lambda: not any(map(runs, children)), "the children to end", wait_s=5)
+        until(lambda: not any(map(is_running, children)), "the children to end", wait_s=5)

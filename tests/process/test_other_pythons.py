@@ -75,4 +75,4 @@ def test_node_serves_and_restarts_on_conda_forge_python(python, tmp_path):
         store.put("/b", 2)
         assert store.get("/a").value == 1
         assert node.stop()[0] == 0
-        assert not node.logged("Traceback")
+        assert not node.count_in_log("Traceback")

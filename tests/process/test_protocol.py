@@ -11,8 +11,8 @@ from pathlib import Path
 import msgpack
 import pytest
 import zmq
+from compatibility_fixtures import pack_samples
 from real_node import RealNode
-from recording import packed
 from wire_samples import LEASE, REQUEST_ID
 
 from danube_raft.errors import (
@@ -106,7 +106,7 @@ def test_unary_operations_work_with_req_socket(node):
         grant = client.pack_request("lease_grant", REQUEST_ID, 60_000)
         while msgpack.unpackb(send(grant))[client.R_RESULT] < LEASE:
             pass
-        for (kind, op), frame in packed().items():
+        for (kind, op), frame in pack_samples().items():
             if kind != "request" or OPERATIONS[op].kind == INTERNAL or op in STREAMS:
                 continue
             expected = EXPECTED_ERRORS[op].code if op in EXPECTED_ERRORS else client.STATUS_OK

@@ -100,7 +100,7 @@ def test_backup_restores_into_three_new_nodes(tmp_path):
             node.arguments += ("--join",)
         cluster.restart(*cluster.nodes)
         cluster.await_voters(cluster.nodes)
-        cluster.await_whole()
+        cluster.await_converged()
         first.kill_all()
         with others[0].store() as store:
             assert store.get_prefix("/k/") == [

@@ -5,7 +5,7 @@ import shutil
 import pytest
 from real_cluster import RealCluster
 from real_node import START_S, RealNode, until
-from release import NoRelease, take_out
+from release import ReleaseUnavailableError, extract_release
 
 from danube_raft.storage.durable_mark import NAME, MarkFile
 
@@ -41,7 +41,7 @@ def split_history(cluster, tmp_path):
 
 def expect_conflict(node):
     assert node.spawn().wait(START_S) == 11
-    assert node.logged("error: log conflict: entry .* belongs to another history")
+    assert node.count_in_log("error: log conflict: entry .* belongs to another history")
 
 
 def test_node_with_other_history_exits_and_is_restorable(tmp_path):
@@ -70,8 +70,8 @@ def test_node_with_other_history_exits_and_is_restorable(tmp_path):
 
 def test_upgraded_node_detects_conflict_with_0_3_0_leader(tmp_path):
     try:
-        old_release = take_out("0.3.0", tmp_path / "release")
-    except NoRelease as error:
+        old_release = extract_release("0.3.0", tmp_path / "release")
+    except ReleaseUnavailableError as error:
         pytest.skip(str(error))
     cluster = RealCluster(tmp_path)
     for node in cluster.nodes:

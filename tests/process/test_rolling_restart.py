@@ -75,10 +75,10 @@ def running_clients(cluster):
 
 
 def restart(cluster, node):
-    was_leader, step_down_count = cluster.await_leader() is node, node.logged("role=follower")
+    was_leader, step_down_count = cluster.await_leader() is node, node.count_in_log("role=follower")
     assert node.stop()[0] == 0
     if was_leader:
-        assert node.logged("role=follower") > step_down_count, f"{node.name} has not handed over"
+        assert node.count_in_log("role=follower") > step_down_count, f"{node.name} has not handed over"
     node.start()
 
 
@@ -102,13 +102,13 @@ def test_rolling_restart_with_key_rotation_fails_no_request(tmp_path, monkeypatc
             node.environment["DANUBE_RAFT_CLUSTER_KEY_FILE"] = str(nodes_file)
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(users_file))
         cluster.restart(*cluster.nodes)
-        cluster.await_whole()
+        cluster.await_converged()
         with running_clients(cluster):
             run_key_command("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
             run_key_command("switch", "cluster.key")
             for node in cluster.nodes * ROUNDS:
                 restart(cluster, node)
-                cluster.await_whole()
+                cluster.await_converged()
             run_key_command("refresh", "admin.key", "--endpoints", cluster.endpoints[0])
         with cluster.store() as store:
             assert store.get("/before").value == "keys"

@@ -3,8 +3,8 @@
 import signal
 
 import pytest
-from real_node import RealNode, own_node, until
-from snapshot_store import spoil
+from real_node import RealNode, embedded_node, until
+from snapshot_store import flip_bit
 
 from danube_raft import MetadataStore
 
@@ -55,10 +55,10 @@ def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
         assert len(snapshots(node)) == 2
         node.stop()
         newest = snapshots(node)[-1]
-        spoil(newest, newest.stat().st_size // 2)
+        flip_bit(newest, newest.stat().st_size // 2)
         node.start()
         assert_latest_values(node, last)
-        assert node.logged(f"snapshot {newest.name} cannot be used") == 1
+        assert node.count_in_log(f"snapshot {newest.name} cannot be used") == 1
         write(node, last, last + 300)
         assert_latest_values(node, last + 300)
 
@@ -67,7 +67,7 @@ def test_embedded_node_works_with_sigchld_ignored(tmp_path):
     """Its node inherits that. The kv-server then missed the end of the process that writes a snapshot, and died."""
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        with own_node(tmp_path, threads=False, **SMALL_SNAPSHOTS) as node, MetadataStore(node.endpoint) as store:
+        with embedded_node(tmp_path, threads=False, **SMALL_SNAPSHOTS) as node, MetadataStore(node.endpoint) as store:
             epoch = store.status()["boot_epoch"]
 
             def has_two_snapshots():

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
-from real_node import WAIT_S, own_node, until
+from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import MetadataStore, MetaOptions, Node, errors
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with own_node(tmp_path_factory.mktemp("node") / "data", threads=False) as node:
+    with embedded_node(tmp_path_factory.mktemp("node") / "data", threads=False) as node:
         yield node
 
 
@@ -94,15 +94,15 @@ def test_large_delete_reaches_watch_as_one_revision(store):
 @pytest.mark.parametrize("threads", [True, False], ids=["threads", "processes"])
 def test_restarted_embedded_node_keeps_its_data(tmp_path, threads):
     for boot in range(2):
-        with own_node(tmp_path / "data", threads) as node, MetadataStore(node.endpoint) as store:
+        with embedded_node(tmp_path / "data", threads) as node, MetadataStore(node.endpoint) as store:
             assert store.put("/rounds", boot).version == boot + 1
             assert store.allocate_monotonic_id("ids", 10) == 1 + 10 * boot
 
 
 @pytest.mark.parametrize("threads", [True, False], ids=["threads", "processes"])
 def test_second_embedded_node_raises_data_dir_in_use(tmp_path, threads):
-    with own_node(tmp_path / "data", threads):
-        other = own_node(tmp_path / "data", threads)
+    with embedded_node(tmp_path / "data", threads):
+        other = embedded_node(tmp_path / "data", threads)
         with pytest.raises(errors.DataDirInUse):
             other.start()
         other.stop()
@@ -110,7 +110,7 @@ def test_second_embedded_node_raises_data_dir_in_use(tmp_path, threads):
 
 @pytest.mark.parametrize(("threads", "setting"), [(True, "raft_listen"), (False, "client_listen")])
 def test_occupied_port_raises_and_releases_data_dir(tmp_path, threads, setting):
-    node = own_node(tmp_path / "data", threads)
+    node = embedded_node(tmp_path / "data", threads)
     host, port = getattr(node.config, setting).split(":")
     with socket.socket() as occupant:
         occupant.bind((host, int(port)))
@@ -118,12 +118,12 @@ def test_occupied_port_raises_and_releases_data_dir(tmp_path, threads, setting):
         with pytest.raises(errors.PortInUse):
             node.start()
         node.stop()
-    with own_node(tmp_path / "data", threads) as restarted, MetadataStore(restarted.endpoint) as store:
+    with embedded_node(tmp_path / "data", threads) as restarted, MetadataStore(restarted.endpoint) as store:
         store.put("/a", 1)
 
 
 def test_forked_child_does_not_delay_node_stop(tmp_path):
-    node = own_node(tmp_path / "data", threads=False)
+    node = embedded_node(tmp_path / "data", threads=False)
     node.start()
     child = os.fork()
     if child == 0:

@@ -17,11 +17,11 @@ from types import SimpleNamespace
 
 import pytest
 from cluster_keys import ClusterKeys
+from compatibility_fixtures import FIXTURES_DIR
 from ports import free_ports
 from real_cluster import RealCluster
 from real_node import PROCESSES, START_S, RealNode, until
-from recording import RECORDINGS
-from release import RELEASES, TODAY, NoRelease, take_out
+from release import CHECKOUT, RELEASES, ReleaseUnavailableError, extract_release
 
 from danube_raft import Key, MetadataStore, Prefix, when
 from danube_raft.client.core.operation import Request
@@ -252,8 +252,8 @@ def load_release(tmp_path_factory):
     @cache
     def release(version):
         try:
-            return take_out(version, tmp_path_factory.mktemp("release"))
-        except NoRelease as error:
+            return extract_release(version, tmp_path_factory.mktemp("release"))
+        except ReleaseUnavailableError as error:
             pytest.skip(str(error))
 
     return release
@@ -303,12 +303,12 @@ def code_directories(node):
     # One process at a time, because concurrent stack dumps interleave within a line of the shared log.
     for count, name in enumerate(PROCESSES, 1):
         until(lambda name=name: node.child(name), f"a running {name}").send_signal(signal.SIGUSR1)
-        until(lambda count=count: node.logged(r" in _run_module_as_main\n") == count, f"the stack of {name}")
+        until(lambda count=count: node.count_in_log(r" in _run_module_as_main\n") == count, f"the stack of {name}")
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
 def test_released_clients_work_with_current_node(old_release, tmp_path):
-    with shell_and_node(tmp_path, old_release, TODAY) as (shell, node):
+    with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", "python", "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
         assert code_directories(node) == {str(ROOT)}
@@ -323,11 +323,11 @@ def test_released_clients_work_with_current_node(old_release, tmp_path):
 
 
 def test_current_clients_work_with_released_node(old_release, tmp_path):
-    with shell_and_node(tmp_path, TODAY, old_release) as (shell, node):
+    with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
             text = (ROOT / "docs/guides" / name).read_text()
-            for level in range(old_release.feature_level + 1, TODAY.feature_level + 1):
+            for level in range(old_release.feature_level + 1, CHECKOUT.feature_level + 1):
                 text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(text)
         check_clients(shell, *(tmp_path / name for name in PYTHON_GUIDES))
@@ -355,11 +355,11 @@ def test_released_clients_read_watch_and_mirror_everything(data, load_release, t
     admin = str(keys.write_admin(tmp_path / "admin.key"))
     node = RealNode(tmp_path / "node", cluster_key_file=keys.path, backup_dir=tmp_path / "backups")
     if data != "new":
-        shutil.copytree(RECORDINGS / data / "node", node.data_dir)
+        shutil.copytree(FIXTURES_DIR / data / "node", node.data_dir)
     client = {"DANUBE_RAFT_ENDPOINTS": node.endpoint, "DANUBE_RAFT_KEY_FILE": admin}
     with node, node.store(key_file=admin, raw=True) as store:
         store.digest()
-        until(lambda: store.status()["feature_level"] == TODAY.feature_level, "the feature level")
+        until(lambda: store.status()["feature_level"] == CHECKOUT.feature_level, "the feature level")
         if data == "new":
             store.allocate_monotonic_id("recorded")
         else:
@@ -446,7 +446,7 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(load_release, tmp_
                 check_level_3_is_rejected(node)
             check_digests(cluster)
         hold_level(cluster, old_release)
-        replace_node(first, TODAY)
+        replace_node(first, CHECKOUT)
         # A rise that the first digest had caused would precede the second one in the log.
         check_digests(cluster)
         check_digests(cluster)
@@ -461,7 +461,7 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(load_release, tmp_
 
         assert not list(first.data_dir.glob("snapshots/*.snap"))
         assert check_downgrade_rejected(first, old_release).endswith(REMEDY)
-        first.release = TODAY.variables
+        first.release = CHECKOUT.variables
         first.start()
         check_digests(cluster)
         purge_log(first)
@@ -520,7 +520,7 @@ def check_new_node(cluster, node, old_release, threads):
     """
     node.release = old_release.variables
     node.spawn()
-    until(lambda: node.logged("members add"), "the command that adds the node")
+    until(lambda: node.count_in_log("members add"), "the command that adds the node")
     responses = []
     with cluster.store(timeout_ms=CHANGE_MS) as store:
         add_future = threads.submit(store.add_member, node.raft_endpoint, progress=responses.append)
@@ -531,7 +531,7 @@ def check_new_node(cluster, node, old_release, threads):
             "the leader's answer",
         )
         assert len(store.members()) == len(cluster.nodes)
-        node.release = TODAY.variables
+        node.release = CHECKOUT.variables
         node.start()
         assert add_future.result(START_S)["kind"] == "voter"
 
@@ -546,7 +546,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path)
     late_node = cluster.nodes.pop()
     cluster.endpoints.pop()
-    cluster.seed()
+    cluster.update_seeds()
     first, *others = cluster.nodes
     late_node.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
@@ -558,14 +558,14 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     def upgrade():
         check_commands(old_release, tmp_path, "before", 1)
         matrix.check(cluster.nodes, has_etcd_ports)
-        for release in (TODAY, old_release):
+        for release in (CHECKOUT, old_release):
             replace_node(first, release)
             check_digests(cluster)
         for node in others:
-            replace_node(node, TODAY)
+            replace_node(node, CHECKOUT)
         check_commands(old_release, tmp_path, "mixed", 2)
         matrix.check(cluster.nodes, has_etcd_ports)
-        replace_node(first, TODAY)
+        replace_node(first, CHECKOUT)
         await_level(cluster, old_release.feature_level)
         raise_level(cluster)
         check_commands(old_release, tmp_path, "raised", 3)

@@ -3,7 +3,7 @@ passing simulations cover what the checks must accept.
 """
 
 import pytest
-from facts import entry, good
+from facts import entry, valid_stream
 from payloads import payload
 
 from danube_raft.client.core.watch_protocol import WatchOptions
@@ -141,7 +141,7 @@ BY_NODES = {
 @pytest.mark.parametrize("violation", BY_NODES)
 def test_what_nodes_may_not_do(violation):
     with pytest.raises(Violation, match=violation):
-        BY_NODES[violation](good())
+        BY_NODES[violation](valid_stream())
 
 
 BY_CLIENTS = {

@@ -6,7 +6,7 @@ leader changes.
 from dataclasses import replace
 
 import pytest
-from falsified import RIGHT, falsify
+from falsified_snapshots import TRUE_VALUE, falsify
 
 from danube_raft.config import Config
 from tests.simulator.history import OK
@@ -74,7 +74,7 @@ class Director:
         written = self.writer.operations
         if len(written) < 2 or written[-1].outcome != OK:
             if not self.writer.busy:
-                value = RIGHT if not any(each.outcome == OK for each in written) else b"later"
+                value = TRUE_VALUE if not any(each.outcome == OK for each in written) else b"later"
                 self.writer.begin("put", ("/truth", value), None, 5_000)
         elif not self._falsified:
             self._falsified = self._falsify()
@@ -92,7 +92,7 @@ class Director:
             files = [bytes(node.disk.folder.files[name]) for name in node.disk.folder.whole]
             # With its whole log the node would make its state anew at once.
             is_purged = node.disk.bounds[0] and not node.disk.unsynced
-            if is_purged and files and all(RIGHT in file and b"later" in file for file in files):
+            if is_purged and files and all(TRUE_VALUE in file and b"later" in file for file in files):
                 node.crash()
                 assert falsify(MemorySnapshots(node.disk.folder, CLUSTER_ID)) == len(files)
                 self.victim = node

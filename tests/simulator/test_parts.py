@@ -10,7 +10,7 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from kv_snapshots import grown
+from kv_snapshots import populated_machine
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
@@ -372,7 +372,7 @@ def test_the_only_way_back_can_be_read():
 
 def test_an_unhurried_is_the_product_s_in_more_steps():
     """A world that made other files than a node would show nothing of them."""
-    machine = grown()
+    machine = populated_machine()
 
     def made(begin):
         job = begin(

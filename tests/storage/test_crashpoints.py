@@ -3,9 +3,9 @@ kind of power failure leaves. See `crash_trial.py` for what must hold.
 """
 
 import pytest
-from crash_image import GARBAGE, HALVED, KEPT, LOST, Durable, compose
-from crash_trial import BEFORE, Crash, build_shim, find, judge, run
-from crash_workload import numbered, states
+from crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_image
+from crash_trial import BEFORE, Crash, build_shim, check_crash_states, recover_state, run_workload
+from crash_workload import expected_states, numbered_steps
 
 SAMPLE = 17
 """The sampling interval over the calls. The script tests all of them."""
@@ -20,27 +20,27 @@ def shim(tmp_path_factory):
 
 
 def test_without_a_crash_everything_is_there(shim, tmp_path):
-    promised, calls = run(shim, tmp_path / "work", None)
-    found = find(tmp_path / "work" / "root")
-    end = states()[-1]
-    assert (found.hard_state, found.purged, found.entries) == (end.hard_state, end.purged, end.entries)
-    assert promised == max(number for together in numbered() for number, _ in together)
+    promised, calls = run_workload(shim, tmp_path / "work", None)
+    found = recover_state(tmp_path / "work" / "root")
+    end = expected_states()[-1]
+    assert (found.hard_state, found.purged_index, found.entries) == (end.hard_state, end.purged_index, end.entries)
+    assert promised == max(number for together in numbered_steps() for number, _ in together)
     assert calls > 100
 
 
 def test_what_was_promised_survives_a_crash_at_any_call(shim, tmp_path):
-    _, calls = run(shim, tmp_path / "work", None)
+    _, calls = run_workload(shim, tmp_path / "work", None)
     for number in range(1, calls + 1, SAMPLE):
         crash = Crash(number, BEFORE if number % 2 else "after")
-        promised, _ = run(shim, tmp_path / "work", crash)
-        assert judge(tmp_path / "work", crash, promised) == []
+        promised, _ = run_workload(shim, tmp_path / "work", crash)
+        assert check_crash_states(tmp_path / "work", crash, promised) == []
 
 
 def test_a_promise_that_was_not_kept_is_noticed(shim, tmp_path):
     """Test the harness itself, by claiming that more was acknowledged than was written."""
     crash = Crash(60, BEFORE)
-    promised, _ = run(shim, tmp_path / "work", crash)
-    problems = judge(tmp_path / "work", crash, promised + 3)
+    promised, _ = run_workload(shim, tmp_path / "work", crash)
+    problems = check_crash_states(tmp_path / "work", crash, promised + 3)
     assert len(problems) == 4
 
 
@@ -57,7 +57,7 @@ def test_what_was_not_synced_is_there_or_not(tail, content, tmp_path):
     (shadow / "1.img").write_bytes(b"synced")
     inode = file.stat().st_ino
     (shadow / "events").write_text(f"S 1 {inode} {file}\nD {root}|a:{inode}\n")
-    compose(tail, root, Durable(shadow), tmp_path / "found", 3)
+    build_crash_image(tail, root, DurableState(shadow), tmp_path / "found", 3)
     found = (tmp_path / "found" / "a").read_bytes()
     if content is None:
         assert found[:6] == b"synced"
@@ -91,5 +91,5 @@ def test_a_directory_whose_making_was_not_synced_is_lost_with_all_that_is_in_it(
         made = root / name
         events += [f"D {made.parent}|{made.name}/:{made.stat().st_ino}"]
     (shadow / "events").write_text("\n".join(events))
-    compose(LOST, root, Durable(shadow), found, 3)
+    build_crash_image(LOST, root, DurableState(shadow), found, 3)
     assert sorted(str(path.relative_to(found)) for path in found.rglob("*")) == wanted

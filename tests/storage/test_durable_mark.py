@@ -9,7 +9,7 @@ import os
 from zlib import crc32
 
 import pytest
-from disk_calls import Calls
+from disk_calls import DiskCalls
 
 from danube_raft.errors import DiskFailed, DiskFull, NewerFormat
 from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_PLACES, Mark, MarkFile, decode, encode, newest
@@ -97,17 +97,17 @@ def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     file.write(1, slots(2, 2)[0])
-    calls = Calls(monkeypatch)
+    calls = DiskCalls(monkeypatch)
     file.write(0, slots(3, 3)[0])
-    assert calls.made == ["pwrite", "fdatasync"]
+    assert calls.calls == ["pwrite", "fdatasync"]
     assert (tmp_path / "mark").stat().st_size == SLOT_PLACES[1] + SLOT_BYTES
 
 
 def test_a_mark_is_made_whole(tmp_path, monkeypatch):
     """A half-written mark after a crash would be mistaken for corruption."""
-    calls = Calls(monkeypatch)
+    calls = DiskCalls(monkeypatch)
     MarkFile(tmp_path / "mark").create(slots(1, 0))
-    assert [name for name in calls.made if "sync" in name or name == "replace"] == [
+    assert [name for name in calls.calls if "sync" in name or name == "replace"] == [
         "fdatasync",
         "replace",
         "fsync",
@@ -120,7 +120,7 @@ def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     with monkeypatch.context() as patch:
-        calls = Calls(patch)
+        calls = DiskCalls(patch)
         patch.setattr(os, "fdatasync", calls._wrap("fdatasync", os.fdatasync, 2, OSError(5, "I/O error")))
         with pytest.raises(DiskFailed, match="I/O error"):
             file.write(1, slots(2, 2)[0])
@@ -133,7 +133,7 @@ def test_a_disk_without_room_is_told_apart_from_a_broken_one(tmp_path, monkeypat
     """The node continues read-only after DiskFull, and retries once after DiskFailed."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
-    calls = Calls(monkeypatch)
+    calls = DiskCalls(monkeypatch)
     failure = OSError(number, os.strerror(number))
     monkeypatch.setattr(os, "fdatasync", calls._wrap("fdatasync", os.fdatasync, 2, failure))
     with pytest.raises(DiskFailed) as failed:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, MEMBER, NODE, made
+from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 from danube_raft.errors import Corrupt, DiskFailed, RaftStateLost
 from danube_raft.storage import set_aside
@@ -26,7 +26,7 @@ MEMBERS = Configuration((MEMBER, OTHER))
 @pytest.fixture
 def held(tmp_path):
     """The directory of a node that has run."""
-    directory = DataDir(made(tmp_path / "data"))
+    directory = DataDir(build_data_dir(tmp_path / "data"))
     directory.acquire()
     yield directory
     directory.release()

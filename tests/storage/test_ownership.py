@@ -5,7 +5,7 @@ import secrets
 from contextlib import closing
 
 import pytest
-from data_dirs import CLUSTER, NODE, made
+from data_dirs import CLUSTER, NODE, build_data_dir
 from other_user import USER, as_user, needs_root, public_directory
 
 from danube_raft.errors import ConfigInvalid, DiskFailed
@@ -28,7 +28,7 @@ def place():
 @pytest.fixture
 def path(place):
     """The data directory of a node that runs as USER."""
-    path = made(place / "data")
+    path = build_data_dir(place / "data")
     for each in (path, *path.rglob("*")):
         os.chown(each, USER.pw_uid, USER.pw_gid)
     return path

@@ -9,7 +9,7 @@ from contextlib import closing
 from zlib import crc32
 
 import pytest
-from snapshot_files import CLUSTER, FRAME, META, PAYLOAD, made
+from snapshot_files import CLUSTER, FRAME_BYTES, META, PAYLOAD, write_snapshot_file
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
@@ -28,7 +28,7 @@ from danube_raft.storage.snapshot_file import (
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", FRAME)
+    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", FRAME_BYTES)
     monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
 
 
@@ -50,8 +50,8 @@ def refuses(path, data):
 # ---------------------------------------------------------------- writing and reading
 
 
-@pytest.mark.parametrize("size", [0, 1, FRAME - 1, FRAME, FRAME + 1, 5 * FRAME, 205])
-@pytest.mark.parametrize("chunk", [1, 7, FRAME, 1000])
+@pytest.mark.parametrize("size", [0, 1, FRAME_BYTES - 1, FRAME_BYTES, FRAME_BYTES + 1, 5 * FRAME_BYTES, 205])
+@pytest.mark.parametrize("chunk", [1, 7, FRAME_BYTES, 1000])
 def test_what_was_written_is_read(tmp_path, size, chunk):
     writer = SnapshotWriter(tmp_path, META)
     for start in range(0, size, chunk):
@@ -61,7 +61,7 @@ def test_what_was_written_is_read(tmp_path, size, chunk):
     meta = writer.commit()
     frames = list(read(writer.path, CLUSTER))
     assert b"".join(frames) == PAYLOAD[:size]
-    assert all(len(frame) == FRAME for frame in frames[:-1])
+    assert all(len(frame) == FRAME_BYTES for frame in frames[:-1])
     assert meta == expected._replace(size=writer.path.stat().st_size, sha256=meta.sha256)
     assert glance(writer.path, CLUSTER) == verify(writer.path, CLUSTER) == meta
     assert len(meta.sha256) == 32
@@ -70,7 +70,7 @@ def test_what_was_written_is_read(tmp_path, size, chunk):
 
 def test_the_layout_is_the_one_that_is_documented(tmp_path):
     """Golden bytes: another layout needs another format number."""
-    data = made(tmp_path, b"abc").read_bytes()
+    data = write_snapshot_file(tmp_path, b"abc").read_bytes()
     assert data.hex() == GOLDEN
     assert len(data) == HEADER_BYTES + 8 + 3 + FOOTER_BYTES
 
@@ -85,7 +85,7 @@ GOLDEN = (
 
 
 def test_the_same_snapshot_is_the_same_file_however_it_was_cut(tmp_path):
-    first = made(tmp_path).read_bytes()
+    first = write_snapshot_file(tmp_path).read_bytes()
     writer = SnapshotWriter(tmp_path, META)
     writer.write(PAYLOAD)
     writer.commit()
@@ -100,12 +100,12 @@ def test_names_sort_by_age(tmp_path):
 
 def test_progress_is_reported_while_a_file_is_proven(tmp_path):
     calls = []
-    verify(made(tmp_path), CLUSTER, lambda: calls.append(1))
+    verify(write_snapshot_file(tmp_path), CLUSTER, lambda: calls.append(1))
     assert len(calls) == 11
 
 
 def test_chunks_make_the_file(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     with closing(Chunks(path)) as file:
         chunks = [file.read(offset, 50) for offset in range(0, len(data) + 100, 50)]
@@ -119,7 +119,7 @@ def test_chunks_make_the_file(tmp_path):
 
 
 def test_every_bit_of_every_byte_counts(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for place in range(len(data)):
         for bit in range(8):
@@ -129,7 +129,7 @@ def test_every_bit_of_every_byte_counts(tmp_path):
 
 
 def test_a_file_of_any_other_length_is_refused(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for size in range(len(data)):
         refuses(path, data[:size])
@@ -138,9 +138,9 @@ def test_a_file_of_any_other_length_is_refused(tmp_path):
 
 
 def test_zeroed_cut_and_doubled_ranges_are_refused(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    for size in (1, 8, FRAME + 8, 100):
+    for size in (1, 8, FRAME_BYTES + 8, 100):
         for place in range(0, len(data) - size, 5):
             old = data[place : place + size]
             if old.strip(b"\0"):
@@ -152,13 +152,13 @@ def test_zeroed_cut_and_doubled_ranges_are_refused(tmp_path):
 
 
 def frames_of(data):
-    size = FRAME + 8
+    size = FRAME_BYTES + 8
     body = data[HEADER_BYTES:-FOOTER_BYTES]
     return [body[start : start + size] for start in range(0, len(body), size)]
 
 
 def test_a_frame_at_another_place_is_refused_before_it_is_given_out(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     frames = frames_of(data)
     for first in range(len(frames)):
@@ -173,9 +173,9 @@ def test_a_frame_of_another_snapshot_is_refused(tmp_path):
     """A frame from the previous entry's snapshot, with the same position and length and a checksum that is
     valid there.
     """
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    other = made(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
+    other = write_snapshot_file(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
     frames, others = frames_of(data), frames_of(other)
     for place in range(len(frames)):
         mixed = [*frames[:place], others[place], *frames[place + 1 :]]
@@ -185,9 +185,9 @@ def test_a_frame_of_another_snapshot_is_refused(tmp_path):
 
 def test_two_frames_less_with_a_footer_that_says_so_still_fail_by_the_hash(tmp_path):
     """The footer's numbers are adjusted to match, so only the SHA-256 can detect the change."""
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    short = made(tmp_path, PAYLOAD[:-5]).read_bytes()
+    short = write_snapshot_file(tmp_path, PAYLOAD[:-5]).read_bytes()
     refuses(path, short[:-32] + data[-32:])
 
 
@@ -201,7 +201,7 @@ def sealed(body, size, frames):
 
 @pytest.mark.parametrize(("longer", "more"), [(0, 1), (0, -1), (1, 0), (-1, 0), (1 << 63, 0)])
 def test_a_footer_that_counts_wrong_is_refused(tmp_path, longer, more):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     body, frames = data[:-FOOTER_BYTES], len(frames_of(data))
     assert sealed(body, len(data), frames) == data
@@ -211,7 +211,7 @@ def test_a_footer_that_counts_wrong_is_refused(tmp_path, longer, more):
 
 def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(tmp_path):
     """All checksums are valid, so only the remaining length reveals the corruption."""
-    path = made(tmp_path, b"")
+    path = write_snapshot_file(tmp_path, b"")
     header = path.read_bytes()[:HEADER_BYTES]
     size = HEADER_BYTES + 11 + FOOTER_BYTES
     swallowed = sealed(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
@@ -223,7 +223,7 @@ def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(t
 
 
 def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for middle in (data[HEADER_BYTES + 1 : -FOOTER_BYTES], data[HEADER_BYTES:-FOOTER_BYTES] + b"x"):
         path.write_bytes(data[:HEADER_BYTES] + middle + data[-FOOTER_BYTES:])
@@ -232,20 +232,20 @@ def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
 
 
 def test_another_snapshot_under_this_name_is_refused(tmp_path):
-    path = made(tmp_path)
-    other = made(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
+    path = write_snapshot_file(tmp_path)
+    other = write_snapshot_file(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
     assert "has the wrong name: it contains the snapshot at index 1233, term 5" in refuses(path, other)
 
 
 def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     for refused in (lambda: verify(path, 98), lambda: glance(path, 98), lambda: list(read(path, 98))):
         with pytest.raises(Corrupt, match="belongs to cluster 99, but this node belongs to cluster 98"):
             refused()
 
 
 def test_a_newer_format_is_told_apart_from_damage(tmp_path):
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = bytearray(path.read_bytes())
     data[8] = 2
     path.write_bytes(data)
@@ -259,7 +259,7 @@ def test_a_newer_format_is_told_apart_from_damage(tmp_path):
 @pytest.mark.parametrize("seed", range(4))
 def test_random_damage_is_refused_with_one_of_our_errors(tmp_path, seed):
     rng = random.Random(seed)
-    path = made(tmp_path)
+    path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for _ in range(400):
         broken = bytearray(data)
@@ -274,6 +274,6 @@ def test_random_damage_is_refused_with_one_of_our_errors(tmp_path, seed):
 
 
 def test_the_smallest_file_is_a_snapshot_of_nothing(tmp_path):
-    path = made(tmp_path, b"")
+    path = write_snapshot_file(tmp_path, b"")
     assert path.stat().st_size == MIN_BYTES
     assert list(read(path)) == []

@@ -1,8 +1,18 @@
 """The snapshot directory keeps two good snapshots, never deletes the last, and has the old or new set after a crash."""
 
 import pytest
-from disk_calls import Calls
-from snapshot_store import CHAIN, CLUSTER, add, held, names, opened, payload, spoil, transfer
+from disk_calls import DiskCalls
+from snapshot_store import (
+    CHAIN,
+    CLUSTER,
+    add_snapshot,
+    file_names,
+    flip_bit,
+    open_store,
+    payload,
+    stored_payloads,
+    transfer,
+)
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
@@ -22,7 +32,7 @@ def small_frames(monkeypatch):
 
 @pytest.fixture
 def store(tmp_path):
-    return opened(tmp_path / "snapshots")
+    return open_store(tmp_path / "snapshots")
 
 
 # ---------------------------------------------------------------- the set
@@ -35,25 +45,30 @@ def test_a_fresh_directory_is_made_and_has_none(tmp_path):
 
 
 def test_the_newest_comes_first_by_term_and_then_by_index(store):
-    metas = [add(store, 10, 2), add(store, 900, 1), add(store, 9, 2), add(store, 8, 10)]
+    metas = [
+        add_snapshot(store, 10, 2),
+        add_snapshot(store, 900, 1),
+        add_snapshot(store, 9, 2),
+        add_snapshot(store, 8, 10),
+    ]
     found = store.newest()
     assert found.candidates == [metas[3], metas[0], metas[2], metas[1]]
     assert found.skipped == []
 
 
 def test_all_that_are_older_go_damaged_or_not_and_no_other(store):
-    metas = [add(store, index) for index in (1, 2, 3, 4, 5)]
+    metas = [add_snapshot(store, index) for index in (1, 2, 3, 4, 5)]
     for meta in (metas[1], metas[4]):
-        spoil(store.path(meta))
+        flip_bit(store.path(meta))
     store.delete_before(metas[3])
-    assert names(store) == [metas[3].name, metas[4].name]
+    assert file_names(store) == [metas[3].name, metas[4].name]
     store.delete_before(metas[3])
-    assert names(store) == [metas[3].name, metas[4].name]
+    assert file_names(store) == [metas[3].name, metas[4].name]
 
 
 def test_a_damaged_one_is_not_proven(store):
-    meta, other = add(store, 1), add(store, 2)
-    spoil(store.path(other), 63)
+    meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
+    flip_bit(store.path(other), 63)
     assert store.newest().candidates == [other, meta]
     snapshot_file.verify(store.path(meta))
     with pytest.raises(Corrupt):
@@ -61,10 +76,10 @@ def test_a_damaged_one_is_not_proven(store):
 
 
 def test_one_is_found_by_its_entry_or_its_fault_is_told(store):
-    meta, other = add(store, 1), add(store, 2)
+    meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     assert store.find(1, meta.term) == meta
     assert store.find(1, meta.term + 1) is None
-    spoil(store.path(other), 0)
+    flip_bit(store.path(other), 0)
     with pytest.raises(Corrupt, match="header"):
         store.find(2, other.term)
     store.path(other).unlink()
@@ -76,8 +91,8 @@ def test_one_is_found_by_its_entry_or_its_fault_is_told(store):
 
 
 def test_what_is_passed_over_is_named_with_the_reason(store):
-    good = add(store, 1)
-    cut, foreign, renamed, newer = (add(store, index) for index in (2, 3, 4, 5))
+    good = add_snapshot(store, 1)
+    cut, foreign, renamed, newer = (add_snapshot(store, index) for index in (2, 3, 4, 5))
     path = store.path(cut)
     path.write_bytes(path.read_bytes()[:-1])
     store.path(foreign).unlink()
@@ -112,7 +127,7 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
 
 
 def test_what_was_never_finished_is_removed_at_the_next_start(store):
-    good = add(store, 1)
+    good = add_snapshot(store, 1)
     unfinished = store.writer(2, 1, CHAIN)
     unfinished.write(payload(2))
     unfinished.release()
@@ -120,8 +135,8 @@ def test_what_was_never_finished_is_removed_at_the_next_start(store):
     receiver.receive(0, b"half")
     receiver.release()
     assert store.newest().candidates == [good]
-    assert len(opened(store.directory).newest().candidates) == 1
-    assert names(store) == [good.name]
+    assert len(open_store(store.directory).newest().candidates) == 1
+    assert file_names(store) == [good.name]
     (store.directory / "x.tmp").touch()
     assert SnapshotDir(store.directory, CLUSTER).open() == ["x.tmp"]
 
@@ -143,26 +158,26 @@ def every_death(tmp_path, monkeypatch, prepare, act):
     failing, died = 0, True
     while died:
         path = tmp_path / str(failing)
-        store = opened(path)
+        store = open_store(path)
         prepare(store)
         with monkeypatch.context() as patch:
-            calls = Calls(patch, failing, Crash())
+            calls = DiskCalls(patch, failing, Crash())
             died = False
             try:
                 act(store)
             except Crash:
                 died = True
-        found.append((calls.made[:failing], held(path)))
+        found.append((calls.calls[:failing], stored_payloads(path)))
         failing += 1
     return found
 
 
 def test_a_death_while_writing_leaves_the_old_set_or_the_new_one(tmp_path, monkeypatch):
     def prepare(store):
-        add(store, 1)
-        add(store, 2)
+        add_snapshot(store, 1)
+        add_snapshot(store, 2)
 
-    found = every_death(tmp_path, monkeypatch, prepare, lambda store: add(store, 3))
+    found = every_death(tmp_path, monkeypatch, prepare, lambda store: add_snapshot(store, 3))
     assert len(found) > 20
     old = [payload(2), payload(1)]
     for calls, content in found:
@@ -173,7 +188,7 @@ def test_a_death_while_writing_leaves_the_old_set_or_the_new_one(tmp_path, monke
 def test_a_death_while_old_ones_are_deleted_leaves_the_newest(tmp_path, monkeypatch):
     def prepare(store):
         for index in (1, 2, 3, 4):
-            add(store, index)
+            add_snapshot(store, index)
 
     newest_two = SnapshotMeta(3, 1, CLUSTER)
     found = every_death(tmp_path, monkeypatch, prepare, lambda store: store.delete_before(newest_two))
@@ -183,10 +198,12 @@ def test_a_death_while_old_ones_are_deleted_leaves_the_newest(tmp_path, monkeypa
 
 
 def test_a_death_while_receiving_leaves_the_old_set_or_the_new_one(tmp_path, monkeypatch):
-    source = opened(tmp_path / "source")
-    meta = add(source, 3)
+    source = open_store(tmp_path / "source")
+    meta = add_snapshot(source, 3)
 
-    found = every_death(tmp_path, monkeypatch, lambda store: add(store, 1), lambda store: transfer(source, store, meta))
+    found = every_death(
+        tmp_path, monkeypatch, lambda store: add_snapshot(store, 1), lambda store: transfer(source, store, meta)
+    )
     assert len(found) > 10
     for calls, content in found:
         assert content == ([payload(3), payload(1)] if "replace" in calls else [payload(1)]), calls

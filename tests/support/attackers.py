@@ -20,9 +20,9 @@ def peak_mib(node, child="kv-server"):
     return int(line.split()[1]) >> 10
 
 
-def requests(op, *arguments, count=1, **header):
+def pack_requests(op, *arguments, count=1, **header):
     """A body with `count` requests that differ only in their request IDs."""
-    return b"".join(pack_request(op, number, *arguments, **header) for number in range(1, count + 1))
+    return b"".join(pack_request(op, request_id, *arguments, **header) for request_id in range(1, count + 1))
 
 
 class Attacker:
@@ -36,23 +36,23 @@ class Attacker:
             self._socket.rcvhwm = 1
         self._socket.connect(f"tcp://{endpoint}")
         self._bodies = bodies
-        self._reads = reads
-        self._over = threading.Event()
+        self._reads_responses = reads
+        self._stopping = threading.Event()
         self.sent = 0
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self):
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             if self._socket.poll(20, zmq.POLLOUT):
                 self._socket.send_multipart((b"", self._bodies[self.sent % len(self._bodies)]), copy=False)
                 self.sent += 1
-            while self._reads and self._socket.poll(0):
+            while self._reads_responses and self._socket.poll(0):
                 self._socket.recv(copy=False)
         self._socket.close()
 
     def stop(self):
-        self._over.set()
+        self._stopping.set()
         self._thread.join()
 
 
@@ -60,18 +60,18 @@ class Attacker:
 def attack(node, *bodies, connections=1, reads=True):
     """Send these bodies in rotation, on several connections, for the duration of the `with` block."""
     with zmq.Context() as context:
-        found = [Attacker(context, node.endpoint, bodies, reads) for _ in range(connections)]
+        attackers = [Attacker(context, node.endpoint, bodies, reads) for _ in range(connections)]
         try:
-            yield found
+            yield attackers
         finally:
-            for attacker in found:
+            for attacker in attackers:
                 attacker.stop()
 
 
-def worst_ms(operation, seconds):
+def max_latency_ms(operation, seconds):
     """Repeat the operation for `seconds`, and return its maximum latency."""
-    worst, until = 0.0, time.monotonic() + seconds
-    while (began := time.monotonic()) < until:
+    max_latency, deadline = 0.0, time.monotonic() + seconds
+    while (started_at := time.monotonic()) < deadline:
         operation()
-        worst = max(worst, time.monotonic() - began)
-    return worst * 1_000
+        max_latency = max(max_latency, time.monotonic() - started_at)
+    return max_latency * 1_000

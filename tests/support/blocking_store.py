@@ -10,7 +10,7 @@ import threading
 
 from danube_raft import AsyncLeadershipHandle, AsyncMetadataStore, AsyncWatch, Listing
 
-LIMIT_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class LoopThread:
@@ -19,17 +19,17 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, name="loop", daemon=True)
         self._thread.start()
 
-    def run(self, work):
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(LIMIT_S)
+    def run(self, coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(TIMEOUT_S)
 
     def stop(self):
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(LIMIT_S)
+        self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive()
         self.loop.close()
 
 
-class Blocking:
+class BlockingWrapper:
     """Wraps an asynchronous object in blocking methods."""
 
     def __init__(self, thread, inner):
@@ -37,21 +37,21 @@ class Blocking:
         self._inner = inner
 
     def __getattr__(self, name):
-        found = getattr(self._inner, name)
-        if name.startswith("_") or not inspect.ismethod(found):
-            return found
-        return lambda *args, **named: self._thread.run(self._outcome(found, args, named))
+        attribute = getattr(self._inner, name)
+        if name.startswith("_") or not inspect.ismethod(attribute):
+            return attribute
+        return lambda *args, **kwargs: self._thread.run(self._call_and_wrap(attribute, args, kwargs))
 
-    async def _outcome(self, method, args, named):
-        result = method(*args, **named)
+    async def _call_and_wrap(self, method, args, kwargs):
+        result = method(*args, **kwargs)
         if inspect.isasyncgen(result):
             return [item async for item in result]
         if inspect.isawaitable(result):
             result = await result
         if isinstance(result, Listing):
-            return result._replace(watch=Blocking(self._thread, result.watch))
+            return result._replace(watch=BlockingWrapper(self._thread, result.watch))
         if isinstance(result, AsyncWatch | AsyncLeadershipHandle):
-            return Blocking(self._thread, result)
+            return BlockingWrapper(self._thread, result)
         return result
 
     def __iter__(self):
@@ -73,14 +73,14 @@ class Blocking:
         self.close()
 
 
-class BlockingStore(Blocking):
+class BlockingStore(BlockingWrapper):
     """An AsyncMetadataStore on a background thread's event loop, which outlives the store."""
 
     def __init__(self, thread, *args, **settings):
         super().__init__(thread, AsyncMetadataStore(*args, **settings))
 
 
-def closed(store):
+def is_closed(store):
     """Whether a store of either kind has released all its resources."""
     pool = store._pool
     return getattr(pool, "channel", pool).context.closed

@@ -17,7 +17,7 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
 from tests.simulator.memory_ledger import MemoryLedger
 
-CHILDREN_MS = 300
+STARTUP_MS = 300
 """The time from joining until the first entry is in the log."""
 
 
@@ -36,14 +36,14 @@ class Host:
         self.up = False
         self.boots = 0
         self.initialised = False
-        self.dies_at = lambda _change: False
-        self.lied = []
-        self._acts = 0
+        self.should_crash_at = lambda _change: False
+        self.false_reservations = []
+        self._event_count = 0
         self.wipe(node_id)
 
     def wipe(self, node_id):
         assert not self.up
-        self.ledger = MemoryLedger(node_id, self._at)
+        self.ledger = MemoryLedger(node_id, self._reach_crash_point)
         self.initialised = False
 
     @property
@@ -70,33 +70,33 @@ class Host:
             return
         world = self.world
         self.node = Bootstrap(self.config, self.ledger, world.random.randrange, lambda: 1_700_000_000_000 + world.now)
-        self.act(lambda node: node.start(world.now))
+        self.handle_event(lambda node: node.start(world.now))
 
     def crash(self):
         self.up = False
         self.node = None
 
-    def act(self, what):
+    def handle_event(self, deliver):
         """Deliver one event, run one iteration and send the node's messages, unless it crashes first."""
         node = self.node
-        self._acts += 1
+        self._event_count += 1
         try:
-            what(node)
+            deliver(node)
             node.tick(self.world.now)
-            self._at("before sending")
+            self._reach_crash_point("before sending")
         except CrashError:
             self.crash()
             return
-        out, node.outbox[:] = list(node.outbox), []
-        for edge, message in out:
+        outgoing, node.outbox[:] = list(node.outbox), []
+        for edge, message in outgoing:
             self._send(node, edge, message)
         if node.done:
             self.node = None
             self._serve()
         elif self.node is node:
-            wake, act = node.next_timer(), self._acts
-            assert wake > self.world.now, "a node that never rests burns the processor"
-            self.world.at(wake, lambda: self._tick(act))
+            timer_at, event_number = node.next_timer(), self._event_count
+            assert timer_at > self.world.now, "a node that never rests burns the processor"
+            self.world.at(timer_at, lambda: self._tick(event_number))
 
     def receive(self, edge, message):
         if not self.up:
@@ -105,76 +105,78 @@ class Host:
             if edge not in (PEERS, *[f"seed:{seed}" for seed in self.config.seed_nodes]):
                 # This replies to a query from an earlier start, which had a different list.
                 return
-            self.act(lambda node: node.receive(edge, message, self.world.now))
+            self.handle_event(lambda node: node.receive(edge, message, self.world.now))
         elif edge == PEERS:
-            self._answer_as_a_member(message)
+            self._reply_as_member(message)
 
     # ---------------------------------------------------------------- inside
 
-    def _tick(self, act):
+    def _tick(self, event_number):
         # This timer is stale, because a later timer has been set.
-        if self.node is not None and act == self._acts:
-            self.act(lambda node: None)
+        if self.node is not None and event_number == self._event_count:
+            self.handle_event(lambda node: None)
 
     def _send(self, node, edge, message):
         if edge == PEERS:
-            (to, at), frame = message
-            header, said = peer.unpack(frame)
-            self._check_answer(said)
-            self.world.carry(self.address, to.decode(), at.decode(), FromPeer((), header, said))
+            (receiver, reply_edge), frame = message
+            header, decoded = peer.unpack(frame)
+            self._check_reply(decoded)
+            self.world.transmit(self.address, receiver.decode(), reply_edge.decode(), FromPeer((), header, decoded))
         else:
             to_address = edge.removeprefix("seed:")
             sent = peer.unpack(peer.pack(*message))
-            question = FromPeer((self.address.encode(), edge.encode()), *sent)
-            if not self.world.carry(self.address, to_address, PEERS, question):
+            query = FromPeer((self.address.encode(), edge.encode()), *sent)
+            if not self.world.transmit(self.address, to_address, PEERS, query):
                 node.receive(edge, SendFailed(*message), self.world.now)
 
-    def _check_answer(self, said):
-        if isinstance(said, peer.PrepareInitReply) and said.promised:
+    def _check_reply(self, reply):
+        if isinstance(reply, peer.PrepareInitReply) and reply.promised:
             founding = self.ledger.founding()
-            if founding is None or founding.cluster_id != said.cluster_id:
-                self.lied.append(f"{self.address} says it promised {said.cluster_id}, its disk says {founding}")
+            if founding is None or founding.cluster_id != reply.cluster_id:
+                self.false_reservations.append(
+                    f"{self.address} says it promised {reply.cluster_id}, its disk says {founding}"
+                )
 
     def _serve(self):
         """Start the node's processes. The initialiser writes the first log entry, and the others replicate it."""
         boot = self.boots
 
-        def begin():
+        def write_first_entry():
             if self.up and boot == self.boots:
                 founding = self.ledger.founding()
                 if founding.initialiser == self.node_id or self.world.runs(self.cluster_id):
                     self.initialised = True
                 else:
-                    self.world.at(self.world.now + CHILDREN_MS, begin)
+                    self.world.at(self.world.now + STARTUP_MS, write_first_entry)
 
-        self.world.at(self.world.now + CHILDREN_MS, begin)
+        self.world.at(self.world.now + STARTUP_MS, write_first_entry)
 
-    def _answer_as_a_member(self, item):
-        me = Identity(self.node_id, self.cluster_id, self.boots)
+    def _reply_as_member(self, item):
+        identity = Identity(self.node_id, self.cluster_id, self.boots)
         reply: peer.Message
         if isinstance(item.message, peer.GetNodeInfo):
             founding = self.ledger.founding()
-            known = (founding.configuration, 1) if self.initialised and founding else (b"", 0)
+            configuration_fields = (founding.configuration, 1) if self.initialised and founding else (b"", 0)
             reply = peer.NodeInfo(
-                me.node_id, me.cluster_id, self.address, self.config.client_address, self.config.seed_nodes,
-                self.initialised, 0, item.message.nonce, *known,
+                identity.node_id, identity.cluster_id, self.address, self.config.client_address, self.config.seed_nodes,
+                self.initialised, 0, item.message.nonce, *configuration_fields,
             )  # fmt: skip
         elif isinstance(item.message, peer.PrepareInit):
-            reply = reply_to_prepare_init(me, self.ledger.founding(), item.header, item.message)
+            reply = reply_to_prepare_init(identity, self.ledger.founding(), item.header, item.message)
         else:
             return
-        to, at = item.envelope
-        header = peer.Header(me.cluster_id, me.node_id, item.header.sender, 0, me.boot_epoch)
-        self.world.carry(self.address, to.decode(), at.decode(), FromPeer((), header, reply))
+        receiver, reply_edge = item.envelope
+        header = peer.Header(identity.cluster_id, identity.node_id, item.header.sender, 0, identity.boot_epoch)
+        self.world.transmit(self.address, receiver.decode(), reply_edge.decode(), FromPeer((), header, reply))
 
-    def _at(self, change):
+    def _reach_crash_point(self, change):
         if change == "after join":
             self.world.check_join(self)
-        if self.dies_at(change):
+        if self.should_crash_at(change):
             raise CrashError
 
 
-class World:
+class BootstrapWorld:
     """Hosts, the network between them, and time."""
 
     def __init__(self, seed, size=3, node_ids=None):
@@ -183,8 +185,8 @@ class World:
         self.loss = 0.0
         self.duplication = 0.0
         self.delay_ms = (1, 3)
-        self.cut = set()
-        self.completed = {}
+        self.cut_links = set()
+        self.completed_clusters = {}
         self._events = []
         self._serial = 0
         addresses = tuple(f"h{n}:1" for n in range(1, size + 1))
@@ -196,9 +198,9 @@ class World:
     def new_id(self):
         return self.random.randrange(1, 1 << 53)
 
-    def at(self, when, what):
+    def schedule(self, when, callback):
         self._serial += 1
-        heapq.heappush(self._events, (when, self._serial, what))
+        heapq.heappush(self._events, (when, self._serial, callback))
 
     def run(self, until, limit_ms):
         """Whether the condition became true within the time limit."""
@@ -207,32 +209,32 @@ class World:
             if not self._events or self._events[0][0] > end:
                 self.now = end
                 return until()
-            when, _, what = heapq.heappop(self._events)
+            when, _, callback = heapq.heappop(self._events)
             self.now = max(self.now, when)
-            what()
+            callback()
         return True
 
     def run_for(self, ms):
         self.run(lambda: False, ms)
 
-    def carry(self, source, target, edge, message):
+    def transmit(self, source, target, edge, message):
         """Send a message. Returns False if there is no connection."""
         host = self._by_address.get(target)
         if host is None or not host.up:
             return False
-        if (source, target) in self.cut:
+        if (source, target) in self.cut_links:
             return True
         for _ in range(2 if self.random.random() < self.duplication else 1):
             if self.random.random() >= self.loss:
-                arrives = self.now + self.random.randint(*self.delay_ms)
-                self.at(arrives, lambda: host.receive(edge, message))
+                arrival_ms = self.now + self.random.randint(*self.delay_ms)
+                self.schedule(arrival_ms, lambda: host.receive(edge, message))
         return True
 
-    def runs(self, cluster_id):
+    def is_cluster_running(self, cluster_id):
         """Whether the cluster's first entry is available from some node."""
         return any(host.up and host.initialised and host.cluster_id == cluster_id for host in self.hosts)
 
-    def joined(self):
+    def have_all_joined(self):
         return all(host.cluster_id for host in self.hosts)
 
     def check_join(self, host):
@@ -240,12 +242,12 @@ class World:
         founding = host.ledger.founding()
         members = set(unpack_configuration(founding.configuration).voters)
         if host.node_id not in members:
-            assert founding.cluster_id in self.completed, "a node joined a cluster that does not run"
+            assert founding.cluster_id in self.completed_clusters, "a node joined a cluster that does not run"
             return
         if founding.initialiser == host.node_id:
-            for cluster_id, others in self.completed.items():
+            for cluster_id, others in self.completed_clusters.items():
                 assert cluster_id == founding.cluster_id or not members & others, "two clusters share a member"
             for other in self.hosts:
                 assert other.node_id not in members or other.ledger.founding() == founding
-            self.completed[founding.cluster_id] = members
-        assert founding.cluster_id in self.completed
+            self.completed_clusters[founding.cluster_id] = members
+        assert founding.cluster_id in self.completed_clusters

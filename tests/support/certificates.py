@@ -5,21 +5,21 @@ import ssl
 import subprocess
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "guides" / "etcd-tls.md"
+TLS_GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "etcd-tls.md"
 
 
 def _run(directory, *command):
     subprocess.run(command, cwd=directory, check=True, capture_output=True, timeout=60)
 
 
-def as_documented(directory):
+def create_as_documented(directory):
     """Create ca.pem, host1.pem and broker.pem, with their keys."""
-    (commands,) = re.findall(r"test_etcd_certificates.py does it\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (commands,) = re.findall(r"test_etcd_certificates.py does it\n(.*?)```", TLS_GUIDE.read_text(), re.DOTALL)
     _run(directory, "bash", "-ec", commands)
 
 
-def issue(directory, name, by=None, *, days=30, is_ca=False):
-    """Create NAME.pem and NAME-key.pem for localhost, signed by the CA `by` or self-signed."""
+def issue(directory, name, issuer=None, *, days=30, is_ca=False):
+    """Create NAME.pem and NAME-key.pem for localhost, signed by the CA `issuer` or self-signed."""
     _run(
         directory,
         *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
@@ -27,7 +27,7 @@ def issue(directory, name, by=None, *, days=30, is_ca=False):
         *("-addext", f"basicConstraints=critical,CA:{str(is_ca).upper()}"),
         *("-addext", f"keyUsage=critical,{'keyCertSign' if is_ca else 'digitalSignature'}"),
         *("-addext", "subjectAltName=DNS:localhost"),
-        *(("-CA", f"{by}.pem", "-CAkey", f"{by}-key.pem") if by else ()),
+        *(("-CA", f"{issuer}.pem", "-CAkey", f"{issuer}-key.pem") if issuer else ()),
     )
 
 

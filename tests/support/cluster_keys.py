@@ -29,7 +29,7 @@ class ClusterKeys:
         self.path.touch(0o600)
         self.path.write_text("".join(f"{to_line(line)}\n" for line in lines))
 
-    def prove(self, socket, secret, label=CLIENT_PORT_LABEL):
+    def authenticate(self, socket, secret, label=CLIENT_PORT_LABEL):
         """Configure `socket` to authenticate with this secret key to ports that use the key `label`."""
         socket.curve_secretkey, socket.curve_publickey = secret, public_key(secret).encode()
         socket.curve_serverkey = public_key(derive_secret(self.cluster.secret, label)).encode()

@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from crash_image import TAILS, Durable, compose
-from crash_workload import CLUSTER_ID, NODE_ID, begin, log_writer, starts, states
+from crash_image import CRASH_MODES, DurableState, build_crash_image
+from crash_workload import CLUSTER_ID, NODE_ID, expected_states, log_writer, open_data_dir, start_counts
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.handler import CONSENSUS
@@ -24,12 +24,12 @@ from danube_raft.wire import local
 from danube_raft.wire.entry import Entry, HardState
 
 HERE = Path(__file__).parent
-BEFORE, AFTER = WHEN = ("before", "after")
-LIMIT_S = 60
-STRANGER = NODE_ID + 1
+BEFORE, AFTER = CRASH_TIMINGS = ("before", "after")
+TIMEOUT_S = 60
+NEW_NODE_ID = NODE_ID + 1
 """The ID of the node that starts if no identity is found."""
-_STATES = states()
-_STARTS = starts()
+_STATES = expected_states()
+_STARTS = start_counts()
 
 
 class Crash(NamedTuple):
@@ -39,18 +39,18 @@ class Crash(NamedTuple):
     when: str
 
 
-class Unusable(Exception):
+class InvalidCrashStateError(Exception):
     """The files are in a state that no crash may leave."""
 
 
-class Found(NamedTuple):
+class RecoveredState(NamedTuple):
     """The state that a node recovers at startup."""
 
     node_id: int
     boot_epoch: int
     hard_state: HardState
-    purged: int
-    last: int
+    purged_index: int
+    last_index: int
     entries: dict[int, Entry]
     snapshots: tuple[tuple[int, int], ...]
 
@@ -62,83 +62,83 @@ def build_shim(directory):
         return None
     library = directory / "shim.so"
     command = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(HERE / "crash_shim.c"), "-ldl"]
-    subprocess.run(command, check=True, timeout=LIMIT_S)
+    subprocess.run(command, check=True, timeout=TIMEOUT_S)
     return library
 
 
-def run(shim, work, crash):
-    """Run the workload in a new directory `work`. Returns the number of the highest acknowledged step, which implies
+def run_workload(shim, work_dir, crash):
+    """Run the workload in a new directory `work_dir`. Returns the number of the highest acknowledged step, which implies
     all earlier steps, and the number of durable calls (0 after a crash).
     """
-    shutil.rmtree(work, ignore_errors=True)
+    shutil.rmtree(work_dir, ignore_errors=True)
     for name in ("root", "shadow"):
-        (work / name).mkdir(parents=True)
-    around = {
+        (work_dir / name).mkdir(parents=True)
+    environment = {
         "LD_PRELOAD": str(shim),
-        "CRASH_ROOT": str(work / "root"),
-        "CRASH_SHADOW": str(work / "shadow"),
+        "CRASH_ROOT": str(work_dir / "root"),
+        "CRASH_SHADOW": str(work_dir / "shadow"),
         "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
     }
     if crash is not None:
-        around |= {"CRASH_AT": str(crash.call), "CRASH_WHEN": crash.when}
-    command = [sys.executable, str(HERE / "crash_workload.py"), str(work / "root"), str(work / "source")]
-    done = subprocess.run(
+        environment |= {"CRASH_AT": str(crash.call), "CRASH_WHEN": crash.when}
+    command = [sys.executable, str(HERE / "crash_workload.py"), str(work_dir / "root"), str(work_dir / "source")]
+    completed = subprocess.run(
         command,
-        env=os.environ | around,
+        env=os.environ | environment,
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=TIMEOUT_S,
         check=False,
         start_new_session=True,
     )
-    wanted = 0 if crash is None else -9
-    assert done.returncode == wanted, f"the workload ended with {done.returncode}: {done.stderr}"
-    promised = max(map(int, done.stdout.split()), default=0)
-    calls = work / "shadow" / "calls"
-    return promised, int(calls.read_text()) if calls.exists() else 0
+    expected_code = 0 if crash is None else -9
+    assert completed.returncode == expected_code, f"the workload ended with {completed.returncode}: {completed.stderr}"
+    acknowledged = max(map(int, completed.stdout.split()), default=0)
+    calls = work_dir / "shadow" / "calls"
+    return acknowledged, int(calls.read_text()) if calls.exists() else 0
 
 
-def judge(work, crash, promised):
+def check_crash_states(work_dir, crash, acknowledged):
     """The problems in the state that a node recovers after `crash`, for each tail."""
-    durable = Durable(work / "shadow")
+    durable = DurableState(work_dir / "shadow")
     problems = []
-    for tail in TAILS:
-        target = work / "found"
+    for crash_mode in CRASH_MODES:
+        target = work_dir / "found"
         shutil.rmtree(target, ignore_errors=True)
-        compose(tail, work / "root", durable, target, crash.call)
-        problem = _problem(target, promised)
+        build_crash_image(crash_mode, work_dir / "root", durable, target, crash.call)
+        problem = _find_violation(target, acknowledged)
         if problem:
-            problems.append(f"call {crash.call} {crash.when}, tail {tail}, {promised} steps acknowledged: {problem}")
+            problems.append(
+                f"call {crash.call} {crash.when}, tail {crash_mode}, {acknowledged} steps acknowledged: {problem}"
+            )
     return problems
 
 
-def _problem(target, promised):
+def _find_violation(target, acknowledged):
     try:
-        found = find(target)
-    except (DanubeRaftError, Unusable) as error:
+        recovered = recover_state(target)
+    except (DanubeRaftError, InvalidCrashStateError) as error:
         return f"{type(error).__name__}: {error}"
-    starts = _STARTS[promised]
-    if promised and (found.node_id != NODE_ID or found.boot_epoch <= starts):
+    starts = _STARTS[acknowledged]
+    if acknowledged and (recovered.node_id != NODE_ID or recovered.boot_epoch <= starts):
+        return f"found node {recovered.node_id} at boot epoch {recovered.boot_epoch}; expected {NODE_ID}, started {starts} times"
+    if not any(_matches_state(recovered, state) for state in _STATES[acknowledged:]):
+        expected = _STATES[acknowledged]
         return (
-            f"found node {found.node_id} at boot epoch {found.boot_epoch}; expected {NODE_ID}, started {starts} times"
+            f"found {recovered.hard_state}, log {recovered.purged_index}..{recovered.last_index}; expected at least {expected.hard_state}, "
+            f"{expected.purged_index}..{max(expected.entries, default=expected.purged_index)}"
         )
-    if not any(_fits(found, state) for state in _STATES[promised:]):
-        wanted = _STATES[promised]
-        return (
-            f"found {found.hard_state}, log {found.purged}..{found.last}; expected at least {wanted.hard_state}, "
-            f"{wanted.purged}..{max(wanted.entries, default=wanted.purged)}"
-        )
-    newest = _STATES[promised].snapshots[-1:]
-    if any(snapshot not in found.snapshots for snapshot in newest):
-        return f"snapshots {found.snapshots}, expected {newest}"
+    newest = _STATES[acknowledged].snapshots[-1:]
+    if any(snapshot not in recovered.snapshots for snapshot in newest):
+        return f"snapshots {recovered.snapshots}, expected {newest}"
     return None
 
 
-def find(target):
+def recover_state(target):
     """Open a directory and read all its data. Raises the error that a node would exit with."""
     data_dir = DataDir(target)
     try:
-        identity, boot_epoch = begin(data_dir, STRANGER)
+        identity, boot_epoch = open_data_dir(data_dir, NEW_NODE_ID)
     finally:
         data_dir.release()
     snapshots = SnapshotDir(target / "snapshots", CLUSTER_ID)
@@ -154,25 +154,27 @@ def find(target):
             writer.tick(0)
             chunk = writer.outbox.pop()[1].entries
             if not chunk:
-                raise Unusable(f"entry {first + len(entries)} cannot be read")
-            entries |= {each.index: each for each in chunk}
+                raise InvalidCrashStateError(f"entry {first + len(entries)} cannot be read")
+            entries |= {entry.index: entry for entry in chunk}
         candidates, skipped = snapshots.newest()
         if skipped:
-            raise Unusable(f"an incomplete snapshot has its final name: {skipped}")
+            raise InvalidCrashStateError(f"an incomplete snapshot has its final name: {skipped}")
         for meta in candidates:
             verify(snapshots.path(meta))
     finally:
         writer.close()
-    places = tuple((meta.index, meta.term) for meta in candidates)
-    return Found(identity.node_id, boot_epoch, recovered.hard_state, recovered.purged_index, last, entries, places)
+    snapshot_points = tuple((meta.index, meta.term) for meta in candidates)
+    return RecoveredState(
+        identity.node_id, boot_epoch, recovered.hard_state, recovered.purged_index, last, entries, snapshot_points
+    )
 
 
-def _fits(found, state):
+def _matches_state(recovered, state):
     """A purge may be lost, so the log may start earlier than expected."""
     end = max(state.entries, default=state.purged)
     return (
-        found.hard_state == state.hard_state
-        and found.last == end
-        and found.purged <= state.purged
-        and all(found.entries.get(index) == each for index, each in state.entries.items())
+        recovered.hard_state == state.hard_state
+        and recovered.last == end
+        and recovered.purged <= state.purged
+        and all(recovered.entries.get(index) == entry for index, entry in state.entries.items())
     )

@@ -1,7 +1,7 @@
 """A fixed workload for the log-writer and the snapshot writer, with the expected state after each step.
 
 `crash_workload.py ROOT SOURCE` runs the workload under ROOT, and prints each step's number at the moment when the step
-is acknowledged. SOURCE holds the leader's snapshots. `states()` returns the expected state after each step.
+is acknowledged. SOURCE holds the leader's snapshots. `expected_states()` returns the expected state after each step.
 
 The workload covers every kind of change: creating the data directory, one or several appends per fsync, terms and
 votes, a conflict that truncates the log, snapshots by the kv-server's forked child (which also deletes old snapshots),
@@ -44,7 +44,7 @@ from danube_raft.wire.entry import (
 )
 
 NODE_ID, CLUSTER_ID = 5, 7
-PIECE_BYTES = 200
+CHUNK_BYTES = 200
 POLL_S = 0.002
 FOREIGN_CHAIN = bytes(range(16))
 """The chain hash of an entry that was never in this log."""
@@ -117,85 +117,92 @@ class State(NamedTuple):
     """The hard state, the purge point, the entries after it by index, and the snapshots so far."""
 
     hard_state: HardState
-    purged: int
+    purged_index: int
     entries: dict[int, Entry]
     snapshots: tuple[tuple[int, int], ...]
 
 
-def states():
+def expected_states():
     """The expected state before the first step and after each step, computed from a model."""
-    found = [State(HardState(), 0, {}, ())]
-    for step in (step for together in STEPS for step in together):
-        hard_state, purged, entries, snapshots = found[-1]
+    history = [State(HardState(), 0, {}, ())]
+    for step in (step for group in STEPS for step in group):
+        hard_state, purged, entries, snapshots = history[-1]
         if isinstance(step, Append):
-            kept = {index: each for index, each in entries.items() if index < step.first}
-            new = {index: entry(index, step.term) for index in range(step.first, step.last + 1)}
-            hard_state, entries = HardState(step.term, step.vote), kept | new
+            retained = {index: old_entry for index, old_entry in entries.items() if index < step.first}
+            new = {index: make_entry(index, step.term) for index in range(step.first, step.last + 1)}
+            hard_state, entries = HardState(step.term, step.vote), retained | new
         elif isinstance(step, Purge):
-            purged, entries = step.index, {at: each for at, each in entries.items() if at > step.index}
+            purged, entries = (
+                step.index,
+                {entry_index: old_entry for entry_index, old_entry in entries.items() if entry_index > step.index},
+            )
         elif isinstance(step, Snapshot):
             snapshots = (*snapshots, step)
         elif isinstance(step, Install):
             snapshots = (*snapshots, step)
-            goes_on = step.index in entries and entries[step.index].term == step.term
+            log_continues = step.index in entries and entries[step.index].term == step.term
             purged = step.index
-            entries = {at: each for at, each in entries.items() if goes_on and at > step.index}
-        found.append(State(hard_state, purged, entries, snapshots))
-    return found
+            entries = {
+                entry_index: old_entry
+                for entry_index, old_entry in entries.items()
+                if log_continues and entry_index > step.index
+            }
+        history.append(State(hard_state, purged, entries, snapshots))
+    return history
 
 
-def starts():
-    """The number of starts before each of `states()` is reached."""
-    found = [1]
-    for step in (step for together in STEPS for step in together):
-        found.append(found[-1] + isinstance(step, Restart))
-    return found
+def start_counts():
+    """The number of starts before each of `expected_states()` is reached."""
+    counts = [1]
+    for step in (step for group in STEPS for step in group):
+        counts.append(counts[-1] + isinstance(step, Restart))
+    return counts
 
 
-def numbered():
+def numbered_steps():
     """STEPS with their numbers, from 1."""
     number = 0
-    for together in STEPS:
-        yield tuple((number := number + 1, step) for step in together)
+    for group in STEPS:
+        yield tuple((number := number + 1, step) for step in group)
 
 
-def entry(index, term):
+def make_entry(index, term):
     """The entry for an index and term. It is deterministic, so entries conflict only if their terms differ."""
     kind = KIND_CONFIGURATION if index == 1 else KIND_BATCH
     payload = CONFIGURATION if index == 1 else b"%d/%d " % (index, term) * 20
     return Entry(index, term, kind, index * 10, index, (1, term, index), payload)
 
 
-class Work:
+class Workload:
     """Runs the steps under `root` with the real handler, and prints each acknowledged step."""
 
     def __init__(self, root, source):
         self._root = root
         self._source = source
         self._chains = {0: bytes(CHAIN_BYTES)}
-        self._last = self._now = 0
+        self._last_index = self._now = 0
         self._start()
 
     def _start(self):
         self._data_dir = DataDir(self._root)
-        begin(self._data_dir, NODE_ID)
+        open_data_dir(self._data_dir, NODE_ID)
         self._snapshots = SnapshotDir(self._root / "snapshots", CLUSTER_ID)
-        self._saved = SnapshotFiles(self._snapshots, Counter())
-        self._saved.open()
+        self._snapshot_files = SnapshotFiles(self._snapshots, Counter())
+        self._snapshot_files.open()
         # Consensus would choose the same snapshot, because the log continues after each of them.
-        self._saved.load(*next(iter(self._saved.describe_candidates().points), (0, 0)))
+        self._snapshot_files.load(*next(iter(self._snapshot_files.describe_candidates().points), (0, 0)))
         self._writer = log_writer(self._root)
         self._seq = 0
-        self._waiting = []
+        self._unacknowledged = []
         self._writer.start(self._now)
-        self._take()
+        self._process_outbox()
 
-    def do(self, together):
-        for number, step in together:
+    def run_group(self, group):
+        for number, step in group:
             if isinstance(step, Append):
                 self._append(number, step)
             elif isinstance(step, Purge):
-                self._tell(local.Purge(step.index, step.index * 10, CONFIGURATION))
+                self._deliver(local.Purge(step.index, step.index * 10, CONFIGURATION))
             elif isinstance(step, Snapshot):
                 self._snapshot(number, step)
             elif isinstance(step, Install):
@@ -206,66 +213,68 @@ class Work:
         # Long enough for the durable mark to catch up in each iteration.
         self._now += 1_000
         self._writer.tick(self._now)
-        self._take()
+        self._process_outbox()
 
     def close(self):
         self._writer.close()
         self._data_dir.release()
 
     def _append(self, number, step):
-        cut = step.first if step.first <= self._last else 0
-        entries = tuple(entry(index, step.term) for index in range(step.first, step.last + 1))
-        for each in entries:
-            self._chains[each.index] = chain_after(each, self._chains[each.index - 1])
-        self._last = step.last
-        self._promise(number, local.Write(self._next(), cut, entries, HardState(step.term, step.vote)))
+        truncate_from = step.first if step.first <= self._last_index else 0
+        entries = tuple(make_entry(index, step.term) for index in range(step.first, step.last + 1))
+        for new_entry in entries:
+            self._chains[new_entry.index] = chain_after(new_entry, self._chains[new_entry.index - 1])
+        self._last_index = step.last
+        self._deliver_write(
+            number, local.Write(self._next_seq(), truncate_from, entries, HardState(step.term, step.vote))
+        )
 
     def _snapshot(self, number, step):
-        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, self._saved, _state(*step)))
+        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, self._snapshot_files, _state(*step)))
         job.send_input(self._chains[step.index])
         while (outcome := job.poll()) is None:
             select.select([], [], [], POLL_S)
         assert not isinstance(outcome, JobFailure), outcome.reason
-        promise(number)
-        self._saved.add(decode_snapshot_meta(outcome))
+        acknowledge(number)
+        self._snapshot_files.add(decode_snapshot_meta(outcome))
 
     def _install(self, number, step):
         chain = self._chains.setdefault(step.index, FOREIGN_CHAIN)
         self._source.mkdir(exist_ok=True)
-        meta = _filled(SnapshotWriter(self._source, SnapshotMeta(step.index, step.term, CLUSTER_ID, chain)))
+        meta = _write_state(SnapshotWriter(self._source, SnapshotMeta(step.index, step.term, CLUSTER_ID, chain)))
         data = (self._source / meta.name).read_bytes()
-        what = (step.index, step.term, chain, meta.size, meta.sha256)
-        for offset in range(0, meta.size, PIECE_BYTES):
-            self._tell(local.StageChunk(*what, offset, data[offset : offset + PIECE_BYTES]))
+        snapshot_id = (step.index, step.term, chain, meta.size, meta.sha256)
+        for offset in range(0, meta.size, CHUNK_BYTES):
+            self._deliver(local.StageChunk(*snapshot_id, offset, data[offset : offset + CHUNK_BYTES]))
             self._writer.tick(0)
-        self._take()
-        self._last = max(self._last, step.index)
-        point = local.InstallPoint(self._next(), *step, chain, step.index * 10, CONFIGURATION)
-        self._promise(number, point)
+        self._process_outbox()
+        self._last_index = max(self._last_index, step.index)
+        point = local.InstallPoint(self._next_seq(), *step, chain, step.index * 10, CONFIGURATION)
+        self._deliver_write(number, point)
         self._writer.tick(self._now)
-        self._take()
-        self._saved.install(*step)
+        self._process_outbox()
+        self._snapshot_files.install(*step)
 
-    def _next(self):
+    def _next_seq(self):
         self._seq += 1
         return self._seq
 
-    def _promise(self, number, message):
-        self._waiting.append((message.seq, number))
-        self._tell(message)
+    def _deliver_write(self, number, message):
+        self._unacknowledged.append((message.seq, number))
+        self._deliver(message)
 
-    def _tell(self, message):
+    def _deliver(self, message):
         self._writer.receive(CONSENSUS, message, self._now)
 
-    def _take(self):
+    def _process_outbox(self):
         for _, message in self._writer.outbox:
             if isinstance(message, local.Durable):
-                while self._waiting and self._waiting[0][0] <= message.seq:
-                    promise(self._waiting.pop(0)[1])
+                while self._unacknowledged and self._unacknowledged[0][0] <= message.seq:
+                    acknowledge(self._unacknowledged.pop(0)[1])
         self._writer.outbox.clear()
 
 
-def begin(data_dir, node_id):
+def open_data_dir(data_dir, node_id):
     """Set up the identity, cluster and boot epoch, as the supervisor does. A node without an ID gets `node_id`."""
     data_dir.acquire()
     data_dir.load_or_create_identity(lambda _: node_id - 1)
@@ -284,7 +293,7 @@ def log_writer(root):
     )
 
 
-def promise(number):
+def acknowledge(number):
     """Acknowledge a step on standard output. From now on, it must survive a crash."""
     sys.stdout.write(f"{number}\n")
     sys.stdout.flush()
@@ -296,17 +305,17 @@ def _state(index, term):
     return machine
 
 
-def _filled(writer):
+def _write_state(writer):
     for chunk in encode(_state(writer.meta.index, writer.meta.term)):
         writer.write(chunk)
     return writer.commit()
 
 
 def main():
-    work = Work(Path(sys.argv[1]), Path(sys.argv[2]))
-    for together in numbered():
-        work.do(together)
-    work.close()
+    workload = Workload(Path(sys.argv[1]), Path(sys.argv[2]))
+    for group in numbered_steps():
+        workload.run_group(group)
+    workload.close()
 
 
 if __name__ == "__main__":

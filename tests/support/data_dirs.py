@@ -31,7 +31,7 @@ MEMBER = Member(NODE, VOTER, "127.0.0.1:1", "127.0.0.1:2")
 ENTRIES = 40
 
 
-def history(count=ENTRIES, term=3, boot_epoch=1):
+def sample_entries(count=ENTRIES, term=3, boot_epoch=1):
     """A configuration entry, followed by puts that this node proposed."""
     entries = [Entry(1, 1, KIND_CONFIGURATION, 1, 1, NO_ORIGIN, pack_configuration(Configuration((MEMBER,))))]
     for index in range(2, count + 1):
@@ -40,7 +40,7 @@ def history(count=ENTRIES, term=3, boot_epoch=1):
     return entries
 
 
-def made(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
+def build_data_dir(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
     """A directory with a log of 40 entries, purged up to `purged`, and snapshots at these indexes.
 
     With `killed`, the whole log is still in RocksDB's write-ahead log, as after a kill; otherwise it was closed
@@ -55,13 +55,13 @@ def made(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
     store = SnapshotDir(path / "snapshots", CLUSTER)
     store.open()
     log = RocksLogStore(path / "log")
-    writes = [local.Write(1, 0, tuple(history(boot_epoch=boot_epoch)), HardState(3, NODE))]
+    writes = [local.Write(1, 0, tuple(sample_entries(boot_epoch=boot_epoch)), HardState(3, NODE))]
     mark = MarkKeeper(MarkFile(path / "mark"), log, 0, NODE, CLUSTER)
     mark.open(0)
     log.write(writes)
     mark.wrote(writes)
     machine, chain = Machine(), ZERO_CHAIN
-    for entry in history(boot_epoch=boot_epoch):
+    for entry in sample_entries(boot_epoch=boot_epoch):
         machine.apply(entry)
         chain = chain_after(entry, chain)
         if entry.index in snapshots:
@@ -71,7 +71,7 @@ def made(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
             writer.commit()
     mark.close()
     if purged:
-        log.purge(purged, Beginning(purged, history()[0].payload))
+        log.purge(purged, Beginning(purged, sample_entries()[0].payload))
     if killed:
         shutil.copytree(path / "log", path / "copy")
     log.close()
@@ -81,9 +81,9 @@ def made(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
     return path
 
 
-def points():
-    found, chain = {}, ZERO_CHAIN
-    for entry in history():
+def log_points():
+    by_index, chain = {}, ZERO_CHAIN
+    for entry in sample_entries():
         chain = chain_after(entry, chain)
-        found[entry.index] = Point(entry.index, entry.term, chain)
-    return found
+        by_index[entry.index] = Point(entry.index, entry.term, chain)
+    return by_index

@@ -25,20 +25,20 @@ CLUSTER_ID = 4711
 BUCKETS = (buckets.KEYS, buckets.LEASES, buckets.META, buckets.AUTH, buckets.USERS, buckets.ROLES)
 
 
-def real(directory, name="3.7.4.snapshot"):
+def extract_real_file(directory, name="3.7.4.snapshot"):
     path = directory / name
     path.write_bytes(gzip.decompress((FILES / f"{name}.gz").read_bytes()))
     return path
 
 
-def written(directory, machine):
+def write_snapshot_file(directory, machine):
     """The file that `etcdctl snapshot save` gets from a node with this state."""
     path = directory / "written.db"
     path.write_bytes(b"".join(write_etcd_file(machine, CLUSTER_ID)[1]))
     return path
 
 
-class Edited(dict):
+class EditableFile(dict):
     """The buckets of a file, as dicts."""
 
     def __init__(self, path):
@@ -57,14 +57,14 @@ class Edited(dict):
     def delete(self, key, position=0):
         """A position above 0 joins the previous revision."""
         self.revision += not position
-        place = buckets.pack_revision(self.revision, position) + buckets.TOMBSTONE
-        self[buckets.KEYS][place] = protobuf.encode(key)
+        bucket_key = buckets.pack_revision(self.revision, position) + buckets.TOMBSTONE
+        self[buckets.KEYS][bucket_key] = protobuf.encode(key)
 
     def save(self):
         """Write a database without a checksum, to which bbolt has committed."""
         content = {name: sorted(items.items()).copy for name, items in self.items()}
         data = bytearray(b"".join(write_bolt(content)[1])[:-HASH_BYTES])
-        place = slice(PAGE_BYTES + PAGE.size, PAGE_BYTES + PAGE.size + META_BYTES)
-        data[place] = BoltMeta.unpack(bytes(data[place]))._replace(transaction=9).pack()
+        meta_slice = slice(PAGE_BYTES + PAGE.size, PAGE_BYTES + PAGE.size + META_BYTES)
+        data[meta_slice] = BoltMeta.unpack(bytes(data[meta_slice]))._replace(transaction=9).pack()
         self.path.write_bytes(data)
         return self.path

@@ -20,7 +20,7 @@ def entry(index, term, payload=b"", stamp=0):
     return Entry(index, term, KIND_BATCH if payload else KIND_NOOP, stamp, 0, NO_ORIGIN, payload)
 
 
-class Stream:
+class FactStream:
     """Facts of a cluster of three."""
 
     def __init__(self):
@@ -29,9 +29,9 @@ class Stream:
         for node in (1, 2, 3):
             self.checks.tell(Booted(node, 1))
 
-    def write(self, node, *entries, state=None, cut=0, sync=True):
+    def write(self, node, *entries, state=None, truncate_from=0, sync=True):
         self.seqs[node] += 1
-        write = local.Write(self.seqs[node], cut, entries, state)
+        write = local.Write(self.seqs[node], truncate_from, entries, state)
         self.checks.tell(Issued(node, write))
         if sync:
             self.checks.tell(Synced(node, write))
@@ -46,16 +46,16 @@ class Stream:
         """The node and one other vote for it. It becomes leader and writes these entries."""
         self.write(node, state=HardState(term, node))
         replicas = self.checks.view.replicas
-        free = [each for each in (1, 2, 3) if replicas[each].hard_state.term < term]
-        for voter in free[:1]:
+        unvoted = [node_id for node_id in (1, 2, 3) if replicas[node_id].hard_state.term < term]
+        for voter in unvoted[:1]:
             self.write(voter, state=HardState(term, node))
         self.write(node, *entries)
         self.role(node, "leader", term, node)
 
 
-def good():
+def valid_stream():
     """Node 1 leads term 1. Entries 1 and 2 are on nodes 1 and 2 and are committed. Node 3 has only entry 1."""
-    stream = Stream()
+    stream = FactStream()
     stream.elect(1, 1, entry(1, 1), entry(2, 1, b"x"))
     stream.write(2, state=HardState(1, 1))
     stream.send(2, 1, 1, peer.VoteReply(True))

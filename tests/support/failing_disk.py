@@ -14,14 +14,14 @@ from skip_policy import NO_TRACING
 
 
 @cache
-def why_not():
+def tracing_obstacle():
     """The reason why processes cannot be traced here, or "" if they can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
-    tried = subprocess.run(
+    probe = subprocess.run(
         ["strace", "-qq", "-e", "trace=none", "true"], capture_output=True, timeout=WAIT_S, check=False
     )
-    return "" if tried.returncode == 0 else NO_TRACING
+    return "" if probe.returncode == 0 else NO_TRACING
 
 
 @contextlib.contextmanager
@@ -30,8 +30,8 @@ def failing_sync(node, error="EIO", role="log-writer"):
     process = until(lambda: node.child(role), f"a {role}")
     calls = "fdatasync,fsync"
     # Trace only these calls. Nothing reads strace's output, and a full pipe would block the traced process.
-    told = ("-e", f"trace={calls}", "-e", "signal=none", "-e", f"inject={calls}:error={error}:when=1+")
-    tracer = subprocess.Popen(["strace", "-f", "-p", str(process.pid), *told], stderr=subprocess.PIPE, text=True)
+    options = ("-e", f"trace={calls}", "-e", "signal=none", "-e", f"inject={calls}:error={error}:when=1+")
+    tracer = subprocess.Popen(["strace", "-f", "-p", str(process.pid), *options], stderr=subprocess.PIPE, text=True)
     try:
         assert "attached" in tracer.stderr.readline()
         yield

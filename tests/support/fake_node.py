@@ -1,8 +1,8 @@
 """A node of pretence: a thread with a ROUTER and a dict, which answers by the book unless a script says otherwise.
 
-`script` holds what to do with the next requests, one step each: `LOST` (no answer), `refuse(error)`, `HOLD` (the
-answer waits for `release`), `CUT` (no answer; the port is closed and opened again), `OK`. Every request is checked
-like a node does and kept in `requests`. Other threads reach in through `do`, which runs a function on the thread.
+`script` holds what to do with the next requests, one step each: `DROP` (no answer), `reject_with(error)`, `HOLD` (the
+answer waits for `release`), `DISCONNECT` (no answer; the port is closed and opened again), `OK`. Every request is checked
+like a node does and kept in `requests`. Other threads reach in through `run_on_thread`, which runs a function on the thread.
 
 With secrets of a cluster it speaks with keys, and lets in those whose public key is in `known`.
 """
@@ -24,7 +24,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import codec, credentials
 from danube_raft.wire.declarations import WRITE
 
-LIMIT_S = 10.0
+TIMEOUT_S = 10.0
 CLUSTER_ID = 77
 NODE_ID = 3
 RAFT_ADDR = "host3:7650"
@@ -38,14 +38,14 @@ MEMBER = {
 }
 
 OK = "ok"
-LOST = "lost"
+DROP = "lost"
 HOLD = "hold"
-CUT = "cut"
+DISCONNECT = "cut"
 HANDSHAKE_MS = 100
 """How long a full port waits before it closes a connection that it does not accept."""
 
 
-def refuse(error):
+def reject_with(error):
     """Step: answer with this error."""
     return error
 
@@ -53,11 +53,11 @@ def refuse(error):
 class FakeNode:
     """Serves on a loopback port while it is a context."""
 
-    def __init__(self, page=3, secrets=(), known=(), full=False):
+    def __init__(self, page_size=3, secrets=(), authorized_keys=(), full=False):
         self.secrets = secrets
-        """The cluster's; the port proves the first. A change counts from the next `up` on."""
-        self.known = set(known)
-        self.strangers = 0
+        """The cluster's; the port proves the first. A change counts from the next `open_port` on."""
+        self.authorized_keys = set(authorized_keys)
+        self.rejected_connections = 0
         """Connections that were refused."""
         self.cluster_id = CLUSTER_ID
         self.revision = 1
@@ -73,25 +73,25 @@ class FakeNode:
         self.connections = set()
         self.leader = NODE_ID
         self.term = 1
-        self.waits = deque()
+        self.member_change_waits = deque()
         """What changes of the members wait for, one answer each: reason, entries and bytes to go.
 
         Then they are done.
         """
         self._polls = []  # until when, who asks, under which request id
-        self.page = page
-        self.speak_first = True  # a watch begins with a progress frame
-        self._held = []
+        self.page_size = page_size
+        self.sends_initial_progress = True  # a watch begins with a progress frame
+        self._held_replies = []
         self._jobs = queue.SimpleQueue()
         self._wake_read, self._wake_write = os.pipe()
         self._context = zmq.Context()
-        self._door = self._context.socket(zmq.ROUTER)
-        self._door.linger = 0
-        self._door.bind("inproc://zeromq.zap.01")
+        self._zap_socket = self._context.socket(zmq.ROUTER)
+        self._zap_socket.linger = 0
+        self._zap_socket.bind("inproc://zeromq.zap.01")
         self._socket = self._new_socket()
         self._port = self._socket.bind_to_random_port("tcp://127.0.0.1")
         self.endpoint = f"127.0.0.1:{self._port}"
-        self._news = threading.Condition()
+        self._request_arrived = threading.Condition()
         self._thread = threading.Thread(target=self._serve, name="fake-node", daemon=True)
         self._failure = None
 
@@ -108,36 +108,36 @@ class FakeNode:
 
     # ---------------------------------------------------------------- for the test
 
-    def do(self, job):
-        answer = queue.SimpleQueue()
-        self._jobs.put((job, answer))
+    def run_on_thread(self, job):
+        outcome = queue.SimpleQueue()
+        self._jobs.put((job, outcome))
         os.write(self._wake_write, b"x")
-        return answer.get(timeout=LIMIT_S)
+        return outcome.get(timeout=TIMEOUT_S)
 
-    def until(self, condition, what="a condition"):
+    def until(self, condition, description="a condition"):
         """Wait for something that requests bring about."""
-        deadline = time.monotonic() + LIMIT_S
-        with self._news:
+        deadline = time.monotonic() + TIMEOUT_S
+        with self._request_arrived:
             while not (value := condition()):
-                left = deadline - time.monotonic()
-                assert left > 0, f"waited {LIMIT_S} s for {what}; requests: {self.requests}"
-                self._news.wait(left)
+                remaining = deadline - time.monotonic()
+                assert remaining > 0, f"waited {TIMEOUT_S} s for {description}; requests: {self.requests}"
+                self._request_arrived.wait(remaining)
             return value
 
-    def of(self, op):
+    def requests_for(self, op):
         return [request for request in list(self.requests) if request[wire.OP] == op]
 
     def release(self):
-        self.do(self._release)
+        self.run_on_thread(self._release)
 
     def _release(self):
-        for connection, body in self._held:
+        for connection, body in self._held_replies:
             self._socket.send_multipart([*connection, body])
-        self._held.clear()
+        self._held_replies.clear()
 
-    def frame(self, *result, watch=None, times=1):
+    def send_frame(self, *result, watch=None, times=1):
         """Send a stream reply to one watch, by default the newest."""
-        self.do(lambda: self._stream(watch, [self._reply(0, 0, *result)[2:]] * times))
+        self.run_on_thread(lambda: self._stream(watch, [self._reply(0, 0, *result)[2:]] * times))
 
     def _stream(self, watch, tails):
         request_id = watch or max(self.streams)
@@ -147,40 +147,40 @@ class FakeNode:
 
     def fail_stream(self, error):
         """End the newest watch with an error."""
-        self.do(lambda: self._stream(None, [self._reply(0, error.code, error.message, error.details)[2:]]))
+        self.run_on_thread(lambda: self._stream(None, [self._reply(0, error.code, error.message, error.details)[2:]]))
 
-    def leads(self, leader, term):
+    def set_leader(self, leader, term):
         """From now on; those who poll for it are told."""
-        self.do(lambda: self._leads(leader, term))
+        self.run_on_thread(lambda: self._set_leader(leader, term))
 
-    def _leads(self, leader, term):
+    def _set_leader(self, leader, term):
         self.leader, self.term = leader, term
-        self._answer_polls(math.inf)
+        self._complete_polls(math.inf)
 
-    def _answer_polls(self, now):
-        for until, connection, request_id in list(self._polls):
-            if until <= now:
-                self._polls.remove((until, connection, request_id))
+    def _complete_polls(self, now):
+        for deadline, connection, request_id in list(self._polls):
+            if deadline <= now:
+                self._polls.remove((deadline, connection, request_id))
                 body = codec.pack(self._reply(request_id, 0, self.leader, self.term, "role"))
                 self._socket.send_multipart([*connection, body])
 
-    def down(self):
+    def close_port(self):
         """Close the port; every connection is lost and every watch forgotten."""
-        self.do(self._down)
+        self.run_on_thread(self._close_port)
 
-    def _down(self):
+    def _close_port(self):
         self._poller.unregister(self._socket)
         self._socket.close()
         self.streams.clear()
-        self._held.clear()
+        self._held_replies.clear()
         self._polls.clear()
 
-    def up(self):
-        self.do(self._up)
+    def open_port(self):
+        self.run_on_thread(self._open_port)
 
-    def _up(self):
+    def _open_port(self):
         self._socket = self._new_socket()
-        deadline = time.monotonic() + LIMIT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 self._socket.bind(f"tcp://127.0.0.1:{self._port}")
@@ -197,10 +197,10 @@ class FakeNode:
     def __exit__(self, kind, error, trace):
         self._jobs.put(None)
         os.write(self._wake_write, b"x")
-        self._thread.join(LIMIT_S)
+        self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive()
         self._socket.close()
-        self._door.close()
+        self._zap_socket.close()
         self._context.term()
         os.close(self._wake_read)
         os.close(self._wake_write)
@@ -213,73 +213,75 @@ class FakeNode:
         self._poller = zmq.Poller()
         self._poller.register(self._socket, zmq.POLLIN)
         self._poller.register(self._wake_read, zmq.POLLIN)
-        self._poller.register(self._door, zmq.POLLIN)
+        self._poller.register(self._zap_socket, zmq.POLLIN)
         try:
             while True:
-                first = min((until for until, *_ in self._polls), default=None)
-                left = None if first is None else max(0, math.ceil((first - time.monotonic()) * 1000))
-                happened = self._poller.poll(left)
-                self._answer_polls(time.monotonic())
-                for source, _ in happened:
+                next_deadline = min((deadline for deadline, *_ in self._polls), default=None)
+                remaining = (
+                    None if next_deadline is None else max(0, math.ceil((next_deadline - time.monotonic()) * 1000))
+                )
+                events = self._poller.poll(remaining)
+                self._complete_polls(time.monotonic())
+                for source, _ in events:
                     if source == self._wake_read:
                         os.read(self._wake_read, 1)
                         if (job := self._jobs.get()) is None:
                             return
                         job[1].put(job[0]())
-                    elif source is self._door:
-                        self._welcome(*self._door.recv_multipart())
+                    elif source is self._zap_socket:
+                        self._authenticate(*self._zap_socket.recv_multipart())
                     elif source is self._socket and not source.closed:  # a job may just have closed it
                         *envelope, body = self._socket.recv_multipart()
-                        self._body(tuple(envelope), body)
+                        self._handle_body(tuple(envelope), body)
         except BaseException as failure:  # noqa: BLE001 -- raised at the end of the test
             self._failure = failure
 
-    def _welcome(self, asks, _, version, number, *about):
-        known = z85.encode(about[-1]).decode() in self.known
-        self.strangers += not known
-        status = (b"300" if self.full else b"200") if known else b"400"
-        answer = (version, number, status, b"", b"", b"")
-        self._door.send_multipart([asks, b"", *answer])
+    def _authenticate(self, sender, _, version, number, *details):
+        is_authorized = z85.encode(details[-1]).decode() in self.authorized_keys
+        self.rejected_connections += not is_authorized
+        status = (b"300" if self.full else b"200") if is_authorized else b"400"
+        reply = (version, number, status, b"", b"", b"")
+        self._zap_socket.send_multipart([sender, b"", *reply])
 
-    def _body(self, connection, body):
-        answers = []
+    def _handle_body(self, connection, body):
+        replies = []
         self.bodies.append(len(body))
         self.connections.add(connection)
         for raw in codec.unpack_stream(body):
             request = wire.check(raw)
             # A store with several endpoints asks which clusters they belong to. That is no step of a script.
-            asks = (request[wire.OP], request[wire.ARGS :]) == ("leadership_poll", (0, 0, 0))
-            asks = asks and request[wire.TIMEOUT_MS] <= cluster.POLL_TIMEOUT_MS
-            step = self.script.popleft() if self.script and not asks else OK
-            answer = self._step(step, connection, request)
-            if answer is not None:
-                answers.append(answer)
-            with self._news:
+            is_cluster_query = (request[wire.OP], request[wire.ARGS :]) == ("leadership_poll", (0, 0, 0))
+            is_cluster_query = is_cluster_query and request[wire.TIMEOUT_MS] <= cluster.POLL_TIMEOUT_MS
+            step = self.script.popleft() if self.script and not is_cluster_query else OK
+            reply = self._step(step, connection, request)
+            if reply is not None:
+                replies.append(reply)
+            with self._request_arrived:
                 self.requests.append(request)
-                self._news.notify_all()
-        if answers:
-            self._socket.send_multipart([*connection, b"".join(answers)])
+                self._request_arrived.notify_all()
+        if replies:
+            self._socket.send_multipart([*connection, b"".join(replies)])
 
     def _step(self, step, connection, request):
         request_id = request[wire.REQUEST_ID]
         if isinstance(step, DanubeRaftError):
             return codec.pack(self._reply(request_id, step.code, step.message, step.details))
-        if step == LOST:
+        if step == DROP:
             return None
-        if step == CUT:
-            self._down()
-            self._up()
+        if step == DISCONNECT:
+            self._close_port()
+            self._open_port()
             return None
         if callable(step):
             return step(request)
-        result = self._answer(connection, request)
+        result = self._execute(connection, request)
         if result is None:
             return None
         if isinstance(result, DanubeRaftError):
             return codec.pack(self._reply(request_id, result.code, result.message, result.details))
         body = codec.pack(self._reply(request_id, 0, *result))
         if step == HOLD:
-            self._held.append((connection, body))
+            self._held_replies.append((connection, body))
             return None
         return body
 
@@ -288,24 +290,24 @@ class FakeNode:
 
     # ---------------------------------------------------------------- the dict
 
-    def _answer(self, connection, request):
-        op, args, seen = request[wire.OP], request[wire.ARGS :], request[wire.MIN_REVISION]
-        if seen is not None and seen[0] != self.cluster_id:
-            return ClusterIdMismatch(f"this is cluster {self.cluster_id}, not {seen[0]}")
+    def _execute(self, connection, request):
+        op, args, min_revision = request[wire.OP], request[wire.ARGS :], request[wire.MIN_REVISION]
+        if min_revision is not None and min_revision[0] != self.cluster_id:
+            return ClusterIdMismatch(f"this is cluster {self.cluster_id}, not {min_revision[0]}")
         if op.startswith("watch"):
-            watched: tuple[Any, ...] | DanubeRaftError | None
-            watched = self._watch(op, connection, request[wire.REQUEST_ID], args)
-            return watched
-        answer: tuple[Any, ...]
+            watch_result: tuple[Any, ...] | DanubeRaftError | None
+            watch_result = self._watch(op, connection, request[wire.REQUEST_ID], args)
+            return watch_result
+        result: tuple[Any, ...]
         if op == "leadership_poll":
             return self._leadership_poll(connection, request[wire.REQUEST_ID], *args)
         if wire.operation_kind(op) != WRITE:
-            answer = getattr(self, f"_{op}")(*args)
-            return answer
-        once = (request[wire.CLIENT_ID], request[wire.SERIAL])
-        if once not in self.applied:
-            self.applied[once] = getattr(self, f"_{op}")(*args)
-        return self.applied[once]
+            result = getattr(self, f"_{op}")(*args)
+            return result
+        write_id = (request[wire.CLIENT_ID], request[wire.SERIAL])
+        if write_id not in self.applied:
+            self.applied[write_id] = getattr(self, f"_{op}")(*args)
+        return self.applied[write_id]
 
     def _put(self, key, value, prev, ttl=0):
         self.revision += 1
@@ -323,16 +325,16 @@ class FakeNode:
         return int(old is not None), old if prev else None
 
     def _delete_prefix(self, prefix):
-        doomed = [key for key in self.records if key.startswith(prefix)]
-        for key in doomed:
+        matching = [key for key in self.records if key.startswith(prefix)]
+        for key in matching:
             del self.records[key]
-        self.revision += bool(doomed)
-        return (len(doomed),)
+        self.revision += bool(matching)
+        return (len(matching),)
 
     def _compare_and_swap(self, key, expected, new, ttl_ms):
         old = self.records.get(key)
-        fits = old is None if expected is None else old is not None and expected in (old[1], old[3])
-        if not fits:
+        matches = old is None if expected is None else old is not None and expected in (old[1], old[3])
+        if not matches:
             return False, 0, 0, old
         revision, version, _ = self._put(key, new, False, ttl_ms or 0)
         return True, revision, version, None
@@ -355,31 +357,31 @@ class FakeNode:
     def _get(self, key, revision, watchable):
         return (self.records.get(key),)
 
-    def _matches(self, prefix, token, limit, start="", end=None):
-        size = min(limit or self.page, self.page)
+    def _page_of_keys(self, prefix, token, limit, start="", end=None):
+        size = min(limit or self.page_size, self.page_size)
         keys = sorted(
             key for key in self.records if key.startswith(prefix) and start <= key and (end is None or key < end)
         )
-        rest = keys[int(token or b"0") :]
-        following = str(len(keys) - len(rest) + size).encode() if len(rest) > size else None
-        return rest[:size], following
+        remaining_keys = keys[int(token or b"0") :]
+        next_token = str(len(keys) - len(remaining_keys) + size).encode() if len(remaining_keys) > size else None
+        return remaining_keys[:size], next_token
 
-    def _range(self, prefix, limit, token, revision, *more):
-        keys_only, count_only, _, start, end, *_ = more
-        found, following = self._matches(prefix, token, limit, start or "", end)
-        records = [self.records[key] for key in found]
+    def _range(self, prefix, limit, token, revision, *other_arguments):
+        keys_only, count_only, _, start, end, *_ = other_arguments
+        keys, next_token = self._page_of_keys(prefix, token, limit, start or "", end)
+        records = [self.records[key] for key in keys]
         if keys_only:
             records = [(record[0], None, *record[2:]) for record in records]
-        return [] if count_only else records, following, revision or self.revision, len(found)
+        return [] if count_only else records, next_token, revision or self.revision, len(keys)
 
     def _get_children(self, path, limit, token, revision):
-        found, following = self._matches(path.rstrip("/") + "/", token, limit)
-        return found, following, revision or self.revision
+        keys, next_token = self._page_of_keys(path.rstrip("/") + "/", token, limit)
+        return keys, next_token, revision or self.revision
 
     def _get_bulk(self, prefix, limit, token, revision):
-        found, following = self._matches(prefix, token, limit)
-        rows = [(key, self.records[key][1], self.records[key][4]) for key in found]
-        return rows, following, revision or self.revision
+        keys, next_token = self._page_of_keys(prefix, token, limit)
+        rows = [(key, self.records[key][1], self.records[key][4]) for key in keys]
+        return rows, next_token, revision or self.revision
 
     def _status(self):
         return (
@@ -398,13 +400,13 @@ class FakeNode:
     def _member_history(self):
         return ([(1_700_000_000_000, "added", NODE_ID, RAFT_ADDR, "members add")],)
 
-    def _change_members(self, action, node, learner, *more):
-        answer = {"node_id": NODE_ID, "raft_addr": RAFT_ADDR, "done": not self.waits}
+    def _change_members(self, action, node, learner, *other_arguments):
+        progress = {"node_id": NODE_ID, "raft_addr": RAFT_ADDR, "done": not self.member_change_waits}
         if action == "add":
-            answer["kind"] = "learner" if learner else "voter"
-        if self.waits:
-            answer |= zip(("waiting", "entries", "bytes"), self.waits.popleft(), strict=True)
-        return (answer,)
+            progress["kind"] = "learner" if learner else "voter"
+        if self.member_change_waits:
+            progress |= zip(("waiting", "entries", "bytes"), self.member_change_waits.popleft(), strict=True)
+        return (progress,)
 
     def _leadership_poll(self, connection, request_id, known_term, known_leader, wait_ms):
         if wait_ms and (known_term, known_leader) == (self.term, self.leader):
@@ -415,7 +417,7 @@ class FakeNode:
     def _watch(self, op, connection, request_id, args):
         if op == "watch":
             self.streams[request_id] = connection
-            return (wire.FRAME_PROGRESS, args[1] - 1) if self.speak_first else None
+            return (wire.FRAME_PROGRESS, args[1] - 1) if self.sends_initial_progress else None
         if op == "watch_cancel":
             self.streams.pop(args[0], None)
             return ()

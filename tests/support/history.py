@@ -26,15 +26,15 @@ from danube_raft import MetadataStore, Revision
 from danube_raft.errors import DanubeRaftError, Uncertain
 
 KEYS = ("k0", "k1", "k2", "k3")
-PATIENCE_MS = 60_000
+LONG_TIMEOUT_MS = 60_000
 """A stopped log-writer is detected after 15 s, and on a loaded machine a node with about 300,000 operations in its log
 takes as long again to restart. A client of only that node therefore waits for more than 30 s.
 """
-HASTE_MS = 50
+SHORT_TIMEOUT_MS = 50
 PAUSE_S = 0.02
 """The pause between a client's operations, which leaves CPU time for elections and for other tests."""
 
-PUT, SWAP, TAKE_ID, READ, SESSION_READ = "put", "swap", "take id", "read", "session read"
+PUT, SWAP, ALLOCATE_ID, READ, SESSION_READ = "put", "swap", "take id", "read", "session read"
 WRITES = (PUT, SWAP)
 OK, REJECTED, UNCERTAIN = "ok", "rejected", "uncertain"
 
@@ -42,7 +42,7 @@ OK, REJECTED, UNCERTAIN = "ok", "rejected", "uncertain"
 class Operation(NamedTuple):
     """One request.
 
-    `wrote` is the value to store. `found` and `revision` are the key's value and mod_revision afterwards: from its own
+    `written` is the value to store. `observed` and `revision` are the key's value and mod_revision afterwards: from its own
     write, or from the record that it read or lost to (None and 0 if absent). `expected` is the revision that a swap
     expects (0 for absent).
     """
@@ -50,11 +50,11 @@ class Operation(NamedTuple):
     client: str
     kind: str
     key: str
-    begun: float
-    ended: float
+    started_at: float
+    ended_at: float
     outcome: str
-    wrote: tuple | None = None
-    found: tuple | None = None
+    written: tuple | None = None
+    observed: tuple | None = None
     revision: int = 0
     version: int = 0
     id: int = 0
@@ -62,60 +62,60 @@ class Operation(NamedTuple):
     error: str = ""
 
     @property
-    def changed(self):
+    def is_acknowledged_write(self):
         """Whether this is an acknowledged write. A failed swap does not count."""
-        return self.outcome == OK and self.wrote is not None and self.found == self.wrote
+        return self.outcome == OK and self.written is not None and self.observed == self.written
 
 
 class Recorder(threading.Thread):
-    """One client. With `hops`, it sends each request to a different node and pauses only before writes, so it reads its
+    """One client. With `rotating_endpoints`, it sends each request to a different node and pauses only before writes, so it reads its
     own write from a node that may not have applied it yet.
     """
 
-    def __init__(self, history, name, store, enough, *, hops=0):
+    def __init__(self, history, name, store, stopping, *, rotating_endpoints=0):
         super().__init__(name=name, daemon=True)
         self._keys = [f"/{history}/{key}" for key in KEYS]
         self._counter = history
         self.operations = []
         self.failure = None
         self._store = store
-        self._enough = enough
-        self._hops = hops
+        self._stopping = stopping
+        self._rotating_endpoints = rotating_endpoints
         # The sequence of keys is the same in every run.
         self._random = random.Random(name)
         self._numbers = itertools.count(1)
-        self._last = dict.fromkeys(self._keys, 0)
-        self._turns = (
-            self._put, self._read, self._swap, self._session_read, self._take_id
+        self._last_revisions = dict.fromkeys(self._keys, 0)
+        self._actions = (
+            self._put, self._read, self._swap, self._session_read, self._allocate_id
         )  # fmt: skip
 
     def run(self):
         try:
-            for number, turn in enumerate(itertools.cycle(self._turns)):
-                begins = number % len(self._turns) == 0
-                if self._enough.wait(PAUSE_S if begins or not self._hops else 0):
+            for number, action in enumerate(itertools.cycle(self._actions)):
+                starts_cycle = number % len(self._actions) == 0
+                if self._stopping.wait(PAUSE_S if starts_cycle or not self._rotating_endpoints else 0):
                     return
-                if self._hops:
+                if self._rotating_endpoints:
                     # The endpoint order is private to the store, but this client must override it.
-                    self._store._endpoints.preferred_index = self._random.randrange(self._hops)
-                if begins:
+                    self._store._endpoints.preferred_index = self._random.randrange(self._rotating_endpoints)
+                if starts_cycle:
                     key = self._random.choice(self._keys)
-                operation = turn(key)
+                operation = action(key)
                 self.operations.append(operation)
-                if operation.outcome == OK and operation.kind != TAKE_ID:
-                    self._last[operation.key] = operation.revision
+                if operation.outcome == OK and operation.kind != ALLOCATE_ID:
+                    self._last_revisions[operation.key] = operation.revision
         except BaseException as error:
             self.failure = error
             raise
 
-    def wrote_after(self, moment):
+    def first_ack_after(self, moment):
         """The acknowledgement time of its first write that started after `moment`, or None if there is none yet."""
-        found = None
-        for one in reversed(list(self.operations)):
-            if one.begun <= moment:
+        ack_time = None
+        for operation in reversed(list(self.operations)):
+            if operation.started_at <= moment:
                 break
-            found = one.ended if one.changed else found
-        return found
+            ack_time = operation.ended if operation.changed else ack_time
+        return ack_time
 
     def _value(self):
         return self.name, next(self._numbers)
@@ -123,47 +123,49 @@ class Recorder(threading.Thread):
     def _put(self, key):
         value = self._value()
 
-        def ask():
+        def send():
             written = self._store.put(key, value)
             return {"found": value, "revision": written.revision, "version": written.version}
 
-        return self._done(PUT, key, ask, value)
+        return self._record(PUT, key, send, value)
 
     def _swap(self, key):
         value = self._value()
-        known = self._last[key]
+        last_revision = self._last_revisions[key]
 
-        def ask():
-            swapped = self._store.compare_and_swap(key, Revision(known) if known else None, value)
+        def send():
+            swapped = self._store.compare_and_swap(key, Revision(last_revision) if last_revision else None, value)
             if not swapped:
-                return _seen(swapped.current)
+                return _record_fields(swapped.current)
             return {"found": value, "revision": swapped.revision, "version": swapped.version}
 
-        return self._done(SWAP, key, ask, value, known)
+        return self._record(SWAP, key, send, value, last_revision)
 
-    def _take_id(self, _key):
-        return self._done(TAKE_ID, self._counter, lambda: {"id": self._store.allocate_monotonic_id(self._counter)})
+    def _allocate_id(self, _key):
+        return self._record(
+            ALLOCATE_ID, self._counter, lambda: {"id": self._store.allocate_monotonic_id(self._counter)}
+        )
 
     def _read(self, key):
-        return self._done(READ, key, lambda: _seen(self._store.get(key, consistency="linearizable")))
+        return self._record(READ, key, lambda: _record_fields(self._store.get(key, consistency="linearizable")))
 
     def _session_read(self, key):
-        return self._done(SESSION_READ, key, lambda: _seen(self._store.get(key)))
+        return self._record(SESSION_READ, key, lambda: _record_fields(self._store.get(key)))
 
-    def _done(self, kind, key, ask, wrote=None, expected=0):
-        begun = time.monotonic()
+    def _record(self, kind, key, send, written=None, expected=0):
+        started_at = time.monotonic()
         try:
-            told = ask()
+            fields = send()
         except DanubeRaftError as error:
             outcome = UNCERTAIN if isinstance(error, Uncertain) else REJECTED
             name = f"{type(error).__name__}: {error.message}"
             return Operation(
-                self.name, kind, key, begun, time.monotonic(), outcome, wrote, expected=expected, error=name
+                self.name, kind, key, started_at, time.monotonic(), outcome, written, expected=expected, error=name
             )
-        return Operation(self.name, kind, key, begun, time.monotonic(), OK, wrote, expected=expected, **told)
+        return Operation(self.name, kind, key, started_at, time.monotonic(), OK, written, expected=expected, **fields)
 
 
-def _seen(record):
+def _record_fields(record):
     if record is None:
         return {}
     client, number = record.value
@@ -196,32 +198,38 @@ class History:
     """The clients and watchers of one cluster, for the duration of a test.
 
     `endpoints` are the nodes' endpoints. Each node is the preferred endpoint of one client that can fail over
-    (`roamers`), and the only endpoint of another (`residents`), which keeps using it even during a partition. One more
+    (`failover_clients`), and the only endpoint of another (`pinned_clients`), which keeps using it even during a partition. One more
     client rotates through the nodes. Two clients are hasty: one can fail over, and the other has a single endpoint.
-    Only nodes that remain until the end may have dedicated clients. `lasting` lists them, and defaults to all nodes.
+    Only nodes that remain until the end may have dedicated clients. `permanent_endpoints` lists them, and defaults to all nodes.
     """
 
-    def __init__(self, name, endpoints, patience_ms=PATIENCE_MS, lasting=None):
+    def __init__(self, name, endpoints, long_timeout_ms=LONG_TIMEOUT_MS, permanent_endpoints=None):
         self._name = name
         self._endpoints = endpoints
-        self._patience_ms = patience_ms
-        self._enough = threading.Event()
-        lasting = lasting or endpoints
+        self._long_timeout_ms = long_timeout_ms
+        self._stopping = threading.Event()
+        permanent_endpoints = permanent_endpoints or endpoints
         self._stores = []
         with self._open(endpoints) as store:
             self.first_revision = store.put(f"/{name}/begin", ["begin", 1]).revision + 1
-        self.roamers = [
-            self._client(f"roamer {place}", [*endpoints[place:], *endpoints[:place]]) for place in range(len(endpoints))
+        self.failover_clients = [
+            self._client(f"roamer {position}", [*endpoints[position:], *endpoints[:position]])
+            for position in range(len(endpoints))
         ]
-        self.residents = [self._client(f"resident {place}", [endpoint]) for place, endpoint in enumerate(lasting)]
-        self.hasty = [
-            self._client("hasty roamer", endpoints, HASTE_MS),
-            self._client("hasty resident", lasting[-1:], HASTE_MS),
+        self.pinned_clients = [
+            self._client(f"resident {position}", [endpoint]) for position, endpoint in enumerate(permanent_endpoints)
         ]
-        hopper = self._client("hopper", endpoints, hops=len(endpoints))
-        self.recorders = [*self.roamers, *self.residents, hopper, *self.hasty]
+        self.short_timeout_clients = [
+            self._client("hasty roamer", endpoints, SHORT_TIMEOUT_MS),
+            self._client("hasty resident", permanent_endpoints[-1:], SHORT_TIMEOUT_MS),
+        ]
+        rotating_client = self._client("hopper", endpoints, hops=len(endpoints))
+        self.recorders = [*self.failover_clients, *self.pinned_clients, rotating_client, *self.short_timeout_clients]
         # Each watcher has only its own node's endpoint, so it must reconnect to that node.
-        self.watchers = [Watcher(name, endpoint, self._kept([endpoint]), self.first_revision) for endpoint in lasting]
+        self.watchers = [
+            Watcher(name, endpoint, self._open_until_close([endpoint]), self.first_revision)
+            for endpoint in permanent_endpoints
+        ]
         self.end_revision = 0
 
     def start(self):
@@ -234,25 +242,32 @@ class History:
 
     def errors(self):
         """The errors that patient clients received."""
-        hasty = {client.name for client in self.hasty}
+        exempt_names = {client.name for client in self.short_timeout_clients}
         return [
-            f"{one.client} {one.kind}: {one.error}"
-            for one in self.operations()
-            if one.error and one.client not in hasty
+            f"{operation.client} {operation.kind}: {operation.error}"
+            for operation in self.operations()
+            if operation.error and operation.client not in exempt_names
         ]
 
-    def given_up(self):
+    def timed_out_operations(self):
         """The requests of hasty clients that failed."""
-        return [one for client in self.hasty for one in list(client.operations) if one.outcome != OK]
+        return [
+            operation
+            for client in self.short_timeout_clients
+            for operation in list(client.operations)
+            if operation.outcome != OK
+        ]
 
     def next_write(self, after):
         """The acknowledgement time of the first write that started after `after`, or None if there is none yet."""
-        return min((ended for one in self.recorders if (ended := one.wrote_after(after))), default=None)
+        return min(
+            (ack_time for recorder in self.recorders if (ack_time := recorder.first_ack_after(after))), default=None
+        )
 
-    def all_wrote(self, clients, after):
+    def time_when_all_wrote(self, clients, after):
         """The time by which each client had an acknowledged write that started after `after`, or None if not yet."""
-        ends = [ended for one in clients if (ended := one.wrote_after(after))]
-        return max(ends) if len(ends) == len(clients) else None
+        ack_times = [ack_time for recorder in clients if (ack_time := recorder.first_ack_after(after))]
+        return max(ack_times) if len(ack_times) == len(clients) else None
 
     def fail_if_broken(self):
         """Fail the test immediately if a client or watcher has stopped unexpectedly."""
@@ -263,9 +278,9 @@ class History:
 
     def finish(self):
         """Stop the clients, and wait until the watchers have all events. The cluster must be serving."""
-        self._enough.set()
+        self._stopping.set()
         for recorder in self.recorders:
-            recorder.join(self._patience_ms / 1000 + 5)
+            recorder.join(self._long_timeout_ms / 1000 + 5)
             assert not recorder.is_alive(), f"{recorder.name} does not end"
         with self._open(self._endpoints) as store:
             self.end_revision = store.put(f"/{self._name}/end", ["end", 1]).revision
@@ -280,21 +295,21 @@ class History:
         self.fail_if_broken()
 
     def close(self):
-        self._enough.set()
+        self._stopping.set()
         for watcher in self.watchers:
             watcher.watch.close()
         for thread in (*self.watchers, *self.recorders):
             if thread.ident is not None:
-                thread.join(self._patience_ms / 1000 + 5)
+                thread.join(self._long_timeout_ms / 1000 + 5)
         for store in self._stores:
             store.close()
 
     def _open(self, endpoints, timeout_ms=0):
-        return MetadataStore(endpoints, timeout_ms=timeout_ms or self._patience_ms)
+        return MetadataStore(endpoints, timeout_ms=timeout_ms or self._long_timeout_ms)
 
-    def _kept(self, endpoints, timeout_ms=0):
+    def _open_until_close(self, endpoints, timeout_ms=0):
         self._stores.append(self._open(endpoints, timeout_ms))
         return self._stores[-1]
 
     def _client(self, name, endpoints, timeout_ms=0, **settings):
-        return Recorder(self._name, name, self._kept(endpoints, timeout_ms), self._enough, **settings)
+        return Recorder(self._name, name, self._open_until_close(endpoints, timeout_ms), self._stopping, **settings)

@@ -22,81 +22,89 @@ from collections import Counter, defaultdict
 from math import ceil, floor, inf
 from typing import NamedTuple
 
-from history import OK, PUT, READ, REJECTED, SESSION_READ, TAKE_ID, UNCERTAIN, WRITES
+from history import ALLOCATE_ID, OK, PUT, READ, REJECTED, SESSION_READ, UNCERTAIN, WRITES
 
 from tests.simulator import linearizability
 
 COUNTERS = "/counters/"
 ERRORS = {"NoConnection", "NoLeader", "Overloaded", "Timeout", "Uncertain"}
 """The errors that a short timeout may cause. All requests are valid, and no node is broken."""
-SEARCHED_MAX = 1_000
+MAX_SEARCH_OPERATIONS = 1_000
 """The maximum number of operations on one key in a single linearizability search."""
 
 
 class Fault(NamedTuple):
     """When the fault started, when its repair started, and when the repair finished."""
 
-    begun: float
-    lifted: float
-    over: float
+    started_at: float
+    repair_started_at: float
+    repaired_at: float
 
 
-class Applied:
-    """The applied changes in order, from one watcher's events. `of` has (revision, version, value) by key, and `ids`
+class AppliedChanges:
+    """The applied changes in order, from one watcher's events. `by_key` has (revision, version, value) by key, and `ids`
     has the IDs of each counter, which were allocated one at a time.
     """
 
     def __init__(self, changes):
-        self.of = defaultdict(list)
+        self.by_key = defaultdict(list)
         self.ids = defaultdict(list)
         for event in (event for events in changes for event in events):
             if event.key.startswith(COUNTERS):
                 self.ids[event.key.removeprefix(COUNTERS)].append(int(event.value))
             else:
                 client, number = event.value
-                self.of[event.key].append((event.revision, event.record.version, (client, number)))
+                self.by_key[event.key].append((event.revision, event.record.version, (client, number)))
 
-    def at(self, key, revision):
+    def state_at(self, key, revision):
         """Revision and value of the key's newest change up to a revision of the store."""
-        changes = self.of[key]
-        place = bisect_right(changes, revision, key=lambda change: change[0])
-        return (changes[place - 1][0], changes[place - 1][2]) if place else (0, None)
+        changes = self.by_key[key]
+        position = bisect_right(changes, revision, key=lambda change: change[0])
+        return (changes[position - 1][0], changes[position - 1][2]) if position else (0, None)
 
 
-def check_events(watched, first, last, alone=True):
+def check_events(watcher_changes, first, last, is_only_writer=True):
     """All watchers saw the same revisions, once and in order. There are no gaps unless other clients also wrote."""
-    for changes in watched:
-        told = [events[0].revision for events in changes]
-        assert told == sorted(set(told)), "a watcher saw revisions twice or out of order"
-        missing = set(range(first, last + 1)) - set(told) if alone else set()
+    for changes in watcher_changes:
+        revisions = [events[0].revision for events in changes]
+        assert revisions == sorted(set(revisions)), "a watcher saw revisions twice or out of order"
+        missing = set(range(first, last + 1)) - set(revisions) if is_only_writer else set()
         assert not missing, f"a watcher missed revisions {sorted(missing)[:10]}"
-        assert told[-1] == last, f"a watcher saw revision {told[-1]} after the end"
+        assert revisions[-1] == last, f"a watcher saw revision {revisions[-1]} after the end"
         assert all(event.revision == events[0].revision for events in changes for event in events)
-    assert all(changes == watched[0] for changes in watched), "watchers of two nodes saw different changes"
+    assert all(changes == watcher_changes[0] for changes in watcher_changes), (
+        "watchers of two nodes saw different changes"
+    )
 
 
 def check_writes(operations, applied):
     """No write is duplicated, lost or invented, and a key's version counts its changes."""
-    asked = {one.wrote: one for one in operations if one.kind in WRITES}
-    found = {}
+    requests = {operation.wrote: operation for operation in operations if operation.kind in WRITES}
+    revision_of = {}
     for key, changes in applied.of.items():
         versions = [version for _, version, _ in changes]
         assert versions == list(range(1, len(versions) + 1)), f"the versions of {key} do not count its changes"
         for revision, _, value in changes:
-            assert value not in found, f"{value} was written twice, at {found[value]} and {revision}"
-            found[value] = revision
-            one = asked.get(value)
-            if one is None:
+            assert value not in revision_of, f"{value} was written twice, at {revision_of[value]} and {revision}"
+            revision_of[value] = revision
+            operation = requests.get(value)
+            if operation is None:
                 assert value[0] in {"begin", "end"}, f"nobody wrote {value}, which is in {key} at {revision}"
             else:
-                assert one.key == key, f"{one} went to {key}"
-                assert one.outcome != REJECTED, f"{one} was refused and is there at {revision}"
-                assert one.outcome != OK or one.changed, f"{one} lost its swap and is there at {revision}"
-    for one in operations:
-        if one.changed:
-            assert one.wrote in found, f"lost: {one}"
-            assert found[one.wrote] == one.revision, f"{one} is there at {found[one.wrote]}"
-            assert applied.of[one.key][one.version - 1][0] == one.revision, f"not that version: {one}"
+                assert operation.key == key, f"{operation} went to {key}"
+                assert operation.outcome != REJECTED, f"{operation} was refused and is there at {revision}"
+                assert operation.outcome != OK or operation.changed, (
+                    f"{operation} lost its swap and is there at {revision}"
+                )
+    for operation in operations:
+        if operation.changed:
+            assert operation.wrote in revision_of, f"lost: {operation}"
+            assert revision_of[operation.wrote] == operation.revision, (
+                f"{operation} is there at {revision_of[operation.wrote]}"
+            )
+            assert applied.of[operation.key][operation.version - 1][0] == operation.revision, (
+                f"not that version: {operation}"
+            )
 
 
 def check_real_time(operations, applied):
@@ -104,28 +112,32 @@ def check_real_time(operations, applied):
     session read may be stale, but its value must have existed before it completed.
     """
     revisions = {value: revision for changes in applied.of.values() for revision, _, value in changes}
-    by_end = sorted((one for one in operations if one.outcome == OK), key=lambda one: one.ended)
-    newest = _highest(by_end)
-    ends = [one.ended for one in by_end]
-    for one in operations:
-        place = bisect_right(ends, one.begun)
-        if not place or one.kind in {SESSION_READ, TAKE_ID}:
+    by_end = sorted(
+        (operation for operation in operations if operation.outcome == OK), key=lambda operation: operation.ended
+    )
+    newest = _running_maximum(by_end)
+    end_times = [operation.ended for operation in by_end]
+    for operation in operations:
+        position = bisect_right(end_times, operation.started_at)
+        if not position or operation.kind in {SESSION_READ, ALLOCATE_ID}:
             continue
-        before = newest[place - 1]
-        if one.changed or one.outcome == UNCERTAIN:
+        before = newest[position - 1]
+        if operation.changed or operation.outcome == UNCERTAIN:
             # An operation without a response took effect after it was sent, or not at all.
-            revision = revisions.get(one.wrote) if one.wrote is not None else None
-            assert revision is None or revision > before.revision, f"{one} is there at {revision}, {before} before"
-        elif one.outcome == OK:
-            at_least, _ = applied.at(one.key, before.revision)
-            assert one.revision >= at_least, f"stale: {one} after {before}"
+            revision = revisions.get(operation.wrote) if operation.wrote is not None else None
+            assert revision is None or revision > before.revision, (
+                f"{operation} is there at {revision}, {before} before"
+            )
+        elif operation.outcome == OK:
+            at_least, _ = applied.at(operation.key, before.revision)
+            assert operation.revision >= at_least, f"stale: {operation} after {before}"
 
 
-def _highest(operations):
+def _running_maximum(operations):
     """For each position, the operation with the highest revision so far."""
     highest = []
-    for one in operations:
-        highest.append(one if not highest or one.revision > highest[-1].revision else highest[-1])
+    for operation in operations:
+        highest.append(operation if not highest or operation.revision > highest[-1].revision else highest[-1])
     return highest
 
 
@@ -134,125 +146,151 @@ def check_registers(operations, applied, faults=()):
     time, so it covers only the start of the history and the period of each fault.
     """
     values = {revision: value for changes in applied.of.values() for revision, _, value in changes}
-    for key in sorted({one.key for one in operations if one.kind in WRITES}):
-        asked = (one for one in operations if one.key == key and one.kind in {*WRITES, READ})
-        own = sorted((one for one in asked if one.outcome != REJECTED), key=lambda one: one.begun)
-        for moment in (-inf, *(fault.begun for fault in faults)):
-            events, initial = _window(own, values, _quiet(own, moment))
+    for key in sorted({operation.key for operation in operations if operation.kind in WRITES}):
+        on_key = (operation for operation in operations if operation.key == key and operation.kind in {*WRITES, READ})
+        selected = sorted(
+            (operation for operation in on_key if operation.outcome != REJECTED),
+            key=lambda operation: operation.started_at,
+        )
+        for moment in (-inf, *(fault.started_at for fault in faults)):
+            events, initial = _window(selected, values, _last_idle_time(selected, moment))
             assert linearizability.is_linearizable(events, initial), f"no order explains {key} from {moment} on"
 
 
-def _quiet(own, moment):
+def _last_idle_time(selected, moment):
     """The latest time up to `moment` with no operation in flight, ignoring those that never got a response. The search
     starts there.
     """
-    quiet = ended = -inf
-    for one in own:
-        if one.begun > moment:
+    idle_at = last_end = -inf
+    for operation in selected:
+        if operation.started_at > moment:
             break
-        if one.outcome == OK:
-            quiet = one.begun if one.begun > ended else quiet
-            ended = max(ended, one.ended)
-    return moment if ended < moment else quiet
+        if operation.outcome == OK:
+            idle_at = operation.started_at if operation.started_at > last_end else idle_at
+            last_end = max(last_end, operation.ended)
+    return moment if last_end < moment else idle_at
 
 
-def _window(own, values, quiet):
-    """The operations that started after `quiet`, with the newest value returned before then as the initial value.
+def _window(selected, values, idle_at):
+    """The operations that started after `idle_at`, with the newest value returned before then as the initial value.
 
     Operations that are unfinished at the end of the window count as uncertain. So do operations without a response,
     even earlier ones, unless they are known to precede the initial value or never to have been applied.
     """
     revisions = {value: revision for revision, value in values.items()}
-    there = max((one.revision for one in own if one.outcome == OK and one.begun < quiet), default=0)
-    chosen = [one for one in own if one.begun >= quiet and one.outcome == OK]
-    ends = inf if len(chosen) <= SEARCHED_MAX else chosen[SEARCHED_MAX - 1].begun
-    chosen = chosen[:SEARCHED_MAX]
-    unanswered = (one for one in own if one.outcome == UNCERTAIN and one.begun <= ends and one.wrote)
-    chosen += [one for one in unanswered if one.wrote and revisions.get(one.wrote, 0) > there]
-    return [_event(one, values, one.outcome == OK and one.ended <= ends) for one in chosen], values.get(there)
+    initial_revision = max(
+        (operation.revision for operation in selected if operation.outcome == OK and operation.started_at < idle_at),
+        default=0,
+    )
+    window = [operation for operation in selected if operation.started_at >= idle_at and operation.outcome == OK]
+    window_end = inf if len(window) <= MAX_SEARCH_OPERATIONS else window[MAX_SEARCH_OPERATIONS - 1].started_at
+    window = window[:MAX_SEARCH_OPERATIONS]
+    uncertain = (
+        operation
+        for operation in selected
+        if operation.outcome == UNCERTAIN and operation.started_at <= window_end and operation.wrote
+    )
+    window += [
+        operation for operation in uncertain if operation.wrote and revisions.get(operation.wrote, 0) > initial_revision
+    ]
+    return [
+        _event(operation, values, operation.outcome == OK and operation.ended <= window_end) for operation in window
+    ], values.get(initial_revision)
 
 
-def _event(one, values, known):
+def _event(operation, values, is_outcome_known):
     kind: str
-    argument = one.wrote
+    argument = operation.wrote
     result = None
-    if one.kind == PUT:
+    if operation.kind == PUT:
         kind = linearizability.PUT
-    elif one.kind == READ:
-        kind, result = linearizability.GET, one.found
+    elif operation.kind == READ:
+        kind, result = linearizability.GET, operation.observed
     else:
-        kind, argument = linearizability.CAS, (values.get(one.expected), one.wrote)
-        result = linearizability.SWAPPED if one.changed else one.found
-    invoked, returned = floor(one.begun * 1e6), ceil(one.ended * 1e6) if known else linearizability.FOREVER
-    return linearizability.Event(invoked, returned, kind, argument, result, known)
+        kind, argument = linearizability.CAS, (values.get(operation.expected), operation.wrote)
+        result = linearizability.SWAPPED if operation.changed else operation.observed
+    invoked, returned = (
+        floor(operation.started_at * 1e6),
+        ceil(operation.ended * 1e6) if is_outcome_known else linearizability.FOREVER,
+    )
+    return linearizability.Event(invoked, returned, kind, argument, result, is_outcome_known)
 
 
 def check_ids(operations):
     """Unique, and increasing in real time."""
-    taken = sorted((one for one in operations if one.kind == TAKE_ID and one.outcome == OK), key=lambda one: one.ended)
-    numbers = [one.id for one in taken]
+    allocations = sorted(
+        (operation for operation in operations if operation.kind == ALLOCATE_ID and operation.outcome == OK),
+        key=lambda operation: operation.ended,
+    )
+    numbers = [operation.id for operation in allocations]
     assert len(set(numbers)) == len(numbers), "an id was handed out twice"
     highest = []
-    for one in taken:
-        highest.append(max(one.id, highest[-1] if highest else 0))
-    ends = [one.ended for one in taken]
-    for one in taken:
-        place = bisect_right(ends, one.begun)
-        assert not place or one.id > highest[place - 1], f"{one} after id {highest[place - 1]}"
+    for operation in allocations:
+        highest.append(max(operation.id, highest[-1] if highest else 0))
+    end_times = [operation.ended for operation in allocations]
+    for operation in allocations:
+        position = bisect_right(end_times, operation.started_at)
+        assert not position or operation.id > highest[position - 1], f"{operation} after id {highest[position - 1]}"
 
 
 def check_allocations(operations, applied):
     """A counter advances once per returned ID, at most once per uncertain allocation, and never for a rejected one."""
-    asked = [one for one in operations if one.kind == TAKE_ID]
-    for counter in {one.key for one in asked} | applied.ids.keys():
-        own = [one for one in asked if one.key == counter]
-        moved = Counter(applied.ids[counter])
-        told = [one.id for one in own if one.outcome == OK]
-        most = sum(one.outcome != REJECTED for one in own)
-        assert moved.total() <= most, f"{counter} moved {moved.total()} times for {len(told)} to {most} ids"
-        for number in told:
-            assert moved[number] == 1, f"id {number} of {counter} was told, and allocated {moved[number]} times"
+    allocations = [operation for operation in operations if operation.kind == ALLOCATE_ID]
+    for counter in {operation.key for operation in allocations} | applied.ids.keys():
+        selected = [operation for operation in allocations if operation.key == counter]
+        increments = Counter(applied.ids[counter])
+        returned_ids = [operation.id for operation in selected if operation.outcome == OK]
+        max_increments = sum(operation.outcome != REJECTED for operation in selected)
+        assert increments.total() <= max_increments, (
+            f"{counter} moved {increments.total()} times for {len(returned_ids)} to {max_increments} ids"
+        )
+        for number in returned_ids:
+            assert increments[number] == 1, (
+                f"id {number} of {counter} was told, and allocated {increments[number]} times"
+            )
 
 
 def check_reads(operations, applied):
     """Every read, at any consistency level, returned the value at the revision that it reports."""
-    for one in operations:
-        if one.outcome == OK and one.kind != TAKE_ID:
-            was = applied.at(one.key, one.revision)
-            assert was == (one.revision, one.found), f"never was: {one}, but {was}"
+    for operation in operations:
+        if operation.outcome == OK and operation.kind != ALLOCATE_ID:
+            stored = applied.at(operation.key, operation.revision)
+            assert stored == (operation.revision, operation.observed), f"never was: {operation}, but {stored}"
 
 
 def check_sessions(operations, applied):
     """A client never reads a state older than one that it has seen or written, across all keys."""
     clients = defaultdict(list)
-    for one in operations:
-        if one.outcome == OK:
-            clients[one.client].append(one)
-    for own in clients.values():
-        seen = 0
-        for one in sorted(own, key=lambda one: one.begun):
-            if one.kind == SESSION_READ:
-                at_least, _ = applied.at(one.key, seen)
-                assert one.revision >= at_least, f"back in time, from {at_least}: {one}"
-            seen = max(seen, one.revision)
+    for operation in operations:
+        if operation.outcome == OK:
+            clients[operation.client].append(operation)
+    for selected in clients.values():
+        newest_seen = 0
+        for operation in sorted(selected, key=lambda operation: operation.started_at):
+            if operation.kind == SESSION_READ:
+                at_least, _ = applied.at(operation.key, newest_seen)
+                assert operation.revision >= at_least, f"back in time, from {at_least}: {operation}"
+            newest_seen = max(newest_seen, operation.revision)
 
 
 def check_errors(operations):
     """Only unavoidable errors occur. An operation has an error if and only if it failed."""
-    for one in operations:
-        assert (one.outcome == OK) is (one.error == ""), f"outcome and error disagree: {one}"
-        if one.error:
-            name = one.error.partition(":")[0]
-            assert name in ERRORS, f"nobody should have been told that: {one}"
-            assert (name == "Uncertain") is (one.outcome == UNCERTAIN), f"outcome and error disagree: {one}"
-            assert one.outcome == REJECTED or one.kind in {*WRITES, TAKE_ID}, f"a read has no effect: {one}"
+    for operation in operations:
+        assert (operation.outcome == OK) is (operation.error == ""), f"outcome and error disagree: {operation}"
+        if operation.error:
+            name = operation.error.partition(":")[0]
+            assert name in ERRORS, f"nobody should have been told that: {operation}"
+            assert (name == "Uncertain") is (operation.outcome == UNCERTAIN), f"outcome and error disagree: {operation}"
+            assert operation.outcome == REJECTED or operation.kind in {*WRITES, ALLOCATE_ID}, (
+                f"a read has no effect: {operation}"
+            )
 
 
-def check_all(operations, watched, first, last, faults=(), alone=True):
-    """Run all checks. `alone` means that no other client wrote during the history."""
+def check_all(operations, watcher_changes, first, last, faults=(), is_only_writer=True):
+    """Run all checks. `is_only_writer` means that no other client wrote during the history."""
     check_errors(operations)
-    check_events(watched, first, last, alone)
-    applied = Applied(watched[0])
+    check_events(watcher_changes, first, last, is_only_writer)
+    applied = AppliedChanges(watcher_changes[0])
     check_writes(operations, applied)
     check_reads(operations, applied)
     check_real_time(operations, applied)
@@ -264,5 +302,5 @@ def check_all(operations, watched, first, last, faults=(), alone=True):
 
 def check_history(history, faults=()):
     """Check a finished history, given the faults that were injected during it."""
-    watched = [watcher.changes for watcher in history.watchers]
-    check_all(history.operations(), watched, history.first_revision, history.end_revision, faults)
+    watcher_changes = [watcher.changes for watcher in history.watchers]
+    check_all(history.operations(), watcher_changes, history.first_revision, history.end_revision, faults)

@@ -33,26 +33,26 @@ class Client:
         while (data := self.h2.data_to_send()) or self.sent:
             if data:
                 self.server.receive(data)
-            answer, self.sent[:] = b"".join(self.sent), []
-            if answer:
-                self.events += self.h2.receive_data(answer)
+            received, self.sent[:] = b"".join(self.sent), []
+            if received:
+                self.events += self.h2.receive_data(received)
 
     def request(self, body=b"", headers=REQUEST, end=True):
         """Send a request. Returns its stream ID."""
-        number = self.h2.get_next_available_stream_id()
-        self.h2.send_headers(number, headers, end_stream=end and not body)
+        stream_id = self.h2.get_next_available_stream_id()
+        self.h2.send_headers(stream_id, headers, end_stream=end and not body)
         if body:
-            self.h2.send_data(number, body, end_stream=end)
+            self.h2.send_data(stream_id, body, end_stream=end)
         self.step()
-        return number
+        return stream_id
 
-    def answer(self, number):
+    def response(self, stream_id):
         """A response's headers, body and trailers, and whether it is complete. A single header block counts as both
         headers and trailers.
         """
         headers, body, trailers, ended = {}, b"", {}, False
         for event in self.events:
-            if getattr(event, "stream_id", None) != number:
+            if getattr(event, "stream_id", None) != stream_id:
                 continue
             if isinstance(event, ResponseReceived):
                 headers = dict(event.headers)
@@ -69,6 +69,6 @@ class Client:
         """The error of each stream that the server has reset."""
         return {event.stream_id: int(event.error_code) for event in self.events if isinstance(event, StreamReset)}
 
-    def farewell(self):
+    def goaway_error(self):
         """The error with which the server closed the connection, or None if it is open."""
         return next((int(event.error_code) for event in self.events if isinstance(event, ConnectionTerminated)), None)

@@ -20,7 +20,7 @@ import danube_raft
 
 PACKAGE = str(Path(danube_raft.__file__).parent / "client")
 IS_EXHAUSTIVE = os.environ.get("INTERRUPT_ALL") == "1"
-SECOND_WITHIN = 40
+SECOND_INTERRUPT_MAX_GAP = 40
 """A second interrupt follows the first within this many calls and returns, which is the length of the cleanup code."""
 
 
@@ -99,8 +99,8 @@ class Interrupt:
         if len(self.raised) == 1 and self._gap is not None:
             # Python removes a profile function that raises. The trace function sees the exception and restores it.
             sys.settrace(self._rearm)
-            for each, _ in traceback.walk_stack(frame):
-                each.f_trace = self._rearm
+            for outer_frame, _ in traceback.walk_stack(frame):
+                outer_frame.f_trace = self._rearm
         raise self.raised[-1]
 
     def _locate(self, frame, event):
@@ -120,7 +120,7 @@ def every_interrupt(twice):
     """Yield an `Interrupt` for each point in turn, until none is left. The caller must `run` each one."""
     history, visited = [], set()
     for number in itertools.count():
-        gap = random.Random(number).randrange(SECOND_WITHIN) if twice else None
+        gap = random.Random(number).randrange(SECOND_INTERRUPT_MAX_GAP) if twice else None
         history.append(Interrupt(number, visited, KeyboardInterrupt if twice else Alarm, gap))
         yield history[-1]
         if not history[-1].raised:
@@ -134,7 +134,7 @@ def count_resources():
 
 
 @contextmanager
-def no_resources_lost():
+def assert_no_leaks():
     """Require that the block leaves no additional descriptor or thread behind."""
     descriptors, threads = count_resources()
     yield

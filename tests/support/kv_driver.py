@@ -28,10 +28,10 @@ def request(op, *args, **header):
     return client.check(codec.unpack(client.pack_request(op, 1, *args, **header)))
 
 
-def keys_of(given):
+def normalize_keys(keys):
     """One or several keys, normalized from bytes and strings as request validation does."""
     return (
-        tuple(map(keys_of, given)) if isinstance(given, tuple) else given if isinstance(given, str) else to_key(given)
+        tuple(map(normalize_keys, keys)) if isinstance(keys, tuple) else keys if isinstance(keys, str) else to_key(keys)
     )
 
 
@@ -47,7 +47,16 @@ def dump(machine):
         "events": list(history.events),
         "keys": (list(history.keys("", None)), list(history.retained_keys("", None))),
         "leases": [
-            (x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, x.owner, sorted(x.keys)) for x in leases.all()
+            (
+                lease.id,
+                lease.ttl_ms,
+                lease.deadline_ms,
+                lease.generation,
+                lease.private,
+                lease.owner,
+                sorted(lease.keys),
+            )
+            for lease in leases.all()
         ],
         "alarms": machine.alarms.active,
         "accounts": [getattr(machine.users.accounts, name) for name in ACCOUNTS],
@@ -63,7 +72,7 @@ def dump(machine):
     }
 
 
-def kept_serials(machine):
+def cached_serials(machine):
     """The serials with retained results, by owner, least recent writer first."""
     return {owner: list(results) for owner, _, _, results in machine.sessions.export()}
 
@@ -82,7 +91,7 @@ class Driver:
 
     def batch(self, requests, origin=None):
         """Apply one entry. Returns None if it was a duplicate."""
-        return self.apply([command_of(each) for each in requests], origin)
+        return self.apply([command_of(checked_request) for checked_request in requests], origin)
 
     def apply(self, commands, origin=None):
         """Like `batch`, but takes commands."""
@@ -102,7 +111,7 @@ class Driver:
         assert self.twin.apply(entry) == results
         return results
 
-    def raw(self, payload):
+    def apply_payload(self, payload):
         """Apply a batch with exactly these bytes, which no node would produce."""
         self.seq += 1
         entry = Entry(self.machine.applied_index + 1, 1, KIND_BATCH, self.now, 0, (NODE, 1, self.seq), payload)
@@ -127,7 +136,7 @@ class Driver:
         results = self.apply([command_of_key(request(op, *args, **header), key)])
         return results[0]
 
-    def do(self, op, *args, **header):
+    def execute(self, op, *args, **header):
         """Like `result`, but returns only the fields, or raises the error."""
         status, _, fields = self.result(op, *args, **header)
         if status:
@@ -143,32 +152,32 @@ class Driver:
 
     def expire(self):
         """Propose the expiries that are due, as the leader's kv-server does. Returns their number."""
-        return self.do("expire", tuple(self.machine.leases.find_expired(self.now, 1_000)))[0]
+        return self.execute("expire", tuple(self.machine.leases.find_expired(self.now, 1_000)))[0]
 
     def watch(self, key, prefixes, start=None, **options):
         """Open a watch with more credit than it will need."""
-        return self.watches.add(key, keys_of(prefixes), start, CREDIT, EventOptions(**options))
+        return self.watches.add(key, normalize_keys(prefixes), start, CREDIT, EventOptions(**options))
 
     def poll(self, prefixes, after, options=DEFAULT_OPTIONS, max_bytes=1 << 20):
         """Serve a long poll."""
-        return poll(self.watches.index, Selection(keys_of(prefixes), options), after, max_bytes)[:3]
+        return poll(self.watches.index, Selection(normalize_keys(prefixes), options), after, max_bytes)[:3]
 
     def events(self, max_bytes=1 << 20, max_events=50_000, calls=1_000_000):
         """The events that can be sent now, or within `calls` calls, by watch. A compacted watch has "compacted"."""
-        found = {}
-        more = True
-        while more and calls:
+        by_watch = {}
+        has_more = True
+        while has_more and calls:
             calls -= 1
-            frames, lost, more = self.watches.collect(max_bytes, max_events=max_events)
+            frames, compacted, has_more = self.watches.collect(max_bytes, max_events=max_events)
             for keys, frame in frames:
                 kind, events, last, _ = codec.unpack_stream(frame)
                 assert kind == client.FRAME_EVENTS
                 assert events[-1][1][3] == last
                 for key in keys:
-                    found.setdefault(key, []).extend(events)
-            for key in lost:
-                found.setdefault(key, []).append("compacted")
-        return found
+                    by_watch.setdefault(key, []).extend(events)
+            for key in compacted:
+                by_watch.setdefault(key, []).append("compacted")
+        return by_watch
 
     def check_equal(self):
         assert dump(self.machine) == dump(self.twin)

@@ -20,7 +20,7 @@ from danube_raft.wire.entry import KIND_BATCH, Entry
 
 def _command(rng, serial):
     key, value = f"/{rng.choice('abc')}/{rng.randrange(30)}", b"v" * rng.randrange(4)
-    chosen = rng.choice(
+    arguments = rng.choice(
         [
             ("put", key, value, rng.random() < 0.3), ("put_with_ttl", key, value, rng.randrange(1, 400)),
             ("delete", key, True), ("delete_prefix", key[:3]), ("compare_and_swap", key, None, value),
@@ -30,10 +30,10 @@ def _command(rng, serial):
         ]
     )  # fmt: skip
     header = {"client_id": rng.randrange(1, 9), "serial": serial, "low_water": max(1, serial - 40)}
-    return command(*chosen, **(header if rng.random() < 0.8 else {}))
+    return command(*arguments, **(header if rng.random() < 0.8 else {}))
 
 
-def entries(seed, count):
+def random_entries(seed, count):
     """`count` batches of random commands, some of them duplicates of earlier batches."""
     rng = random.Random(seed)
     stamp = 0
@@ -44,11 +44,11 @@ def entries(seed, count):
         yield Entry(index, 1, KIND_BATCH, stamp, stamp + 9, (rng.randrange(3), 1, seq), pack_batch(commands))
 
 
-def replica(origin):
+def build_replica(origin):
     """A machine after 400 entries, and their results."""
     machine = Machine()
     results = []
-    for entry in entries(20, 400):
+    for entry in random_entries(20, 400):
         commands = codec.unpack(entry.payload) if origin else None
         results.append(machine.apply(entry, commands))
     assert machine.revision > 300
@@ -56,7 +56,7 @@ def replica(origin):
 
 
 def main(origin):
-    machine, results = replica(origin)
+    machine, results = build_replica(origin)
     return hashlib.sha256(repr((dump(machine), results)).encode()).hexdigest()
 
 

@@ -40,13 +40,13 @@ class Gate:
         self.changed.set()
         self.changed = asyncio.Event()
 
-    async def passed(self, arrived):
+    async def wait_until_open(self, arrived_at):
         """Wait until the bytes that arrived at this time may be forwarded."""
         loop = asyncio.get_running_loop()
-        while self.closed or loop.time() < arrived + self.delay_s:
-            due = None if self.closed else arrived + self.delay_s
+        while self.closed or loop.time() < arrived_at + self.delay_s:
+            release_at = None if self.closed else arrived_at + self.delay_s
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(due):
+                async with asyncio.timeout_at(release_at):
                     await self.changed.wait()
 
 
@@ -54,7 +54,7 @@ class Link:
     def __init__(self):
         self.cut = False
         self.gates = {direction: Gate() for direction in BOTH}
-        self.passed_bytes = dict.fromkeys(BOTH, 0)
+        self.forwarded_bytes = dict.fromkeys(BOTH, 0)
         self.connections = set()
 
     def abort(self):
@@ -70,7 +70,7 @@ class Proxy:
         self._target = target
         self._source_of = source_of or (lambda _port: "")
         self._links = {}
-        self._everybody = (False, dict.fromkeys(BOTH, (False, 0.0)))
+        self._default_fault = (False, dict.fromkeys(BOTH, (False, 0.0)))
         self._socket = socket.create_server(("127.0.0.1", port))
         self.endpoint = f"127.0.0.1:{self._socket.getsockname()[1]}"
         self._loop = asyncio.new_event_loop()
@@ -86,11 +86,11 @@ class Proxy:
 
     def black_hole(self, source=None, direction=BOTH):
         """Keep the connections open, but forward nothing."""
-        self._call(self._apply(source, False, _several(direction), True, 0.0))
+        self._call(self._apply(source, False, _as_directions(direction), True, 0.0))
 
     def delay(self, seconds, source=None, direction=BOTH):
         """Delay all data by `seconds`."""
-        self._call(self._apply(source, False, _several(direction), False, seconds))
+        self._call(self._apply(source, False, _as_directions(direction), False, seconds))
 
     def heal(self, source=None):
         self._call(self._apply(source, False, BOTH, False, 0.0))
@@ -98,11 +98,11 @@ class Proxy:
     # ---------------------------------------------------------------- observation
 
     def connections(self, source=None):
-        return sum(len(link.connections) for link in self._chosen(source))
+        return sum(len(link.connections) for link in self._links_of(source))
 
-    def passed_bytes(self, direction, source=None):
+    def forwarded_bytes(self, direction, source=None):
         """Bytes that went through in that direction since the start."""
-        return sum(link.passed_bytes[direction] for link in self._chosen(source))
+        return sum(link.forwarded_bytes[direction] for link in self._links_of(source))
 
     # ---------------------------------------------------------------- end
 
@@ -122,55 +122,55 @@ class Proxy:
 
     def _run(self):
         asyncio.set_event_loop(self._loop)
-        server = self._loop.run_until_complete(asyncio.start_server(self._accepted, sock=self._socket))
+        server = self._loop.run_until_complete(asyncio.start_server(self._handle_connection, sock=self._socket))
         self._loop.run_forever()
         server.close()
         for link in self._links.values():
             link.abort()
-        waiting = asyncio.all_tasks(self._loop)
-        for task in waiting:
+        tasks = asyncio.all_tasks(self._loop)
+        for task in tasks:
             task.cancel()
-        self._loop.run_until_complete(asyncio.gather(*waiting, return_exceptions=True))
+        self._loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
         self._loop.run_until_complete(self._loop.shutdown_default_executor())
         # One more event-loop iteration closes the sockets of aborted connections.
         self._loop.call_soon(self._loop.stop)
         self._loop.run_forever()
         self._loop.close()
 
-    def _call(self, work):
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_WAIT_S)
+    def _call(self, coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(CALL_WAIT_S)
 
-    def _chosen(self, source):
+    def _links_of(self, source):
         if source is None:
             return list(self._links.values())
         return [self._links[source]] if source in self._links else []
 
     async def _apply(self, source, cut, directions, closed, delay_s):
-        states = {way: (closed, delay_s) if way in directions else (False, 0.0) for way in BOTH}
+        states = {flow: (closed, delay_s) if flow in directions else (False, 0.0) for flow in BOTH}
         if source is None:
             # The initial state for sources that have not connected yet.
-            self._everybody = (cut, states)
+            self._default_fault = (cut, states)
         links = list(self._links.values()) if source is None else [self._link(source)]
         for link in links:
             self._set(link, cut, states)
-        ending = {connection for link in links if cut for connection in link.connections}
-        if ending:
-            await asyncio.wait(ending)
+        closing = {connection for link in links if cut for connection in link.connections}
+        if closing:
+            await asyncio.wait(closing)
 
     def _link(self, source):
         if source not in self._links:
             link = self._links[source] = Link()
-            self._set(link, *self._everybody)
+            self._set(link, *self._default_fault)
         return self._links[source]
 
     def _set(self, link, cut, states):
         link.cut = cut
         if cut:
             link.abort()
-        for way, (closed, delay_s) in states.items():
-            link.gates[way].set(closed, delay_s)
+        for flow, (closed, delay_s) in states.items():
+            link.gates[flow].set(closed, delay_s)
 
-    async def _accepted(self, reader, writer):
+    async def _handle_connection(self, reader, writer):
         port = writer.get_extra_info("peername")[1]
         connection = asyncio.current_task()
         link = None
@@ -191,40 +191,40 @@ class Proxy:
     async def _serve(self, reader, writer, link):
         host, _, port = self._target.rpartition(":")
         try:
-            far_reader, far_writer = await asyncio.open_connection(host, int(port))
+            target_reader, target_writer = await asyncio.open_connection(host, int(port))
         except OSError:
             return
         try:
-            async with asyncio.TaskGroup() as both:
-                both.create_task(self._pump(reader, far_writer, link, TO_TARGET))
-                both.create_task(self._pump(far_reader, writer, link, FROM_TARGET))
+            async with asyncio.TaskGroup() as pumps:
+                pumps.create_task(self._pump(reader, target_writer, link, TO_TARGET))
+                pumps.create_task(self._pump(target_reader, writer, link, FROM_TARGET))
         except* OSError:
             # One side has disconnected. Closing the other side propagates that.
             pass
         finally:
-            far_writer.transport.abort()
+            target_writer.transport.abort()
 
-    async def _pump(self, reader, writer, link, way):
+    async def _pump(self, reader, writer, link, flow):
         """Forward one direction of a connection until it closes, which also closes the other direction."""
-        waiting = asyncio.Queue(QUEUE_MAX_CHUNKS)
+        queue = asyncio.Queue(QUEUE_MAX_CHUNKS)
 
         async def send():
             while True:
-                arrived, data = await waiting.get()
-                await link.gates[way].passed(arrived)
+                arrived_at, data = await queue.get()
+                await link.gates[flow].wait_until_open(arrived_at)
                 if not data:
                     raise ConnectionResetError
-                link.passed_bytes[way] += len(data)
+                link.forwarded_bytes[flow] += len(data)
                 writer.write(data)
                 await writer.drain()
 
-        async with asyncio.TaskGroup() as sending:
-            sending.create_task(send())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(send())
             data = b"some"
             while data:
                 data = await reader.read(CHUNK_BYTES)
-                await waiting.put((self._loop.time(), data))
+                await queue.put((self._loop.time(), data))
 
 
-def _several(direction):
+def _as_directions(direction):
     return (direction,) if isinstance(direction, str) else direction

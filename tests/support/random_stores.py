@@ -22,7 +22,7 @@ class RandomStore:
         self.states, self.events = {1: {}}, {1: []}
         self.revision, self.compacted, self._serial = 1, 0, 0
         for _ in range(commands):
-            self._rng.choice((self._put, self._put, self._put_with_ttl, self._delete, self._txn, self._any))()
+            self._rng.choice((self._put, self._put, self._put_with_ttl, self._delete, self._txn, self._other_command))()
         self._put(KEYS[0])
         self._txn(KEYS[0])
         if seed % 4 < 3:
@@ -31,9 +31,9 @@ class RandomStore:
             self._put()
         assert self.driver.machine.revision == self.revision
 
-    def _do(self, *command):
+    def _execute(self, *command):
         self._serial += 1
-        self.driver.do(*command, client_id=1 + self._serial % 3, serial=self._serial, low_water=1)
+        self.driver.execute(*command, client_id=1 + self._serial % 3, serial=self._serial, low_water=1)
 
     def _value(self):
         return VALUE_MARK + b"%d" % self._serial
@@ -53,37 +53,37 @@ class RandomStore:
 
     def _put(self, key=None):
         key, value = key or self._rng.choice(KEYS), self._value()
-        self._do("put", key, value, True)
+        self._execute("put", key, value, True)
         self._commit((key, value))
 
     def _put_with_ttl(self):
         key, value = self._rng.choice(KEYS), self._value()
-        self._do("put_with_ttl", key, value, 900_000, True)
+        self._execute("put_with_ttl", key, value, 900_000, True)
         self._commit((key, value))
 
     def _delete(self):
         key = self._rng.choice(KEYS)
-        self._do("delete", key, True)
+        self._execute("delete", key, True)
         self._commit((key, None))
 
     def _txn(self, deleted=None):
         deleted = deleted or self._rng.choice(KEYS)
         written, value = self._rng.choice([key for key in KEYS if key != deleted]), self._value()
-        self._do("txn", (), (("range", KEY_MARK), ("delete", deleted, True), ("put", written, value, True)))
+        self._execute("txn", (), (("range", KEY_MARK), ("delete", deleted, True), ("put", written, value, True)))
         self._commit((deleted, None), (written, value))
 
-    def _any(self):
+    def _other_command(self):
         choice = self._rng.randrange(3)
         if choice == 0:
             self._compact(self._rng.randint(max(1, self.compacted), self.revision))
         elif choice == 1:
-            self._do("compare_and_swap", self._rng.choice(KEYS), b"never", b"never")
+            self._execute("compare_and_swap", self._rng.choice(KEYS), b"never", b"never")
         else:
-            self.driver.do("delete_prefix", KEY_MARK + b"a/")
+            self.driver.execute("delete_prefix", KEY_MARK + b"a/")
             self._commit(*[(key, None) for key in KEYS[:3]])
 
     def _compact(self, revision):
-        self._do("compact", revision)
+        self._execute("compact", revision)
         self.compacted = revision
 
     def records(self, revision):
@@ -91,7 +91,7 @@ class RandomStore:
         return sorted(self.states[min(revision, self.revision)].values())
 
     def events_from(self, revision):
-        return [event for each in range(revision, self.revision + 1) for event in self.events[each]]
+        return [event for event_revision in range(revision, self.revision + 1) for event in self.events[event_revision]]
 
 
 def as_model(record):

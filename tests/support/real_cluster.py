@@ -21,14 +21,14 @@ from pathlib import Path
 import psutil
 from ports import free_ports
 from proxy import Proxy
-from real_node import PROCESSES, START_S, WAIT_S, RealNode, runs, until
+from real_node import PROCESSES, START_S, WAIT_S, RealNode, is_running, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 
-FORM_WAIT_S = START_S
+BOOTSTRAP_WAIT_S = START_S
 STATUS_MS = 500
-NOBODY = "nobody"
+UNKNOWN_SOURCE = "nobody"
 """The source of a connection whose owner exited before it could be identified."""
 
 
@@ -82,14 +82,14 @@ class ClusterNode(RealNode):
         self.arguments = ()
         self.python = sys.executable
         self.advertised = None
-        """The address of an external proxy through which peers reach the node. Call `seed` after setting it."""
+        """The address of an external proxy through which peers reach the node. Call `update_seeds` after setting it."""
         self.disk_failed_at = None
         """The time of the last disk failure that its current supervisor has seen."""
 
     def command(self, *arguments):
         """The command line, with the additional options of a cluster member."""
-        _, *rest = super().command(*arguments, *(self.arguments if arguments[:2] == ("node", "start") else ()))
-        return [self.python, *rest]
+        _, *other_words = super().command(*arguments, *(self.arguments if arguments[:2] == ("node", "start") else ()))
+        return [self.python, *other_words]
 
     def spawn(self):
         self.disk_failed_at = None
@@ -99,41 +99,43 @@ class ClusterNode(RealNode):
 
     def kill_supervisor(self):
         """Send SIGKILL to the supervisor only, and wait until its children have exited too."""
-        children = self.family()[1:]
-        self.saw(children)
+        children = self.processes()[1:]
+        self.track(children)
         self.process.kill()
         self.process.wait(WAIT_S)
-        until(lambda: not any(map(runs, children)), f"the children of {self.name} to end")
+        until(lambda: not any(map(is_running, children)), f"the children of {self.name} to end")
 
-    def signal(self, number, role=None):
+    def signal(self, signal_number, role=None):
         """Signal all processes of the node, or only the child with that role."""
-        chosen = self.family() if role is None else [until(lambda: self.child(role), f"a running {role}")]
-        self.saw(chosen)
-        for process in chosen:
+        processes = self.processes() if role is None else [until(lambda: self.child(role), f"a running {role}")]
+        self.track(processes)
+        for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
+                process.send_signal(signal_number)
 
-    def stop_all(self):
+    def pause(self):
         self.signal(signal.SIGSTOP)
 
     def resume(self):
         self.signal(signal.SIGCONT)
 
-    def owns(self, port):
+    def owns_port(self, port):
         """Whether one of its processes has a connection from that local port."""
-        for process in self.family():
+        for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
-                if any(one.laddr and one.laddr.port == port for one in process.net_connections("tcp4")):
+                if any(
+                    connection.laddr and connection.laddr.port == port for connection in process.net_connections("tcp4")
+                ):
                     return True
         return False
 
 
-def has_voters(endpoints, wanted):
+def has_voters(endpoints, expected):
     """Whether the members are exactly these nodes, by address and ID, and all are healthy voters."""
     with contextlib.suppress(DanubeRaftError), MetadataStore(endpoints) as store:
         rows = store.members()
-        found = {row["raft_addr"]: row["node_id"] for row in rows if row["kind"] == "voter" and row["reachable"]}
-        return len(rows) == len(found) and found == wanted
+        voters = {row["raft_addr"]: row["node_id"] for row in rows if row["kind"] == "voter" and row["reachable"]}
+        return len(rows) == len(voters) and voters == expected
     return False
 
 
@@ -152,12 +154,12 @@ class RealCluster:
         }
         for node in self.nodes if etcd else ():
             node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{next(ports)}"
-        self.seed()
+        self.update_seeds()
         self.endpoints = [node.endpoint for node in self.nodes]
-        self.started_by_hand = 0
+        self.manual_restarts = 0
         """The number of nodes that correctly stayed down after a fault, and that the test restarted."""
 
-    def seed(self):
+    def update_seeds(self):
         """Set every node's seeds to the current addresses of all nodes, effective at its next start."""
         addresses = [self.raft_address(node) for node in self.nodes]
         seeds = ("--seed-nodes", ",".join(addresses))
@@ -181,16 +183,16 @@ class RealCluster:
 
     def leader(self):
         """The leader, if it and a majority agree on that. The newest term wins."""
-        found = [(node, status) for node in self.nodes if (status := self.status(node))]
-        for node, status in sorted(found, key=lambda each: -each[1]["term"]):
+        statuses = [(node, status) for node in self.nodes if (status := self.status(node))]
+        for node, status in sorted(statuses, key=lambda pair: -pair[1]["term"]):
             if status["role"] == "leader":
-                agree = sum(
-                    (other["leader_id"], other["term"]) == (status["node_id"], status["term"]) for _, other in found
+                agreeing = sum(
+                    (other["leader_id"], other["term"]) == (status["node_id"], status["term"]) for _, other in statuses
                 )
-                return node if agree > len(self.nodes) // 2 else None
+                return node if agreeing > len(self.nodes) // 2 else None
         return None
 
-    def await_leader(self, wait_s=FORM_WAIT_S):
+    def await_leader(self, wait_s=BOOTSTRAP_WAIT_S):
         return self.until(self.leader, "a leader", wait_s)
 
     def follower(self):
@@ -198,27 +200,29 @@ class RealCluster:
         leader = self.await_leader()
         return random.choice([node for node in self.nodes if node is not leader])
 
-    def await_whole(self, wait_s=FORM_WAIT_S):
+    def await_converged(self, wait_s=BOOTSTRAP_WAIT_S):
         """Wait until every node responds, follows the same leader, and has applied everything committed before the
         call.
         """
         leader = self.await_leader(wait_s)
-        asked = self.until(lambda: self.status(leader), "the leader's status", wait_s)["commit_index"]
-        self.until(lambda: self._is_whole(asked), "all nodes to follow one leader", wait_s)
+        commit_index = self.until(lambda: self.status(leader), "the leader's status", wait_s)["commit_index"]
+        self.until(lambda: self._has_converged(commit_index), "all nodes to follow one leader", wait_s)
 
-    def _is_whole(self, index):
+    def _has_converged(self, index):
         """All nodes must report the same leader and term in one round of queries, because leadership may change."""
-        found = [status for node in self.nodes if (status := self.status(node))]
-        leaders = [(status["node_id"], status["term"]) for status in found if status["role"] == "leader"]
-        followed = {(status["leader_id"], status["term"]) for status in found}
-        everybody = len(found) == len(self.nodes) and all(own["applied_index"] >= index for own in found)
-        return everybody and len(leaders) == 1 and followed == set(leaders)
+        statuses = [status for node in self.nodes if (status := self.status(node))]
+        leaders = [(status["node_id"], status["term"]) for status in statuses if status["role"] == "leader"]
+        followed = {(status["leader_id"], status["term"]) for status in statuses}
+        have_all_applied = len(statuses) == len(self.nodes) and all(
+            reported["applied_index"] >= index for reported in statuses
+        )
+        return have_all_applied and len(leaders) == 1 and followed == set(leaders)
 
-    def await_voters(self, nodes, wait_s=FORM_WAIT_S):
+    def await_voters(self, nodes, wait_s=BOOTSTRAP_WAIT_S):
         """Wait until exactly these nodes are the members, as healthy voters at their current addresses."""
-        wanted = {self.raft_address(node): node.node_id for node in nodes}
+        expected = {self.raft_address(node): node.node_id for node in nodes}
         endpoints = [node.endpoint for node in nodes]
-        self.until(lambda: has_voters(endpoints, wanted), f"the voters {wanted}", wait_s)
+        self.until(lambda: has_voters(endpoints, expected), f"the voters {expected}", wait_s)
 
     def term(self):
         return max(int(status["term"]) for node in self.nodes if (status := self.status(node)))
@@ -228,15 +232,15 @@ class RealCluster:
         order = [*self.endpoints[preferred:], *self.endpoints[:preferred]]
         return MetadataStore(order, **settings)
 
-    def until(self, condition, what, wait_s=FORM_WAIT_S):
+    def until(self, condition, description, wait_s=BOOTSTRAP_WAIT_S):
         """Like `real_node.until`, but a failure includes the nodes' output."""
         try:
-            return until(condition, what, wait_s)
+            return until(condition, description, wait_s)
         except AssertionError as error:
-            error.add_note(self.told())
+            error.add_note(self.describe_nodes())
             raise
 
-    def told(self, lines=12):
+    def describe_nodes(self, lines=12):
         parts = []
         for node in self.nodes:
             text = node.log_path.read_text().splitlines() if node.log_path.exists() else []
@@ -247,15 +251,15 @@ class RealCluster:
 
     def kill_everything(self):
         """SIGKILL to every process of every node, as close together as possible."""
-        families = [node.family() for node in self.nodes]
-        for node, family in zip(self.nodes, families, strict=True):
-            node.saw(family)
-        for process in itertools.chain(*families):
+        process_trees = [node.processes() for node in self.nodes]
+        for node, process_tree in zip(self.nodes, process_trees, strict=True):
+            node.saw(process_tree)
+        for process in itertools.chain(*process_trees):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         for node in self.nodes:
             node.kill_all()
-        until(lambda: not any(map(runs, itertools.chain(*families))), "killed processes to end")
+        until(lambda: not any(map(is_running, itertools.chain(*process_trees))), "killed processes to end")
 
     def restart(self, *nodes):
         """Start nodes whose supervisors have exited, all at once, and wait until each serves."""
@@ -271,7 +275,7 @@ class RealCluster:
             if name != node.name:
                 proxy.black_hole(node.name)
 
-    def silence(self, source, target):
+    def drop_traffic(self, source, target):
         """Drop all traffic from one node to another, in that direction only."""
         self.proxies[target.name].black_hole(source.name)
 
@@ -280,14 +284,14 @@ class RealCluster:
             proxy.heal()
 
     def _owner(self, port):
-        return next((node.name for node in self.nodes if node.owns(port)), NOBODY)
+        return next((node.name for node in self.nodes if node.owns_port(port)), UNKNOWN_SOURCE)
 
     # ---------------------------------------------------------------- life
 
     def start(self):
         """Start all at once; wait until they serve under one leader."""
         self.restart(*self.nodes)
-        self.await_whole()
+        self.await_converged()
         return self
 
     def close(self):
@@ -314,7 +318,7 @@ class RealCluster:
         self.close()
 
 
-def waited(seconds):
+def hold_for(seconds):
     """Let a fault last for `seconds`. Use this only for an intended duration, never to wait for a condition."""
     end = time.monotonic() + seconds
     until(lambda: time.monotonic() >= end, "a fault to last", seconds + 1)
@@ -326,5 +330,5 @@ __all__ = [
     "Guard",
     "RealCluster",
     "has_voters",
-    "waited",
+    "hold_for",
 ]

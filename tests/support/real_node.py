@@ -13,7 +13,7 @@ import time
 
 import psutil
 from ports import free_ports
-from stepped_kv import members, planted, put, state
+from stepped_kv import machine_after, members, plant_snapshot, put
 
 from danube_raft import MetadataStore, Node
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
@@ -23,27 +23,27 @@ START_S = 30.0
 PROCESSES = ("log-writer", "consensus", "kv-server")
 
 
-def own_node(data_dir, threads=True, **settings):
+def embedded_node(data_dir, threads=True, **settings):
     """A node embedded in this process, on free ports. It is not started yet."""
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
     return Node(data_dir=str(data_dir), client_listen=client, raft_listen=raft, threads=threads, **settings)
 
 
-def until(condition, what, wait_s=WAIT_S):
+def until(condition, description, wait_s=WAIT_S):
     """Wait until `condition` holds, and return its value. Fails the test at the deadline."""
     deadline = time.monotonic() + wait_s
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"waited {wait_s} s for: {what}"
+        assert time.monotonic() < deadline, f"waited {wait_s} s for: {description}"
         select.select([], [], [], 0.01)
     return value
 
 
-def ran(*command):
+def run_command(*command):
     """Run a command to completion and capture its output."""
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def runs(process):
+def is_running(process):
     """Whether the process is alive and not a zombie. An orphan may wait a long time to be reaped."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
@@ -71,7 +71,7 @@ class RealNode:
         self.node_id = 0
         self.log_path = data_dir.with_suffix(".log")
         self.started_at = 0.0
-        self._seen = set()
+        self._tracked = set()
 
     def command(self, *arguments):
         """The command line of danube-raft with these arguments."""
@@ -81,13 +81,13 @@ class RealNode:
         """Run that command with the node's settings, and return its exit code and output. `options` are passed to
         `subprocess.run`.
         """
-        usual = {"capture_output": True, "text": True, "timeout": 60, "env": os.environ | self.environment}
-        return subprocess.run(self.command(*arguments), check=check, **(usual | options))
+        defaults = {"capture_output": True, "text": True, "timeout": 60, "env": os.environ | self.environment}
+        return subprocess.run(self.command(*arguments), check=check, **(defaults | options))
 
     def spawn(self):
         arguments = ("node", "start", "--data-dir", str(self.data_dir), "--client-listen", self.endpoint)
         self.started_at = time.monotonic()
-        self._forget_output()
+        self._close_output()
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 self.command(*arguments, "--raft-listen", self.raft_endpoint),
@@ -99,9 +99,9 @@ class RealNode:
 
     def hold_level_1(self):
         """Create the data directory of a cluster that is held at feature level 1. Returns the node."""
-        machine = state(members(1, 1), put(2, HOLD_FEATURE_LEVEL_KEY, b"true"))
+        machine = machine_after(members(1, 1), put(2, HOLD_FEATURE_LEVEL_KEY, b"true"))
         directory = self.data_dir.with_suffix(".saved")
-        planted(directory, machine)
+        plant_snapshot(directory, machine)
         (file,) = directory.glob("*.snap")
         addresses = "--raft-listen", self.raft_endpoint, "--client-listen", self.endpoint
         self.run("node", "recover", "--data-dir", str(self.data_dir), *addresses, "--from", str(file), check=True)
@@ -119,34 +119,34 @@ class RealNode:
         line = self.process.stdout.readline().decode() if ready else f"silent for {wait_s} s"
         assert line.startswith("ready"), f"{line or 'it has ended'}\n{self.log_path.read_text()}"
         self.node_id = int(dict(field.split("=", 1) for field in line.split()[1:])["node_id"])
-        self.saw(self.family())
+        self.track(self.processes())
         return self
 
-    def saw(self, processes):
+    def track(self, processes):
         """Record these as the node's processes, none of which may survive the test."""
-        self._seen.update(processes)
+        self._tracked.update(processes)
 
-    def _forget_output(self):
+    def _close_output(self):
         """Close the output pipe of a process that has exited."""
         if self.process is not None:
             self.process.stdout.close()
 
-    def family(self):
+    def processes(self):
         """The supervisor and its live children."""
         if self.process is None or self.process.poll() is not None:
             return []
         try:
-            parent = psutil.Process(self.process.pid)
-            return [parent, *parent.children(recursive=True)]
+            supervisor = psutil.Process(self.process.pid)
+            return [supervisor, *supervisor.children(recursive=True)]
         except psutil.NoSuchProcess:
             return []
 
     def child(self, name):
-        for process in self.family()[1:]:
+        for process in self.processes()[1:]:
             try:
                 # The kv-server's forked snapshot writer has the same command line as the kv-server.
                 if process.cmdline()[4:5] == [name] and process.ppid() == self.process.pid:
-                    self._seen.add(process)
+                    self._tracked.add(process)
                     return process
             except psutil.NoSuchProcess:
                 continue
@@ -160,30 +160,30 @@ class RealNode:
 
     def kill_all(self):
         """SIGKILL to the supervisor and all children at once."""
-        family = self.family()
-        self._seen.update(family)
-        for process in family:
+        processes = self.processes()
+        self._tracked.update(processes)
+        for process in processes:
             try:
                 process.send_signal(signal.SIGKILL)
             except psutil.NoSuchProcess:
                 continue
         if self.process is not None:
             self.process.wait(WAIT_S)
-        until(lambda: not any(map(runs, family)), "killed processes to end")
+        until(lambda: not any(map(is_running, processes)), "killed processes to end")
 
-    def stop(self, number=signal.SIGTERM):
+    def stop(self, signal_number=signal.SIGTERM):
         """Signal the supervisor. Returns its exit code and the shutdown time in seconds."""
-        self._seen.update(self.family())
-        begun = time.monotonic()
-        self.process.send_signal(number)
+        self._tracked.update(self.processes())
+        started_at = time.monotonic()
+        self.process.send_signal(signal_number)
         code = self.process.wait(WAIT_S)
-        return code, time.monotonic() - begun
+        return code, time.monotonic() - started_at
 
     def survivors(self):
         """Processes of this node, of any boot, that still run."""
-        return [process for process in self._seen if runs(process)]
+        return [process for process in self._tracked if is_running(process)]
 
-    def logged(self, pattern):
+    def count_in_log(self, pattern):
         return len(re.findall(pattern, self.log_path.read_text()))
 
     def store(self, **settings):
@@ -197,12 +197,12 @@ class RealNode:
             raise
 
     def __exit__(self, kind, error, trace):
-        self._seen.update(self.family())
+        self._tracked.update(self.processes())
         if self.process is not None:
             if self.process.poll() is None:
                 self.process.kill()
             self.process.wait(WAIT_S)
-            self._forget_output()
+            self._close_output()
         for process in self.survivors():
             try:
                 process.kill()

@@ -16,7 +16,7 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 ROOT = Path(__file__).parents[2]
 
 
-class Source(NamedTuple):
+class ReleaseSource(NamedTuple):
     """Where a release is in git history, and what it supports."""
 
     commit: str
@@ -26,9 +26,9 @@ class Source(NamedTuple):
 
 
 RELEASES = {
-    "0.1.0": Source("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
-    "0.2.0": Source("279c4735622e61de7a4be4f39eb843660553861e", 2),
-    "0.3.0": Source("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
+    "0.1.0": ReleaseSource("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
+    "0.2.0": ReleaseSource("279c4735622e61de7a4be4f39eb843660553861e", 2),
+    "0.3.0": ReleaseSource("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
 }
 """Oldest first."""
 PIDFD_OPEN = """
@@ -55,31 +55,31 @@ class Release(NamedTuple):
     """The environment variables that make a process run this version."""
 
 
-TODAY = Release(__version__, FEATURE_LEVEL, {})
+CHECKOUT = Release(__version__, FEATURE_LEVEL, {})
 
 
-class NoRelease(Exception):
+class ReleaseUnavailableError(Exception):
     """The release cannot run here. The message says why."""
 
 
-def take_out(version, directory):
+def extract_release(version, directory):
     """Extract the packages and documentation of a release into a directory. Raises NoRelease."""
     commit, feature_level, library = RELEASES[version]
     if library and importlib.util.find_spec(library) is None:
-        raise NoRelease(f"release {version} needs {library}, which is not installed")
+        raise ReleaseUnavailableError(f"release {version} needs {library}, which is not installed")
     try:
-        packed = subprocess.run(
+        archive = subprocess.run(
             ["git", "archive", commit, "danube_raft", "cli", "docs"],
             cwd=ROOT,
             capture_output=True,
             check=True,
         )
     except (OSError, subprocess.CalledProcessError):
-        raise NoRelease(
+        raise ReleaseUnavailableError(
             f"release {version} is commit {commit[:7]}, which git does not find here: clone the whole history"
         ) from None
     directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=packed.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     (directory / "cli").rename(directory / "danube_raft_cli")
     if version == "0.1.0" and not hasattr(os, "pidfd_open"):
         (directory / "sitecustomize.py").write_text(PIDFD_OPEN)

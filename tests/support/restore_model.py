@@ -53,7 +53,7 @@ class Model:
             self.states[revision], self.revision = state, revision
             self.ttl_leases &= {version.lease for version in state.values()}
 
-    def end_lease(self, lease):
+    def revoke_lease(self, lease):
         self.write({key: None for key, version in self.state.items() if version.lease == lease})
         self.leases.discard(lease)
 
@@ -74,19 +74,19 @@ class Model:
             if key.startswith(prefix) and (revision, key) not in self.dropped_deletes
         ]
 
-    def plan(self, wanted, prefix, *, is_same_cluster, only_missing, include_leased):
+    def plan(self, target, prefix, *, is_same_cluster, only_missing, include_leased):
         """The changes of a restore, as for `write`, and the reason for each skipped key."""
-        wanted, current = contents(wanted, prefix), contents(self.state, prefix)
-        alive = self.leases | self.ttl_leases if is_same_cluster else ()
+        target, current = contents(target, prefix), contents(self.state, prefix)
+        live_leases = self.leases | self.ttl_leases if is_same_cluster else ()
         changes, skipped = {}, {}
-        for key in wanted | current:
-            old, new = wanted.get(key), current.get(key)
+        for key in target | current:
+            old, new = target.get(key), current.get(key)
             if old == new or (only_missing and new):
                 continue
             old_lease, new_lease = old[1] if old else 0, new[1] if new else 0
             if key in self.lock_keys:
                 skipped[key] = "lock"
-            elif old_lease not in (0, new_lease, *alive):
+            elif old_lease not in (0, new_lease, *live_leases):
                 skipped[key] = "expired_lease"
             elif new_lease not in (0, old_lease) and not include_leased:
                 skipped[key] = "other_lease"

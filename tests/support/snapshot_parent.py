@@ -20,10 +20,10 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 
 
 def main():
-    saved = SnapshotFiles(SnapshotDir(Path(sys.argv[1]), 7), Counter())
-    saved.open()
+    files = SnapshotFiles(SnapshotDir(Path(sys.argv[1]), 7), Counter())
+    files.open()
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, saved, Machine()))
+        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, files, Machine()))
         print(job.pid, listener.getsockname()[1], flush=True)
         signal.pause()
 

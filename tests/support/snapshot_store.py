@@ -7,39 +7,39 @@ CLUSTER = 99
 CHAIN = bytes(range(16))
 
 
-def opened(path):
-    found = SnapshotDir(path, CLUSTER)
-    found.open()
-    return found
+def open_store(path):
+    store = SnapshotDir(path, CLUSTER)
+    store.open()
+    return store
 
 
 def payload(index):
     return b"%d." % index * 40
 
 
-def add(store, index, term=1):
+def add_snapshot(store, index, term=1):
     writer = store.writer(index, term, CHAIN)
     writer.write(payload(index))
     return writer.commit()
 
 
-def names(store):
+def file_names(store):
     return sorted(path.name for path in store.directory.iterdir())
 
 
-def held(path):
+def stored_payloads(path):
     """The snapshots that a starting node finds in the directory, newest first. All must be intact."""
-    store = opened(path)
+    store = open_store(path)
     assert not list(path.glob("*.tmp"))
     candidates, skipped = store.newest()
     assert skipped == []
     return [b"".join(read(store.path(meta), CLUSTER)) for meta in candidates]
 
 
-def spoil(path, place=70):
+def flip_bit(path, offset=70):
     """Flip one bit in the middle of a file."""
     data = bytearray(path.read_bytes())
-    data[place] ^= 1
+    data[offset] ^= 1
     path.write_bytes(data)
 
 

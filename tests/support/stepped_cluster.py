@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
-from stepped import CLUSTER_ID, QUIET_LIMIT, SteppedNode
+from stepped_node import CLUSTER_ID, MAX_STEPS_UNTIL_IDLE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, Fatal
@@ -24,23 +24,23 @@ from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member,
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3))
 FOUNDING = FoundingRecord(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
 
-SEEDED = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member.raft_addr for member in MEMBERS))
+CONFIG_WITH_SEEDS = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member.raft_addr for member in MEMBERS))
 """The settings of a node that has seed nodes to query."""
 
 
 class ClusterNode(SteppedNode):
     """An in-memory node of the cluster. `committed` has the entries delivered to its kv-server."""
 
-    def __init__(self, node_id, config, now, left=None):
+    def __init__(self, node_id, config, now, memory_disk=None):
         self.committed = {}
-        me = MEMBERS[node_id - 1]
+        member = MEMBERS[node_id - 1]
         config = replace(
             config,
-            raft_advertise=me.raft_addr,
-            client_advertise=me.client_addr,
+            raft_advertise=member.raft_addr,
+            client_advertise=member.client_addr,
             seed_nodes=tuple(member.raft_addr for member in MEMBERS),
         )
-        super().__init__(config, node_id, node_id=node_id, founding=FOUNDING, now=now, left=left)
+        super().__init__(config, node_id, node_id=node_id, founding=FOUNDING, now=now, memory_disk=memory_disk)
 
     def _route(self, sender, edge, message):
         if isinstance(message, local.Committed):
@@ -51,7 +51,7 @@ class ClusterNode(SteppedNode):
 class DiskNode(ClusterNode):
     """A node of the cluster on the data directory `path`, which it opens as the supervisor does.
 
-    `said` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The constructor
+    `recovered` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The constructor
     and any later iteration may raise the error that a real node would exit with. The node's ID differs from `node_id`
     if the directory has a new ID.
     """
@@ -59,7 +59,7 @@ class DiskNode(ClusterNode):
     def __init__(self, node_id, config, now, path):
         self._data_dir = DataDir(path)
         self.path = path
-        self.said = None
+        self.recovered = None
         self.writes = []
         try:
             super().__init__(node_id, config, now)
@@ -71,10 +71,10 @@ class DiskNode(ClusterNode):
         self._data_dir.acquire()
         with suppress(Corrupt):
             self._data_dir.load_or_create_identity(lambda _: self.node_id - 1)
-        ensure_identity(SEEDED, self._data_dir)
-        found = self._data_dir.identity()
-        self.node_id, self.replaces = found.node_id, found.replaces
-        if not found.cluster_id:
+        ensure_identity(CONFIG_WITH_SEEDS, self._data_dir)
+        identity = self._data_dir.identity()
+        self.node_id, self.replaces = identity.node_id, identity.replaces
+        if not identity.cluster_id:
             self._data_dir.promise(FOUNDING)
             self._data_dir.join_cluster(CLUSTER_ID)
         self.founding = self._data_dir.founding()
@@ -93,27 +93,27 @@ class DiskNode(ClusterNode):
 
     def _route(self, sender, edge, message):
         if isinstance(message, local.Recovered):
-            self.said = message
+            self.recovered = message
         elif edge == LOG and isinstance(message, local.Write):
             self.writes.append(message)
         super()._route(sender, edge, message)
 
 
 class SteppedCluster:
-    """The running nodes, by ID. `down` are the stopped nodes, and `cut` the partitioned nodes."""
+    """The running nodes, by ID. `down` are the stopped nodes, and `partitioned` the partitioned nodes."""
 
     def __init__(self, nodes, now):
         self.nodes = {node.node_id: node for node in nodes}
         self.now = now
         self.down = set()
-        self.cut = set()
+        self.partitioned = set()
         self.dropped = Counter()
 
-    def up(self):
-        return [node for number, node in sorted(self.nodes.items()) if number not in self.down]
+    def running_nodes(self):
+        return [node for node_id, node in sorted(self.nodes.items()) if node_id not in self.down]
 
     def settle(self):
-        for _ in range(QUIET_LIMIT):
+        for _ in range(MAX_STEPS_UNTIL_IDLE):
             if not self.step():
                 return
         raise AssertionError("the nodes never come to rest")
@@ -121,70 +121,74 @@ class SteppedCluster:
     def step(self):
         """Run one iteration of each handler, and deliver the peer messages. Returns whether there was any activity."""
         busy = False
-        for node in self.up():
+        for node in self.running_nodes():
             node.now = self.now
             for name in node.handlers:
                 busy |= node.step(name)
-        for node in self.up():
+        for node in self.running_nodes():
             sent, node.to_peers = node.to_peers, []
             for item in sent:
                 self._deliver(node, item)
                 busy = True
-            busy |= self._ask(node)
+            busy |= self._forward_queries(node)
         return busy
 
     def advance(self, ms):
         end = self.now + ms
         while self.now < end:
-            timers = [handler.next_timer() for node in self.up() for handler in node.handlers.values()]
-            due = min([end, *timers])
-            self.now = min(max(due, self.now + 1), end)
+            timers = [handler.next_timer() for node in self.running_nodes() for handler in node.handlers.values()]
+            next_timer = min([end, *timers])
+            self.now = min(max(next_timer, self.now + 1), end)
             self.settle()
 
     def leader(self):
         """The leader of the running nodes, if all reachable nodes follow it."""
-        heard = [node for node in self.up() if node.node_id not in self.cut]
-        found = {node.status()["leader_id"] for node in heard}
-        return self.nodes.get(found.pop()) if len(found) == 1 else None
+        reachable = [node for node in self.running_nodes() if node.node_id not in self.partitioned]
+        leader_ids = {node.status()["leader_id"] for node in reachable}
+        return self.nodes.get(leader_ids.pop()) if len(leader_ids) == 1 else None
 
-    def await_leader(self, other_than=0, patience_ms=60_000):
-        end = self.now + patience_ms
-        while (leader := self.leader()) is None or leader.node_id in {other_than, *self.down, *self.cut}:
-            assert self.now < end, f"no leader in {patience_ms} ms"
+    def await_leader(self, other_than=0, timeout_ms=60_000):
+        end = self.now + timeout_ms
+        while (leader := self.leader()) is None or leader.node_id in {other_than, *self.down, *self.partitioned}:
+            assert self.now < end, f"no leader in {timeout_ms} ms"
             self.advance(100)
         return leader
 
-    def ask(self, node, op, *args, **header):
+    def call(self, node, op, *args, **header):
         """Send a request to that node, and wait for its only reply: (status, revision, result…)."""
-        number = node.send(op, *args, timeout_ms=5_000, **header)
+        request_id = node.send(op, *args, timeout_ms=5_000, **header)
         end = self.now + 6_000
-        while not (replies := node.take(number)):
+        while not (replies := node.take(request_id)):
             assert self.now < end, f"{op} got no answer"
             self.settle()
-            replies = node.take(number)
+            replies = node.take(request_id)
             if replies:
                 break
             self.advance(50)
         (reply,) = replies
         return (reply[2], *reply[6:])
 
-    def _ask(self, node):
+    def _forward_queries(self, node):
         """Forward a node's queries, and its replies to queries. Returns whether there were any."""
-        questions, node.questions = node.questions, []
-        answers, node.peer_answers = node.peer_answers, []
-        for address, header, message in questions:
-            for other in self.up():
-                if other.config.raft_address == address and not self.cut & {node.node_id, other.node_id}:
-                    other.peer_message(FromPeer((b"%d" % node.node_id,), header, message))
-        for (asker,), frame in answers:
-            self.nodes[int(asker)].answer(FromPeer((node.config.raft_address.encode(),), *peer.unpack(frame)))
-        return bool(questions or answers)
+        queries, node.queries = node.queries, []
+        replies, node.peer_replies = node.peer_replies, []
+        for address, header, message in queries:
+            for other in self.running_nodes():
+                if other.config.raft_address == address and not self.partitioned & {node.node_id, other.node_id}:
+                    other.queue_peer_message(FromPeer((b"%d" % node.node_id,), header, message))
+        for (sender_id,), frame in replies:
+            self.nodes[int(sender_id)].answer(FromPeer((node.config.raft_address.encode(),), *peer.unpack(frame)))
+        return bool(queries or replies)
 
     def _deliver(self, sender, item):
-        to = item.header.receiver
-        if to in self.down or to not in self.nodes or self.cut & {to, sender.node_id}:
-            self.dropped[to] += 1
-            sender.peer_message(SendFailed(item.header, item.message))
+        receiver_id = item.header.receiver
+        if (
+            receiver_id in self.down
+            or receiver_id not in self.nodes
+            or self.partitioned & {receiver_id, sender.node_id}
+        ):
+            self.dropped[receiver_id] += 1
+            sender.queue_peer_message(SendFailed(item.header, item.message))
         else:
             header, message = peer.unpack(peer.pack(item.header, item.message))
-            self.nodes[to].peer_message(FromPeer((b"peer", b""), header, message))
+            self.nodes[receiver_id].queue_peer_message(FromPeer((b"peer", b""), header, message))

@@ -28,24 +28,26 @@ from danube_raft.wire.term_starts import TermStart, pack_term_starts
 CLUSTER = 7
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3, 4))
 FOUNDING = FoundingRecord(CLUSTER, 1, pack_configuration(Configuration(MEMBERS[:3])), 5)
-OTHERS = pack_configuration(Configuration(MEMBERS))
+LARGER_CONFIGURATION = pack_configuration(Configuration(MEMBERS))
 """A later configuration, with one more member."""
 CHAIN = bytes(range(16))
 SHA = bytes(32)
 NO_TERM_STARTS = pack_term_starts([TermStart(0, 0)])
-TINY = replace(Config(), snapshot_tail_entries=2, snapshot_chunk_bytes=100)
-SILENCE_MS = RESEND_HEARTBEATS * TINY.heartbeat_ms
+SMALL_LIMITS = replace(Config(), snapshot_tail_entries=2, snapshot_chunk_bytes=100)
+SILENCE_MS = RESEND_HEARTBEATS * SMALL_LIMITS.heartbeat_ms
 
 
 def recovered(purged=0, last=9, term=1):
     """Entries up to `last`, all of one term."""
-    runs = ((purged + 1, term),) if last > purged else ()
+    term_runs = ((purged + 1, term),) if last > purged else ()
     configurations = ((purged or 1, FOUNDING.configuration),) if last else ()
-    return local.Recovered(HardState(term, 0), purged, term if purged else 0, last, last * 10, runs, configurations, 9)
+    return local.Recovered(
+        HardState(term, 0), purged, term if purged else 0, last, last * 10, term_runs, configurations, 9
+    )
 
 
-EMPTY = recovered(last=0, term=0)
-FIRST = recovered(last=1)
+EMPTY_LOG = recovered(last=0, term=0)
+FIRST_ENTRY_ONLY = recovered(last=1)
 """The first configuration and nothing else."""
 
 
@@ -54,16 +56,16 @@ def _is_heartbeat_reply(item):
 
 
 class SteppedConsensus(SteppedHandler):
-    """Node 2 of three. Its disk confirms each write at once, unless it `hangs`."""
+    """Node 2 of three. Its disk confirms each write at once, unless it `is_disk_stalled`."""
 
     def __init__(
         self,
         node_id=2,
         *,
         config=None,
-        recovered=FIRST,
+        recovered=FIRST_ENTRY_ONLY,
         points=(),
-        found=None,
+        snapshots_found=None,
         load=True,
         read_only=False,
         keys=None,
@@ -72,7 +74,7 @@ class SteppedConsensus(SteppedHandler):
         self.term = 1
         self._keys = {member.node_id: member.key for member in members}
         self.node_id = node_id
-        self.hangs = False
+        self.is_disk_stalled = False
         port = MEMBERS[node_id - 1].raft_addr.rpartition(":")[2]
         config = replace(
             config or Config(), raft_listen=f"127.0.0.1:{port}", client_listen=f"127.0.0.1:{int(port) + 10}"
@@ -82,35 +84,37 @@ class SteppedConsensus(SteppedHandler):
         boot = Boot(config, identity, founding, 2, read_only, keys=keys)
         super().__init__(Consensus(boot, random.Random(1), lambda: 5, Counter()), 10_000)
         self.receive(LOG, recovered)
-        self.receive(KV, found or local.SnapshotsFound(points))
+        self.receive(KV, snapshots_found or local.SnapshotsFound(points))
         if load:
-            (chosen,) = self.take(local.LoadSnapshot)
-            self.receive(KV, local.Applied(chosen.index))
+            (load_request,) = self.pop_sent(local.LoadSnapshot)
+            self.receive(KV, local.Applied(load_request.index))
 
     def tick(self):
-        before = len(self.sent)
+        sent_count = len(self.sent)
         super().tick()
-        writes = [message.seq for _, message in self.sent[before:] if isinstance(message, local.Write)]
-        if writes and not self.hangs:
+        writes = [message.seq for _, message in self.sent[sent_count:] if isinstance(message, local.Write)]
+        if writes and not self.is_disk_stalled:
             self.receive(LOG, local.Durable(writes[-1]))
 
-    def hear(self, from_node, message, **header):
+    def receive_from_peer(self, from_node, message, **header):
         """Receive a peer's message. If it starts a history check, the check passes at once and leaves no trace."""
         if not isinstance(message, peer.AppendEntries | peer.Heartbeat):
-            self.hear_exactly(from_node, message, **header)
+            self.receive_raw_from_peer(from_node, message, **header)
             return
         message = message._replace(boot_nonce=from_node)
-        before = len(self.sent)
-        self.hear_exactly(from_node, message, **header)
-        for request in self.take(local.GetOutline):
-            self.sent[before:] = [item for item in self.sent[before:] if not _is_heartbeat_reply(item[1])]
+        sent_count = len(self.sent)
+        self.receive_raw_from_peer(from_node, message, **header)
+        for request in self.pop_sent(local.GetOutline):
+            self.sent[sent_count:] = [item for item in self.sent[sent_count:] if not _is_heartbeat_reply(item[1])]
             self.receive(LOG, local.Outline(*request, NO_TERM_STARTS, 0, b""))
-            self.to_peers(peer.CompareLog)
-            self.hear_exactly(from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header)
+            self.pop_peer_messages(peer.CompareLog)
+            self.receive_raw_from_peer(
+                from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header
+            )
             if isinstance(message, peer.Heartbeat):
-                self.hear_exactly(from_node, message, **header)
+                self.receive_raw_from_peer(from_node, message, **header)
 
-    def hear_exactly(self, from_node, message, **header):
+    def receive_raw_from_peer(self, from_node, message, **header):
         fields = {
             "cluster_id": CLUSTER,
             "sender": from_node,
@@ -121,41 +125,41 @@ class SteppedConsensus(SteppedHandler):
         key = self._keys.get(from_node, "")
         self.receive(PEERS, FromPeer((b"p",), peer.Header(**(fields | header)), message, key))
 
-    def to_peers(self, kind):
+    def pop_peer_messages(self, kind):
         """Remove the messages to peers of this kind from `sent`, and return each with its receiver."""
-        found = []
-        for item in self.take(ToPeer):
+        matching = []
+        for item in self.pop_sent(ToPeer):
             if isinstance(item.message, kind):
-                found.append((item.header.receiver, item.message))
+                matching.append((item.header.receiver, item.message))
             else:
                 self.sent.append((LINKS, item))
-        return found
+        return matching
 
     def follow(self, leader, term=2):
         self.term = term
-        self.hear(leader, peer.Heartbeat(0, 0, 0))
+        self.receive_from_peer(leader, peer.Heartbeat(0, 0, 0))
         self.sent.clear()
 
-    def lead(self):
+    def win_election(self):
         """Win an election with the vote of node 3."""
         while self.handler.report(self.now)["role"] == "follower":
             self.now = max(self.now, self.handler.next_timer())
             self.tick()
-        self.hear(3, peer.PreVoteReply(self.term + 1, True))
+        self.receive_from_peer(3, peer.PreVoteReply(self.term + 1, True))
         self.term += 1
-        self.hear(3, peer.VoteReply(True))
+        self.receive_from_peer(3, peer.VoteReply(True))
         self.sent.clear()
 
-    def wait(self, ms, match=20):
+    def advance_as_leader(self, ms, match=20):
         """Advance time. Node 1 has the log up to `match`, and replies to heartbeats so that this node stays leader."""
         end = self.now + ms
         while self.now < end:
             self.now = min(end, self.handler.next_timer())
             self.tick()
-            self.hear(1, peer.HeartbeatReply(0, match, 2, True))
+            self.receive_from_peer(1, peer.HeartbeatReply(0, match, 2, True))
 
     @property
-    def refused(self):
+    def rejected_messages(self):
         """The peer messages that the node has rejected."""
         return self.handler.report(self.now)["counters"].get("peer_messages_refused", 0)
 
@@ -169,45 +173,45 @@ def entries(first, last, term=2, size=10):
     )
 
 
-def done(index, term=2, size=250):
+def snapshot_done(index, term=2, size=250):
     return local.SnapshotDone(index, term, CHAIN, size, SHA, index * 10, FOUNDING.configuration)
 
 
-def led(config=TINY, upto=20, size=10):
-    """A follower of node 1 in term 2 that has applied everything up to `upto`."""
+def make_follower(config=SMALL_LIMITS, last_index=20, size=10):
+    """A follower of node 1 in term 2 that has applied everything up to `last_index`."""
     node = SteppedConsensus(config=config)
     node.follow(1)
-    node.hear(1, peer.AppendEntries(1, 1, upto, 0, entries(2, upto, size=size)))
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, last_index, 0, entries(2, last_index, size=size)))
     node.receive(LOG, local.LogChunk(1, entries(1, 1, 1)))
     node.advance(APPLY_DELAY_MS)
-    node.receive(KV, local.Applied(upto))
+    node.receive(KV, local.Applied(last_index))
     node.sent.clear()
     return node
 
 
-def leading(size=250, config=TINY, snapshots=(10, 15)):
+def leader_with_purged_log(size=250, config=SMALL_LIMITS, snapshots=(10, 15)):
     """Node 2 leads term 2, has purged its log, and node 3 has nothing."""
     node = SteppedConsensus(config=config)
-    node.lead()
+    node.win_election()
     for index in range(3, 21):
         node.receive(KV, local.Propose(index, b"batch"))
-    node.hear(1, peer.AppendReply(True, 20, 0, 0, True))
+    node.receive_from_peer(1, peer.AppendReply(True, 20, 0, 0, True))
     node.receive(LOG, local.LogChunk(1, entries(1, 1, 1)))
     node.receive(KV, local.Applied(20))
-    node.receive(KV, *(done(index, size=size) for index in snapshots))
+    node.receive(KV, *(snapshot_done(index, size=size) for index in snapshots))
     node.sent.clear()
-    node.hear(3, peer.AppendReply(False, 1, 0, 0, True))
+    node.receive_from_peer(3, peer.AppendReply(False, 1, 0, 0, True))
     return node
 
 
 def take_snapshots(node, *indexes):
     """Report kv-server snapshots at these indexes in order. Returns how far the log is purged."""
     for index in indexes:
-        node.receive(KV, done(index))
+        node.receive(KV, snapshot_done(index))
     return node.take(local.Purge)
 
 
-def read(node, data=b"x" * 1_000):
+def complete_chunk_reads(node, data=b"x" * 1_000):
     """Complete the log-writer's requested read, and return the resulting messages."""
     for chunk in node.take(local.ReadChunk):
         part = data[chunk.offset : chunk.offset + chunk.max_bytes]
@@ -216,10 +220,10 @@ def read(node, data=b"x" * 1_000):
 
 
 def chunk(index=30, offset=0, term=2, data=b"p" * 50, **changes):
-    made = peer.SnapshotChunk(index, term, CHAIN, 100, SHA, index * 10, OTHERS, offset, data)
-    return made._replace(**changes)
+    message = peer.SnapshotChunk(index, term, CHAIN, 100, SHA, index * 10, LARGER_CONFIGURATION, offset, data)
+    return message._replace(**changes)
 
 
-def stage(node, offset, *, complete=False, index=30, term=2):
+def report_staged(node, offset, *, complete=False, index=30, term=2):
     """The log-writer has staged the snapshot up to `offset`."""
     node.receive(LOG, local.Staged(index, term, offset, complete))

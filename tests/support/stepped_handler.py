@@ -5,7 +5,7 @@
 
 
 class SteppedHandler:
-    """A started handler. `sent` has (edge, message) for all its output that `take` has not removed."""
+    """A started handler. `sent` has (edge, message) for all its output that `pop_sent` has not removed."""
 
     def __init__(self, handler, now=1_000):
         self.handler = handler
@@ -36,8 +36,8 @@ class SteppedHandler:
         """The messages of this kind in `sent`."""
         return [message for _, message in self.sent if isinstance(message, kind)]
 
-    def take(self, kind):
+    def pop_sent(self, kind):
         """Remove the messages of this kind from `sent`, and return them."""
-        found = self.peek(kind)
+        matching = self.peek(kind)
         self.sent = [(edge, message) for edge, message in self.sent if not isinstance(message, kind)]
-        return found
+        return matching

@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import replace
 
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 from payloads import payload
 from stepped_handler import SteppedHandler
 
@@ -31,8 +31,10 @@ from danube_raft.wire.entry import (
 
 CLUSTER_ID = 7
 ENVELOPE = (b"client", b"")
-TINY = replace(Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000)
-NEVER_DUE = replace(Config(), snapshot_log_bytes=1 << 30)
+SMALL_LIMITS = replace(
+    Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000
+)
+NO_AUTOMATIC_SNAPSHOTS = replace(Config(), snapshot_log_bytes=1 << 30)
 """With these settings, snapshots are taken only on request."""
 FOLLOWER = local.Role("follower", 1, 9, 0, 0, 0)
 
@@ -52,8 +54,8 @@ def batch(index, data, origin=NO_ORIGIN):
 
 def members(index, *node_ids):
     """A configuration entry with these members."""
-    found = tuple(Member(node_id, VOTER, f"h{node_id}:1", f"h{node_id}:2") for node_id in node_ids)
-    return Entry(index, 1, KIND_CONFIGURATION, index * 10, 0, NO_ORIGIN, pack_configuration(Configuration(found)))
+    voters = tuple(Member(node_id, VOTER, f"h{node_id}:1", f"h{node_id}:2") for node_id in node_ids)
+    return Entry(index, 1, KIND_CONFIGURATION, index * 10, 0, NO_ORIGIN, pack_configuration(Configuration(voters)))
 
 
 def puts(first, last):
@@ -67,10 +69,10 @@ class SteppedKv(SteppedHandler):
     def __init__(
         self,
         directory,
-        config=TINY,
+        config=SMALL_LIMITS,
         node_id=1,
         boot_epoch=1,
-        begin=SlicedJob,
+        start_job=SlicedJob,
         store=None,
         read_only=False,
         keys=None,
@@ -81,8 +83,8 @@ class SteppedKv(SteppedHandler):
         self.settled = 0
         self.store = SnapshotDir(directory, CLUSTER_ID) if store is None else store
         boot = Boot(config, Identity(node_id, CLUSTER_ID, boot_epoch), None, 3, read_only, keys=keys)
-        saved = SnapshotFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
-        self.kv = KvServer(boot, self.counters, saved, begin)
+        files = SnapshotFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
+        self.kv = KvServer(boot, self.counters, files, start_job)
         super().__init__(self.kv)
         self.tick()
 
@@ -95,80 +97,80 @@ class SteppedKv(SteppedHandler):
 
     # ---------------------------------------------------------------- consensus
 
-    def hear(self, *messages):
+    def receive_from_consensus(self, *messages):
         self.receive(CONSENSUS, *messages)
 
     def commit(self, *entries):
-        self.hear(local.Committed(entries))
+        self.receive_from_consensus(local.Committed(entries))
 
     def serve(self, index=0, term=0):
         """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
-        self.hear(local.LoadSnapshot(index, term), FOLLOWER)
-        self.hear(local.ReadReady(FIRST_ROUND_ID, index))
+        self.receive_from_consensus(local.LoadSnapshot(index, term), FOLLOWER)
+        self.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, index))
         assert self.kv.admission.caught_up
-        self.take(local.ReadIndex)
+        self.pop_sent(local.ReadIndex)
 
-    def snapshot(self, term=1):
+    def complete_snapshot(self, term=1):
         """Complete a requested snapshot: consensus reports the snapshot point, and time advances."""
-        self.take(local.SnapshotDone)
-        (asked,) = self.take(local.GetChain)
-        self.hear(local.Chain(asked.index, term, chain(asked.index)))
+        self.pop_sent(local.SnapshotDone)
+        (request,) = self.pop_sent(local.GetChain)
+        self.receive_from_consensus(local.Chain(request.index, term, chain(request.index)))
         self.advance(20)
-        (done,) = self.take(local.SnapshotDone)
-        return done
+        (snapshot_done,) = self.pop_sent(local.SnapshotDone)
+        return snapshot_done
 
-    def make(self, term=1):
+    def take_snapshot(self, term=1):
         """Request a snapshot and complete it."""
         self.kv.snapshots.request_snapshot(self.now)
         self.tick()
-        return self.snapshot(term)
+        return self.complete_snapshot(term)
 
     # ---------------------------------------------------------------- clients
 
-    def send(self, op, number, *args, key="", envelope=ENVELOPE, **header):
+    def send(self, op, request_id, *args, key="", envelope=ENVELOPE, **header):
         """Queue a client request for the next iteration. `key` is the public key of its connection."""
-        body = pack_request(op, number, *args, **header)
+        body = pack_request(op, request_id, *args, **header)
         self.kv.receive(CLIENTS, FromClient(envelope, body, key), self.now)
 
-    def ask(self, op, number, *args, **header):
-        self.send(op, number, *args, **header)
+    def send_and_run(self, op, request_id, *args, **header):
+        self.send(op, request_id, *args, **header)
         self.tick()
 
-    def replies(self, number):
+    def replies(self, request_id):
         """All replies to a request so far: (status, revision, result…)."""
         bodies = [item[1] for edge, item in self.sent if edge == CLIENTS and not isinstance(item, OpenPort)]
-        found = [reply for body in bodies for reply in unpack_replies(body)]
-        return [(reply[2], *reply[6:]) for reply in found if reply[1] == number]
+        all_replies = [reply for body in bodies for reply in unpack_replies(body)]
+        return [(reply[2], *reply[6:]) for reply in all_replies if reply[1] == request_id]
 
-    def held(self):
+    def stored_snapshots(self):
         """(index, term) of the snapshots in the directory."""
         return [(meta.index, meta.term) for meta in self.store.newest().candidates]
 
 
-def state(*entries):
+def machine_after(*entries):
     machine = Machine()
     for entry in entries:
         machine.apply(entry)
     return machine
 
 
-def grown(directory, *lasts):
+def kv_with_snapshots(directory, *indexes):
     """A node with a snapshot at each of these indexes, no later entries applied, and no automatic snapshots."""
-    node = SteppedKv(directory, NEVER_DUE)
-    node.hear(local.LoadSnapshot(0, 0))
+    node = SteppedKv(directory, NO_AUTOMATIC_SNAPSHOTS)
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     first = 1
-    for last in lasts:
+    for last in indexes:
         node.commit(*puts(first, last))
-        node.make()
+        node.take_snapshot()
         first = last + 1
     return node
 
 
-def planted(directory, machine, encoded=b"", term=0):
+def plant_snapshot(directory, machine, encoded=b"", term=0):
     """Put a complete snapshot into a directory, as the log-writer does with a snapshot from the leader."""
     store = SnapshotDir(directory, CLUSTER_ID)
     if not directory.exists():
         store.open()
     writer = store.writer(machine.applied_index, term or machine.applied_term, chain(machine.applied_index))
-    writer.write(encoded or whole(machine))
+    writer.write(encoded or encode_snapshot(machine))
     return writer.commit()

@@ -1,7 +1,7 @@
 """The public surface of danube-raft: the Python API, the command line, settings, HTTP, metrics and both protocols.
 
 `python surface.py FILE` writes it as JSON, one item per line. It discovers everything by introspection or probing, so
-it also works with older versions of the package. `promises.py` compares two surfaces.
+it also works with older versions of the package. `breaking_changes.py` compares two surfaces.
 
 Each item is named as an error message would name it, prefixed with its owner:
 
@@ -9,7 +9,7 @@ Each item is named as an error message would name it, prefixed with its owner:
     danube-raft put --ttl          an option of a command
     request put(lease)             an argument of an operation
 
-An item's value lists its properties, such as `place` (the position of a positional argument), `required`, `default` and
+An item's value lists its properties, such as `position` (the position of a positional argument), `required`, `default` and
 `type`.
 """
 
@@ -37,16 +37,16 @@ from ports import free_ports
 import danube_raft
 from danube_raft import errors
 
-VARIABLE = "DANUBE_RAFT_"
-TRIED = "tried-value"
+ENV_PREFIX = "DANUBE_RAFT_"
+PROBE_VALUE = "tried-value"
 """Only settings that take arbitrary text accept this value."""
 
-MADE_BY_PROGRAMS = {
+USER_CONSTRUCTED = {
     "MetadataStore", "AsyncMetadataStore", "LeadershipHandle", "Node", "Key", "Prefix", "Counter",
 }  # fmt: skip
 """Only a store constructs the other classes, so their arguments are private. Users may construct plain data and errors.
 """
-SYNTAX = {
+SPECIAL_METHODS = {
     "__enter__", "__aenter__", "__iter__", "__aiter__", "__next__", "__anext__", "__await__", "__getitem__", "__contains__",
     "__len__", "__bool__", "__index__",
 }  # fmt: skip
@@ -59,23 +59,23 @@ INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others", "to_w
 
 
 def _python():
-    found = {}
+    items = {}
     for name in danube_raft.__all__:
         value = getattr(danube_raft, name)
         if inspect.isclass(value):
-            found.update(_class(name, value, name in MADE_BY_PROGRAMS))
+            items.update(_class(name, value, name in USER_CONSTRUCTED))
         elif callable(value):
-            found.update(_function(name, value))
+            items.update(_function(name, value))
         else:
-            found[name] = {}
-    found.update(_members("when()", type(danube_raft.when())))
+            items[name] = {}
+    items.update(_members("when()", type(danube_raft.when())))
     for name, value in vars(errors).items():
         if inspect.isclass(value) and issubclass(value, errors.DanubeRaftError):
-            found[f"errors.{name}"] = _error(value)
+            items[f"errors.{name}"] = _error(value)
     plugin = importlib.import_module("danube_raft.pytest_plugin")
-    found.update({name: {} for name in vars(plugin) if name.startswith("danube_") and name != "danube_raft"})
-    found.update(_members("danube_cluster", plugin.Cluster))
-    return found
+    items.update({name: {} for name in vars(plugin) if name.startswith("danube_") and name != "danube_raft"})
+    items.update(_members("danube_cluster", plugin.Cluster))
+    return items
 
 
 def _error(value):
@@ -85,31 +85,31 @@ def _error(value):
     return {"bases": bases, "code": value.code, "exit code": exit_code(value())}
 
 
-def _class(name, value, made):
-    found = {name: {}}
+def _class(name, value, is_user_constructed):
+    items = {name: {}}
     if hasattr(value, "_fields"):
         # Applications unpack it.
-        found[name]["length"] = len(value._fields)
-    if made or is_dataclass(value) or hasattr(value, "_fields") or issubclass(value, Exception):
-        found.update(_arguments(name, inspect.signature(value)))
-    return found | _members(name, value)
+        items[name]["length"] = len(value._fields)
+    if is_user_constructed or is_dataclass(value) or hasattr(value, "_fields") or issubclass(value, Exception):
+        items.update(_arguments(name, inspect.signature(value)))
+    return items | _members(name, value)
 
 
 def _members(name, value):
-    found = {f"{name}.{attribute}": {"type": "value"} for attribute in _set_attributes(value)}
+    items = {f"{name}.{attribute}": {"type": "value"} for attribute in _set_attributes(value)}
     for attribute in dir(value):
-        home = next((kind for kind in value.__mro__ if attribute in vars(kind)), object)
-        hidden = attribute in INTERNAL or (attribute.startswith("_") and attribute not in SYNTAX)
-        if hidden or home.__module__ in ("builtins", "enum"):
+        defining_class = next((kind for kind in value.__mro__ if attribute in vars(kind)), object)
+        is_hidden = attribute in INTERNAL or (attribute.startswith("_") and attribute not in SPECIAL_METHODS)
+        if is_hidden or defining_class.__module__ in ("builtins", "enum"):
             continue
         member = inspect.getattr_static(value, attribute)
         if not callable(member):
-            found[f"{name}.{attribute}"] = {"type": "value"}
-        elif home.__module__.startswith("danube_raft") and not attribute.startswith("_"):
-            found.update(_function(f"{name}.{attribute}", member))
+            items[f"{name}.{attribute}"] = {"type": "value"}
+        elif defining_class.__module__.startswith("danube_raft") and not attribute.startswith("_"):
+            items.update(_function(f"{name}.{attribute}", member))
         else:
-            found[f"{name}.{attribute}"] = {}
-    return found
+            items[f"{name}.{attribute}"] = {}
+    return items
 
 
 def _set_attributes(value):
@@ -126,36 +126,38 @@ def _set_attributes(value):
 
 
 def _function(name, value):
-    waits = inspect.iscoroutinefunction(value)
+    is_coroutine = inspect.iscoroutinefunction(value)
     signature = inspect.signature(value)
-    own = [each for each in signature.parameters.values() if each.name != "self"]
+    parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
     return {
-        name: {"type": "coroutine" if waits else "function"},
-        **_arguments(name, signature.replace(parameters=own)),
+        name: {"type": "coroutine" if is_coroutine else "function"},
+        **_arguments(name, signature.replace(parameters=parameters)),
     }
 
 
 def _arguments(name, signature):
-    found = {}
-    for place, each in enumerate(signature.parameters.values(), 1):
-        facts = {}
-        if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
-            facts["place"] = place
-        if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-            found[f"{name}({'*' if each.kind == each.VAR_POSITIONAL else '**'})"] = {}
+    items = {}
+    for position, parameter in enumerate(signature.parameters.values(), 1):
+        properties = {}
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+            properties["place"] = position
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            items[f"{name}({'*' if parameter.kind == parameter.VAR_POSITIONAL else '**'})"] = {}
             continue
-        facts |= {"required": True} if each.default is each.empty else {"default": _plain(each.default)}
+        properties |= (
+            {"required": True} if parameter.default is parameter.empty else {"default": _to_json(parameter.default)}
+        )
         # A caller cannot pass it by name, so it is distinct from a keyword argument.
-        found[f"{name}({'/' if each.kind == each.POSITIONAL_ONLY else ''}{each.name})"] = facts
-    return found
+        items[f"{name}({'/' if parameter.kind == parameter.POSITIONAL_ONLY else ''}{parameter.name})"] = properties
+    return items
 
 
-def _plain(value):
+def _to_json(value):
     """Convert to JSON. An object without its own string form is represented by its type."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, tuple | list):
-        return [_plain(each) for each in value]
+        return [_to_json(item) for item in value]
     return type(value).__name__ if " at 0x" in repr(value) else repr(value)
 
 
@@ -165,54 +167,54 @@ def _plain(value):
 def _command_line():
     from danube_raft_cli import exit_codes, main
 
-    found = dict(_command(main.get_command(main.app), None, main.NAME))
+    items = dict(_command(main.get_command(main.app), None, main.NAME))
     for name, value in vars(exit_codes).items():
         if name.isupper() and type(value) is int:
-            found[f"exit code {value}"] = {"meaning": name.lower().replace("_", " ")}
-    return found
+            items[f"exit code {value}"] = {"meaning": name.lower().replace("_", " ")}
+    return items
 
 
 def _command(command, parent, name):
     context = command.context_class(command, parent=parent, info_name=name, **command.context_settings)
     path = context.command_path
     yield path, {}
-    place = 0
-    for each in command.get_params(context):
-        facts = {"type": _type(each)}
-        if each.required:
-            facts["required"] = True
-        if each.multiple or each.nargs != 1:
-            facts["repetition"] = "allowed"
-        if each.param_type_name == "argument":
-            place += 1
-            yield f"{path} {each.name.upper()}", {"place": place, **facts}
+    position = 0
+    for parameter in command.get_params(context):
+        properties = {"type": _type(parameter)}
+        if parameter.required:
+            properties["required"] = True
+        if parameter.multiple or parameter.nargs != 1:
+            properties["repetition"] = "allowed"
+        if parameter.param_type_name == "argument":
+            position += 1
+            yield f"{path} {parameter.name.upper()}", {"place": position, **properties}
             continue
-        facts["default"] = _default(each)
-        if each.allow_from_autoenv and not each.envvar and not each.is_eager:
-            facts["variable"] = f"{context.auto_envvar_prefix}_{each.name.upper()}"
-        for spelling in (*each.opts, *each.secondary_opts):
-            yield f"{path} {spelling}", facts
-    for below in getattr(command, "commands", {}):
-        yield from _command(command.commands[below], context, below)
+        properties["default"] = _default(parameter)
+        if parameter.allow_from_autoenv and not parameter.envvar and not parameter.is_eager:
+            properties["variable"] = f"{context.auto_envvar_prefix}_{parameter.name.upper()}"
+        for spelling in (*parameter.opts, *parameter.secondary_opts):
+            yield f"{path} {spelling}", properties
+    for subcommand in getattr(command, "commands", {}):
+        yield from _command(command.commands[subcommand], context, subcommand)
 
 
 def _type(parameter):
     """The parameter's type, or the list of its choices."""
     if getattr(parameter, "is_flag", False):
         return "flag"
-    declared = parameter.type_descriptor.annotation
-    (kind, *_) = get_args(declared) or (declared,)
+    declaration = parameter.type_descriptor.annotation
+    (kind, *_) = get_args(declaration) or (declaration,)
     if issubclass(kind, Enum):
-        return [str(each.value) for each in kind]
+        return [str(choice.value) for choice in kind]
     return {int: "integer", float: "number"}.get(kind, "text")
 
 
 def _default(option):
     """The option's default. If the command computes the default itself, it is taken from the help."""
     if option.default is not None:
-        return _plain(option.default)
-    said = re.search(r"default: ([0-9~][^] ,;]*)", option.help or "")
-    return said[1] if said else None
+        return _to_json(option.default)
+    match = re.search(r"default: ([0-9~][^] ,;]*)", option.help or "")
+    return match[1] if match else None
 
 
 # ---------------------------------------------------------------- settings and variables
@@ -221,61 +223,61 @@ def _default(option):
 def _settings():
     from danube_raft.config import Config
 
-    found = {}
-    for each in fields(Config):
-        found[f"setting {each.name}"] = {
-            "type": str(each.type),
-            "default": _plain(each.default),
-            "lowest value": each.metadata["low"],
-            "highest value": each.metadata["high"],
+    items = {}
+    for setting in fields(Config):
+        items[f"setting {setting.name}"] = {
+            "type": str(setting.type),
+            "default": _to_json(setting.default),
+            "lowest value": setting.metadata["low"],
+            "highest value": setting.metadata["high"],
         }
-        found[f"variable {VARIABLE}{each.name.upper()}"] = {"setting": _set_by_variable(each.name)}
-    return found | _variables()
+        items[f"variable {ENV_PREFIX}{setting.name.upper()}"] = {"setting": _set_by_variable(setting.name)}
+    return items | _variables()
 
 
 def _set_by_variable(name):
     """The setting, if its environment variable has an effect."""
     from danube_raft.config import load
 
-    with _environment(**{name.upper(): TRIED}):
+    with _environment(**{name.upper(): PROBE_VALUE}):
         try:
-            used = getattr(load(), name) == TRIED
+            has_effect = getattr(load(), name) == PROBE_VALUE
         except errors.ConfigInvalid as error:
-            used = TRIED in error.message
-    return name if used else None
+            has_effect = PROBE_VALUE in error.message
+    return name if has_effect else None
 
 
 def _variables():
     """Probe the environment variables of the command line and the client that belong to no single option."""
     from danube_raft_cli import main
 
-    found = {}
+    items = {}
     shared = ("ENDPOINTS", "OUTPUT", "TIMEOUT")
     context = SimpleNamespace(obj=None, invoked_subcommand="get")
     with _environment(**{name: name for name in shared}):
         main.root(context)
     for name in shared:
         if name in context.obj:
-            found[f"variable {VARIABLE}{name}"] = {"option": f"--{name.lower()}"}
+            items[f"variable {ENV_PREFIX}{name}"] = {"option": f"--{name.lower()}"}
     for name in ("KEY", "KEY_FILE"):
-        with _environment(**{name: f"/{TRIED}"}):
+        with _environment(**{name: f"/{PROBE_VALUE}"}):
             try:
                 danube_raft.MetadataStore("127.0.0.1:1").close()
             except errors.ConfigInvalid:
-                found[f"variable {VARIABLE}{name}"] = {"argument": name.lower()}
-    said = StringIO()
-    with _environment(CONFIG=f"/{TRIED}"), redirect_stderr(said), suppress(SystemExit):
+                items[f"variable {ENV_PREFIX}{name}"] = {"argument": name.lower()}
+    stderr = StringIO()
+    with _environment(CONFIG=f"/{PROBE_VALUE}"), redirect_stderr(stderr), suppress(SystemExit):
         main.main(["node", "verify", "--data-dir", "/none"])
-    if TRIED in said.getvalue():
-        found[f"variable {VARIABLE}CONFIG"] = {"option": "--config"}
-    return found
+    if PROBE_VALUE in stderr.getvalue():
+        items[f"variable {ENV_PREFIX}CONFIG"] = {"option": "--config"}
+    return items
 
 
 def _environment(**variables):
     """Set these environment variables, and no others of danube-raft."""
-    others = {name: value for name, value in os.environ.items() if not name.startswith(VARIABLE)}
-    given = {f"{VARIABLE}{name}": value for name, value in variables.items()}
-    return patch.dict(os.environ, others | given, clear=True)
+    others = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+    overrides = {f"{ENV_PREFIX}{name}": value for name, value in variables.items()}
+    return patch.dict(os.environ, others | overrides, clear=True)
 
 
 # ---------------------------------------------------------------- HTTP
@@ -287,20 +289,20 @@ def _routes():
     from danube_raft.node.supervisor.http_port import HealthPort
     from danube_raft.node.supervisor.view import NodeView
 
-    found = {}
-    (number,) = free_ports(1)
-    with closing(HealthPort(Config(health_listen=f"127.0.0.1:{number}"), NodeView())):
+    items = {}
+    (port,) = free_ports(1)
+    with closing(HealthPort(Config(health_listen=f"127.0.0.1:{port}"), NodeView())):
         for path in ("/health", "/ready", "/metrics"):
-            with closing(HTTPConnection("127.0.0.1", number, timeout=10)) as client:
+            with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as client:
                 client.request("GET", path)
-                answer = client.getresponse()
-                kind = str(answer.headers["Content-Type"]).partition(";")[0]
-                facts = {"type": kind, "code": answer.status}
+                response = client.getresponse()
+                kind = str(response.headers["Content-Type"]).partition(";")[0]
+                properties = {"type": kind, "code": response.status}
                 if kind == "application/json":
-                    facts["fields"] = sorted(json.loads(answer.read()))
-                if answer.status != 404:
-                    found[f"GET {path}"] = facts
-    return found
+                    properties["fields"] = sorted(json.loads(response.read()))
+                if response.status != 404:
+                    items[f"GET {path}"] = properties
+    return items
 
 
 class _FullReport(Mapping[str, Any]):
@@ -359,30 +361,30 @@ def _requests():
     from danube_raft.wire.operations import OPERATIONS
     from danube_raft.wire.transactions import FIELDS, STEPS
 
-    found = {f"condition on {name}": {} for name in FIELDS}
-    for what, declared in (("request", OPERATIONS), ("step", STEPS)):
-        for name, operation in declared.items():
-            found[f"{what} {name}"] = {}
-            for place, each in enumerate(operation.arguments, 1):
-                required = type(each.default) is object  # the marker REQUIRED
-                facts = {"required": True} if required else {"default": _plain(each.default)}
-                found[f"{what} {name}({each.name})"] = {"place": place, **facts}
-    return found
+    items = {f"condition on {name}": {} for name in FIELDS}
+    for category, declaration in (("request", OPERATIONS), ("step", STEPS)):
+        for name, operation in declaration.items():
+            items[f"{category} {name}"] = {}
+            for position, argument in enumerate(operation.arguments, 1):
+                required = type(argument.default) is object  # the marker REQUIRED
+                properties = {"required": True} if required else {"default": _to_json(argument.default)}
+                items[f"{category} {name}({argument.name})"] = {"place": position, **properties}
+    return items
 
 
 def _messages():
     from danube_raft.wire import peer
 
-    found = {}
+    items = {}
     for number, message in enumerate(peer.KINDS):
-        found[f"message {message.__name__}"] = {"number": number}
-        for place, (name, hint) in enumerate(get_type_hints(message).items(), 1):
+        items[f"message {message.__name__}"] = {"number": number}
+        for position, (name, hint) in enumerate(get_type_hints(message).items(), 1):
             kind = hint.__name__ if isinstance(hint, type) else re.sub(r"danube_raft[a-z_.]*\.", "", str(hint))
-            facts = {"place": place, "type": kind}
+            properties = {"place": position, "type": kind}
             defaults = message._field_defaults
-            facts |= {"default": _plain(defaults[name])} if name in defaults else {"required": True}
-            found[f"message {message.__name__}({name})"] = facts
-    return found
+            properties |= {"default": _to_json(defaults[name])} if name in defaults else {"required": True}
+            items[f"message {message.__name__}({name})"] = properties
+    return items
 
 
 # ---------------------------------------------------------------- all of it
@@ -400,14 +402,14 @@ def surface():
     }
 
 
-def text(found):
+def format_surface(grouped_items):
     """As JSON, with a line for each item."""
     groups = []
-    for group, items in found.items():
+    for group, items in grouped_items.items():
         lines = [f"    {json.dumps(name)}: {json.dumps(items[name], sort_keys=True)}" for name in sorted(items)]
         groups.append(f"  {json.dumps(group)}: {{\n" + ",\n".join(lines) + "\n  }")
     return "{\n" + ",\n".join(groups) + "\n}\n"
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(text(surface()))
+    Path(sys.argv[1]).write_text(format_surface(surface()))

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from fake_node import HOLD, LOST, OK, FakeNode, put_event, refuse
+from fake_node import DROP, HOLD, OK, FakeNode, put_event, reject_with
 
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
@@ -123,7 +123,7 @@ def test_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, sig
 
 
 def test_failed_cleanup_warns_with_the_delete_command(run_fake, node):
-    node.script += [OK] * 96 + [refuse(errors.PermissionDenied("not you"))] * 9
+    node.script += [OK] * 96 + [reject_with(errors.PermissionDenied("not you"))] * 9
     result = run_bench(run_fake, "put")
     assert result.code == 0
     assert re.search(CLEANUP_WARNING, result.err)
@@ -131,7 +131,7 @@ def test_failed_cleanup_warns_with_the_delete_command(run_fake, node):
 
 def test_interrupted_run_does_not_wait_for_unresponsive_nodes(run_fake, node, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_MS", 50)
-    node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [LOST] * 999
+    node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [DROP] * 999
     result = run_bench(run_fake, "put", "--timeout", "1h")
     assert (result.code, result.out) == (130, "")
     assert re.search(CLEANUP_WARNING, result.err)
@@ -148,7 +148,7 @@ def test_get_mode_preloads_keys_and_uses_requested_consistency(run_fake, node):
 
 
 def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
-    node.script += [refuse(errors.Overloaded("full"))] * 5
+    node.script += [reject_with(errors.Overloaded("full"))] * 5
     result = run_bench(run_fake, "put")
     assert result.code == 1
     assert (result.json["ops"], result.json["errors"]) == (91, 5)
@@ -157,7 +157,7 @@ def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
 
 
 def test_lost_response_aborts_the_run(run_fake, node):
-    node.script += [LOST] * 2
+    node.script += [DROP] * 2
     result = run_bench(run_fake, "put", "--timeout", "300ms")
     assert (result.code, result.out) == (1, "")
     assert "2 requests got no response within 0.3 s" in result.err

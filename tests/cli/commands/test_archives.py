@@ -11,8 +11,8 @@ import tempfile
 import zipfile
 
 import pytest
-from etcd_files import real
-from saved_snapshots import saved
+from etcd_files import extract_real_file
+from saved_snapshots import save_snapshot
 
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.offline import archive
@@ -77,7 +77,7 @@ def no_staged_file_remains(tmp_path, monkeypatch):
     assert not list((tmp_path / "tmp").iterdir())
 
 
-@pytest.fixture(params=[saved, real], ids=["native", "etcd"])
+@pytest.fixture(params=[save_snapshot, extract_real_file], ids=["native", "etcd"])
 def uncompressed_file(request, tmp_path):
     return request.param(tmp_path)
 
@@ -110,7 +110,7 @@ def test_compressed_snapshot_is_read_from_stdin(run, uncompressed_file, monkeypa
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
 def test_restore_and_import_read_archives(run_live, store_file, tmp_path, kind):
-    file = store_file(SUPPORTED[kind](real(tmp_path).read_bytes()))
+    file = store_file(SUPPORTED[kind](extract_real_file(tmp_path).read_bytes()))
     assert run_live("restore", "/many/100", "--from", file, "--yes").code == 0
     assert run_live("delete", "/many/100").out.strip() != "0"
     assert run_live("import", store_file(SUPPORTED[kind](DUMP)), "-o", "json").json["imported"] == 1
@@ -118,7 +118,7 @@ def test_restore_and_import_read_archives(run_live, store_file, tmp_path, kind):
 
 @pytest.mark.parametrize("text", UNSUPPORTED)
 def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp_path, text):
-    file = store_file(UNSUPPORTED[text](saved(tmp_path).read_bytes()))
+    file = store_file(UNSUPPORTED[text](save_snapshot(tmp_path).read_bytes()))
     result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file)
     assert (result.code, text in result.err, file in result.err) == (2, True, True)
     assert not (tmp_path / "data").exists()
@@ -126,7 +126,9 @@ def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_tar_with_page_aligned_etcd_snapshot_is_detected_as_tar(run, store_file, tmp_path, pack):
-    result = run("snapshot", "status", store_file(pack(make_tar(real(tmp_path).read_bytes(), ["backups"]))))
+    result = run(
+        "snapshot", "status", store_file(pack(make_tar(extract_real_file(tmp_path).read_bytes(), ["backups"])))
+    )
     assert (result.code, " tar" in result.err) == (2, True), result.err
 
 

@@ -89,11 +89,11 @@ def test_key_refresh_follows_each_rotation_step(run, key_dir):
     (user,) = read_admin_keys(key_dir)
     run("key", "next", "cluster.key")
     old, new = read_cluster_keys(key_dir)
-    with FakeNode(secrets=[old.secret], known=[credentials.public_key(user.secret)]) as node:
+    with FakeNode(secrets=[old.secret], authorized_keys=[credentials.public_key(user.secret)]) as node:
         for nodes in ([old], [old, new], [new, old], [new]):
-            node.down()
+            node.close_port()
             node.secrets = [each.secret for each in nodes]
-            node.up()
+            node.open_port()
             result = run("key", "refresh", "admin.key", "--endpoints", node.endpoint)
             assert (result.code, result.err) == (0, "")
             assert ("first restart the nodes with the new key" in result.out) == (nodes == [old])
@@ -139,7 +139,7 @@ def test_key_show_prints_secrets_only_with_zmq_option(run, key_dir):
 
 def test_commands_read_access_key_from_option_or_environment(run, key_dir, monkeypatch):
     (nodes,), (user,) = read_cluster_keys(key_dir), read_admin_keys(key_dir)
-    with FakeNode(secrets=[nodes.secret], known=[credentials.public_key(user.secret)]) as node:
+    with FakeNode(secrets=[nodes.secret], authorized_keys=[credentials.public_key(user.secret)]) as node:
         endpoint_option = ("--endpoints", node.endpoint)
         assert run("put", "/a", "1", *endpoint_option, "--key-file", "admin.key").code == 0
         assert run("--key-file", "admin.key", "get", "/a", *endpoint_option).out == "1\n"

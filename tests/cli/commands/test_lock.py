@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import psutil
 import pytest
 from ports import free_ports
-from real_node import runs, until
+from real_node import is_running, until
 
 from danube_raft import MetadataStore, Node
 
@@ -59,7 +59,7 @@ def test_broken_lock_kills_command_that_ignores_sigterm(live_node, run_live, spa
     out, err = holder.communicate(timeout=TIMEOUT_S)
     assert (holder.returncode, out) == (1, "")
     assert err == "error: LeaseNotFound: lost /lock/broken: its key was deleted or modified\n"
-    assert not any(map(runs, processes))
+    assert not any(map(is_running, processes))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_killing_the_holder_kills_its_command(live_node, run_live, spawn_cli):
         until(lambda: store.lease_time_to_live(lease).left_ms > 1_800, "a renewal")
         holder.kill()
         assert run_live("lock", "/lock/killed", "--", "echo", "next").out == "next\n"
-        assert not runs(command)
+        assert not is_running(command)
 
 
 def test_lock_survives_node_restart(run, tmp_path, gate_pipe, spawn_cli):

@@ -85,7 +85,7 @@ WAITS = [
 
 
 def test_each_new_wait_reason_is_printed_to_stderr(run_fake, node):
-    node.waits.extend(WAITS)
+    node.member_change_waits.extend(WAITS)
     result = run_fake("members", "add", "h:1")
     assert result.out == "host3:7650 (node 3) is a voter now\n"
     assert result.err.splitlines() == [
@@ -95,7 +95,7 @@ def test_each_new_wait_reason_is_printed_to_stderr(run_fake, node):
 
 
 def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypatch):
-    node.waits.extend(WAITS)
+    node.member_change_waits.extend(WAITS)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "12")
     result = run_fake("members", "add", "h:1")
@@ -104,7 +104,7 @@ def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypa
 
 
 def test_change_timeout_reports_the_wait_reason(run_fake, node):
-    node.waits.extend([("it does not answer", None, None)] * 10_000)
+    node.member_change_waits.extend([("it does not answer", None, None)] * 10_000)
     result = run_fake("members", "--timeout", "300ms", "add", "h:1")
     assert (result.code, result.out) == (5, "")
     assert "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. " in result.err

@@ -7,10 +7,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
-from disk_calls import Calls
-from saved_snapshots import CHAIN, old_machine, saved
-from snapshot_store import spoil
+from data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
+from disk_calls import DiskCalls
+from saved_snapshots import CHAIN, old_machine, save_snapshot
+from snapshot_store import flip_bit
 
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -36,13 +36,13 @@ ADDRESSES = ("--raft-advertise", RAFT, "--client-advertise", CLIENT)
 
 @pytest.fixture
 def backup(tmp_path):
-    return saved(tmp_path)
+    return save_snapshot(tmp_path)
 
 
 def build_state(entries=ENTRIES):
-    """The state after the first `entries` of `history`."""
+    """The state after the first `entries` of `sample_entries`."""
     machine = Machine()
-    for entry in history(entries):
+    for entry in sample_entries(entries):
         machine.apply(entry)
     return machine
 
@@ -83,7 +83,7 @@ def assert_state(machine, expected):
 )
 def test_recover_applies_every_entry_of_the_data_directory(run, tmp_path, layout, killed):
     """The last entry is applied too, although it may not have been committed."""
-    path = made(tmp_path / "data", killed=killed, **layout)
+    path = build_data_dir(tmp_path / "data", killed=killed, **layout)
     out, machine = run_recover(run, path)
     assert_state(machine, build_state())
     assert out.startswith("last entry: 40 of term 3\ntime of that entry: 1970-01-01 00:00:00 UTC\n")
@@ -97,7 +97,7 @@ def test_recover_applies_every_entry_of_the_data_directory(run, tmp_path, layout
 
 
 def test_recovered_log_starts_after_the_snapshot(run, tmp_path):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     _, machine = run_recover(run, path)
     with closing(InspectedLog(path / "log")) as log:
         recovery = log.open()
@@ -111,8 +111,8 @@ def test_recovered_log_starts_after_the_snapshot(run, tmp_path):
 
 def test_recover_skips_corrupt_snapshot(run, tmp_path):
     """The log is replayed from the older snapshot."""
-    path = made(tmp_path / "data")
-    spoil(next((path / "snapshots").glob("*30.snap")), 150)
+    path = build_data_dir(tmp_path / "data")
+    flip_bit(next((path / "snapshots").glob("*30.snap")), 150)
     out, machine = run_recover(run, path)
     assert_state(machine, build_state())
     assert re.search(r"left out: snapshot .*30\.snap", out)
@@ -120,7 +120,7 @@ def test_recover_skips_corrupt_snapshot(run, tmp_path):
 
 def test_recover_skips_log_that_conflicts_with_snapshot(run, tmp_path):
     """The snapshot holds committed state, so the conflicting log entries were never committed."""
-    path = made(tmp_path / "data", snapshots=())
+    path = build_data_dir(tmp_path / "data", snapshots=())
     store = SnapshotDir(path / "snapshots", CLUSTER)
     writer = store.writer(30, 3, CHAIN)
     for chunk in encode(build_state(30)):
@@ -132,7 +132,7 @@ def test_recover_skips_log_that_conflicts_with_snapshot(run, tmp_path):
 
 
 def test_recover_stops_before_corrupt_log_entry(run, tmp_path, monkeypatch):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     monkeypatch.setattr(inspection._DamagedDatabase, "scan", corrupting_scan(inspection._DamagedDatabase.scan, 35))
     out, machine = run_recover(run, path)
     assert_state(machine, build_state(34))
@@ -154,18 +154,18 @@ def corrupting_scan(original_scan, corrupt_index):
 
 def test_recover_falls_back_to_snapshot_if_log_file_is_corrupt(run, tmp_path):
     """All entries share one record of RocksDB's write-ahead log, so only the snapshot survives."""
-    path = made(tmp_path / "data", killed=True)
+    path = build_data_dir(tmp_path / "data", killed=True)
     (file,) = (path / "log").glob("*.log")
-    spoil(file, file.stat().st_size // 2)
+    flip_bit(file, file.stat().st_size // 2)
     out, machine = run_recover(run, path)
     assert_state(machine, build_state(30))
     assert "left out: entries up to 40, which this node had stored" in out
 
 
 def test_recover_without_usable_state_fails_and_changes_nothing(run, tmp_path):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     for file in (path / "snapshots").iterdir():
-        spoil(file, 150)
+        flip_bit(file, 150)
     files_before = sorted(path.rglob("*"))
     result = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE))
     assert result.code == 11
@@ -176,7 +176,7 @@ def test_recover_without_usable_state_fails_and_changes_nothing(run, tmp_path):
 
 @pytest.mark.parametrize("entered_id", ["", "8", str(CLUSTER)])
 def test_recover_with_wrong_node_id_changes_nothing(run, tmp_path, entered_id):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     files_before = sorted(path.rglob("*"))
     result = run("node", "recover", "--data-dir", str(path), "--yes", entered_id)
     assert result.code == 2
@@ -211,7 +211,7 @@ def test_recover_from_backup_rejects_non_empty_directory(run, backup, tmp_path):
     other_dir = tmp_path / "other"
     other_dir.mkdir()
     (other_dir / "letter").write_text("dear")
-    for path in (made(tmp_path / "node"), other_dir):
+    for path in (build_data_dir(tmp_path / "node"), other_dir):
         files_before = sorted(path.rglob("*"))
         assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 2
         assert sorted(path.rglob("*")) == files_before
@@ -228,13 +228,13 @@ def test_directory_with_only_lost_and_found_counts_as_empty(run, backup, tmp_pat
 
 
 def test_corrupt_backup_creates_no_data_directory(run, backup, tmp_path):
-    spoil(backup, backup.stat().st_size // 2)
+    flip_bit(backup, backup.stat().st_size // 2)
     assert run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data")).code == 11
     assert not (tmp_path / "data").exists()
 
 
 def test_recover_rejects_directory_in_use(run, tmp_path):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     data_dir = DataDir(path)
     data_dir.acquire()
     try:
@@ -253,7 +253,7 @@ def test_recover_is_rejected_if_a_seed_has_a_leader(run, tmp_path, monkeypatch, 
         "danube_raft.node.transport.peer_probe.probe_seeds",
         lambda config, _cluster, _wait_ms: dict.fromkeys(config.seed_nodes, info),
     )
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     result = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), "--seed-nodes", "h:1")
     assert result.code == code
     assert ("which logs the command that adds it" in result.err) == bool(code)
@@ -280,25 +280,25 @@ def recover_unprompted(path):
 def test_interrupted_recovery_loses_nothing_and_can_be_rerun(run, tmp_path, monkeypatch):
     """Crashes at a sample of the system calls, and before each call that moves a file."""
     monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and fsyncs would take most of the time.
-    original = made(tmp_path / "data")
+    original = build_data_dir(tmp_path / "data")
 
     def copy(name):
         return Path(shutil.copytree(original, tmp_path / name))
 
     with pytest.MonkeyPatch.context() as patch:
-        calls = Calls(patch)
+        calls = DiskCalls(patch)
         recover_unprompted(copy("whole"))
-    last_unlink = len(calls.made) - 1 - calls.made[::-1].index("unlink")
+    last_unlink = len(calls.calls) - 1 - calls.calls[::-1].index("unlink")
     rejected_starts = 0
     moves = [
         call_index
-        for call_index, name in enumerate(calls.made)
+        for call_index, name in enumerate(calls.calls)
         if call_index >= last_unlink and name in ("unlink", "replace")
     ]
     for number in (*range(0, last_unlink, 30), *moves):
         path = copy(str(number))
         with pytest.MonkeyPatch.context() as patch:
-            Calls(patch, number, Interrupted(), for_good=True)
+            DiskCalls(patch, number, Interrupted(), keeps_failing=True)
             with pytest.raises(Interrupted):
                 recover_unprompted(path)
         if (path / "recovered").exists() or (path / "recovered.tmp").exists():
@@ -326,7 +326,7 @@ def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
 
 
 def test_recover_warns_of_a_diverged_state_and_drops_its_marker(run, tmp_path):
-    path = made(tmp_path / "data")
+    path = build_data_dir(tmp_path / "data")
     SnapshotDir(path / "snapshots", CLUSTER).mark_diverged(35)
     out, _ = run_recover(run, path)
     assert "warning: the digest at entry 35 found that this state differs" in out

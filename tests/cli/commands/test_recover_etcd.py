@@ -1,7 +1,7 @@
 """`node recover --from` and `snapshot status` with files in etcd's format."""
 
 import pytest
-from etcd_files import Edited, real, written
+from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from kv_driver import Driver
 
 from danube_raft.kv.relocation import RECOVERY_BUMP
@@ -22,7 +22,7 @@ def load_recovered_state(tmp_path):
 
 
 def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
-    status = run("snapshot", "status", str(real(tmp_path)), "--output", "json").json
+    status = run("snapshot", "status", str(extract_real_file(tmp_path)), "--output", "json").json
     expected = {"format": "etcd", "revision": 11, "keys": 123, "users": 3, "roles": 1, "auth_enabled": True}
     assert status.items() >= expected.items()
 
@@ -31,20 +31,20 @@ def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
     ("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + RECOVERY_BUMP, 11 + RECOVERY_BUMP))]
 )
 def test_recover_keeps_etcd_revisions_unless_bumped(recover, tmp_path, options, revisions):
-    assert recover(real(tmp_path), *options).code == 0
+    assert recover(extract_real_file(tmp_path), *options).code == 0
     history = load_recovered_state(tmp_path).history
     assert (history.compaction_revision, history.revision) == revisions
 
 
 def test_truncated_etcd_file_creates_no_data_directory(recover, tmp_path):
-    file = real(tmp_path)
+    file = extract_real_file(tmp_path)
     file.write_bytes(file.read_bytes()[:20_000])
     result = recover(file)
     assert (result.code, "truncated" in result.err, (tmp_path / "data").exists()) == (11, True, False)
 
 
 def test_unsupported_keys_are_skipped_only_on_request(recover, tmp_path):
-    file = Edited(real(tmp_path))
+    file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/danube-raft/users/eve", b"1")
     result = recover(file.save())
     assert result.code != 0
@@ -57,10 +57,10 @@ def test_unsupported_keys_are_skipped_only_on_request(recover, tmp_path):
 @pytest.mark.parametrize("through_etcd", [False, True])
 def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_etcd):
     driver = Driver()
-    driver.do("allocate_id", "ids", 50)
-    driver.do("lease_grant", 5_000)
-    file = written(tmp_path, driver.machine)
-    assert recover(Edited(file).save() if through_etcd else file).code == 0
+    driver.execute("allocate_id", "ids", 50)
+    driver.execute("lease_grant", 5_000)
+    file = write_snapshot_file(tmp_path, driver.machine)
+    assert recover(EditableFile(file).save() if through_etcd else file).code == 0
     machine = load_recovered_state(tmp_path)
     assert int(machine.history.records["/counters/ids"][1]) == 50 + RECOVERY_BUMP
     assert machine.leases.next_id == 2 + RECOVERY_BUMP

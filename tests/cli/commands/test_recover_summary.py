@@ -6,9 +6,9 @@ from pathlib import Path
 
 import data_dirs
 import pytest
-from etcd_files import Edited, real, written
+from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from kv_driver import Driver
-from saved_snapshots import saved
+from saved_snapshots import save_snapshot
 
 from danube_raft.kv.record import CREATED_AT_MS
 from danube_raft.offline.saved_snapshot import load_native
@@ -32,11 +32,11 @@ def recover(run, tmp_path):
 def state_with_update(level=3):
     """A state whose keys were created at CREATED_AT, and whose last entry is an update at UPDATED_AT."""
     driver = Driver(level)
-    driver.do("put", "/a", b"1")
-    driver.do("put", b"/\xff" if level > 1 else "/b", b"1")
-    driver.do("allocate_id", "ids", 1)
+    driver.execute("put", "/a", b"1")
+    driver.execute("put", b"/\xff" if level > 1 else "/b", b"1")
+    driver.execute("allocate_id", "ids", 1)
     driver.tick(60_000)
-    driver.do("put", "/a", b"2")
+    driver.execute("put", "/a", b"2")
     return driver.machine
 
 
@@ -50,14 +50,17 @@ EXACT_TIME = {"time": UPDATED_AT}, "2023-11-14 22:14:21 UTC"
 BOUNDED_TIME = {"time": None, "not_before": CREATED_AT}, "unknown, but not before 2023-11-14 22:13:21 UTC"
 UNKNOWN_TIME = {"time": None}, "unknown"
 FILES = {
-    "level 3": (lambda directory: saved(directory, state_with_update()), *EXACT_TIME),
-    "level 2": (lambda directory: saved(directory, state_with_update(2)), *BOUNDED_TIME),
-    "level 1": (lambda directory: saved(directory, state_with_update(1)), *BOUNDED_TIME),
-    "after an election": (lambda directory: saved(directory, state_after_election()), *BOUNDED_TIME),
-    "etcd port": (lambda directory: written(directory, state_with_update()), *BOUNDED_TIME),
-    "etcd port, level 1": (lambda directory: written(directory, state_with_update(1)), *BOUNDED_TIME),
-    "etcd port, then etcd": (lambda directory: Edited(written(directory, state_with_update())).save(), *UNKNOWN_TIME),
-    "etcd": (real, *UNKNOWN_TIME),
+    "level 3": (lambda directory: save_snapshot(directory, state_with_update()), *EXACT_TIME),
+    "level 2": (lambda directory: save_snapshot(directory, state_with_update(2)), *BOUNDED_TIME),
+    "level 1": (lambda directory: save_snapshot(directory, state_with_update(1)), *BOUNDED_TIME),
+    "after an election": (lambda directory: save_snapshot(directory, state_after_election()), *BOUNDED_TIME),
+    "etcd port": (lambda directory: write_snapshot_file(directory, state_with_update()), *BOUNDED_TIME),
+    "etcd port, level 1": (lambda directory: write_snapshot_file(directory, state_with_update(1)), *BOUNDED_TIME),
+    "etcd port, then etcd": (
+        lambda directory: EditableFile(write_snapshot_file(directory, state_with_update())).save(),
+        *UNKNOWN_TIME,
+    ),
+    "etcd": (extract_real_file, *UNKNOWN_TIME),
 }
 
 
@@ -81,30 +84,30 @@ def test_snapshots_of_old_releases_report_lower_time_bound(run, release):
 
 
 def test_log_ending_in_noop_reports_lower_time_bound(run, tmp_path, monkeypatch):
-    *entries, write, last = data_dirs.history()
+    *entries, write, last = data_dirs.sample_entries()
     noop = last._replace(kind=KIND_NOOP, wall_ms=0, origin=NO_ORIGIN, payload=b"")
     log = [*entries, write._replace(wall_ms=1_700_000_001_000), noop]
-    monkeypatch.setattr(data_dirs, "history", lambda *_, **__: log)
-    path = data_dirs.made(tmp_path / "data")
+    monkeypatch.setattr(data_dirs, "sample_entries", lambda *_, **__: log)
+    path = data_dirs.build_data_dir(tmp_path / "data")
     result = run("node", "recover", "--data-dir", str(path), "--yes", str(data_dirs.NODE))
     assert f"time of that entry: {BOUNDED_TIME[1]}\n" in result.out
 
 
-@pytest.mark.parametrize("write", [saved, written])
+@pytest.mark.parametrize("write", [save_snapshot, write_snapshot_file])
 def test_recover_lists_users_credentials_and_roles_but_no_secret(recover, tmp_path, write):
     driver, password_hash = Driver(), hash_password(b"secret")
-    driver.do("user_set", "broker", ("/topics",), ("/cluster*",), False)
-    driver.do("user_key_add", "broker", "host7", "a" * 40)
-    driver.do("user_key_add", "broker", "host1", "b" * 40)
-    driver.do("user_set", "operator", (), (), True)
-    driver.do("user_create", "root", password_hash, bytes(32))
-    driver.do("user_grant_role", "root", "root")
-    driver.do("role_add", "empty")
-    driver.do("role_add", "patroni")
-    driver.do("role_grant", "patroni", b"/service/", b"/service0", "readwrite")
-    driver.do("role_grant", "patroni", b"/\xff", b"", "read")
-    driver.do("role_grant", "patroni", b"/z", b"\0", "write")
-    driver.do("auth_enable")
+    driver.execute("user_set", "broker", ("/topics",), ("/cluster*",), False)
+    driver.execute("user_key_add", "broker", "host7", "a" * 40)
+    driver.execute("user_key_add", "broker", "host1", "b" * 40)
+    driver.execute("user_set", "operator", (), (), True)
+    driver.execute("user_create", "root", password_hash, bytes(32))
+    driver.execute("user_grant_role", "root", "root")
+    driver.execute("role_add", "empty")
+    driver.execute("role_add", "patroni")
+    driver.execute("role_grant", "patroni", b"/service/", b"/service0", "readwrite")
+    driver.execute("role_grant", "patroni", b"/\xff", b"", "read")
+    driver.execute("role_grant", "patroni", b"/z", b"\0", "write")
+    driver.execute("auth_enable")
     lines = recover(write(tmp_path, driver.machine))
     start = lines.index("users: 3")
     assert lines[start + 1 : start + 8] == [
@@ -121,11 +124,11 @@ def test_recover_lists_users_credentials_and_roles_but_no_secret(recover, tmp_pa
 
 
 def test_recover_lists_etcd_users(recover, tmp_path):
-    assert {"users: 3", "roles: 1", "etcd auth enabled: yes"} <= set(recover(real(tmp_path)))
+    assert {"users: 3", "roles: 1", "etcd auth enabled: yes"} <= set(recover(extract_real_file(tmp_path)))
 
 
 def test_state_without_users_prints_no_warning(recover, tmp_path):
-    lines = recover(saved(tmp_path, state_with_update()))
+    lines = recover(save_snapshot(tmp_path, state_with_update()))
     assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
     assert not any(line.startswith("warning") for line in lines)
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from cluster_keys import ClusterKeys
-from real_node import own_node
+from real_node import embedded_node
 
 from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft_cli.commands import user
@@ -19,7 +19,7 @@ NAME = "app ü@example"
 def endpoint(tmp_path, monkeypatch):
     """A node without a cluster key."""
     monkeypatch.chdir(tmp_path)
-    with own_node(tmp_path / "data") as node:
+    with embedded_node(tmp_path / "data") as node:
         yield node.endpoint
 
 
@@ -115,7 +115,7 @@ def test_access_key_inherits_the_roles_of_its_user(run, tmp_path, monkeypatch):
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
     with (
-        own_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node,
+        embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node,
         MetadataStore(node.endpoint) as admin,
     ):
         monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)

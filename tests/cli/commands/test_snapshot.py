@@ -3,14 +3,14 @@
 import hashlib
 
 import pytest
-from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, saved
+from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, save_snapshot
 
 from danube_raft.kv.snapshot import encode
 from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
 
 
 def test_status_shows_snapshot_contents_and_checksum(run, tmp_path):
-    machine, path = old_machine(), saved(tmp_path)
+    machine, path = old_machine(), save_snapshot(tmp_path)
     status = run("snapshot", "status", str(path), "-o", "json").json
     assert status["index"] == machine.applied_index
     assert (status["term"], status["cluster_id"]) == (2, OLD_CLUSTER)
@@ -27,7 +27,7 @@ def test_status_shows_snapshot_contents_and_checksum(run, tmp_path):
 
 def test_corrupt_snapshot_prints_one_line_and_exits_11(run, tmp_path):
     """An operator must learn that a backup is corrupt before it is needed."""
-    path = saved(tmp_path)
+    path = save_snapshot(tmp_path)
     intact_data = path.read_bytes()
     for corrupt_data in (
         b"",
@@ -77,4 +77,4 @@ def test_directory_or_missing_file_is_usage_error(run, tmp_path):
 @pytest.mark.parametrize("name", ["backup.snap", "backup", "2026-11-25.snap"])
 def test_status_accepts_any_file_name(run, tmp_path, name):
     """A snapshot in a data directory must be named after its content, but a backup may have any name."""
-    assert run("snapshot", "status", str(saved(tmp_path, name=name))).code == 0
+    assert run("snapshot", "status", str(save_snapshot(tmp_path, name=name))).code == 0

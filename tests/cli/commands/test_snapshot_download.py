@@ -1,7 +1,7 @@
 """`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
-from saved_snapshots import saved
+from saved_snapshots import save_snapshot
 
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
@@ -49,7 +49,7 @@ class FakeStore:
 @pytest.fixture
 def store(tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_download, "POLL_INTERVAL_S", 0)
-    return FakeStore(saved(tmp_path))
+    return FakeStore(save_snapshot(tmp_path))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from saved_snapshots import saved
+from saved_snapshots import save_snapshot
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.snapshot_file import glance
@@ -78,7 +78,7 @@ def test_snapshot_to_terminal_is_rejected(run):
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])
 def test_stdout_receives_only_the_snapshot(run, tmp_path, monkeypatch, name):
-    meta = glance(saved(tmp_path))
+    meta = glance(save_snapshot(tmp_path))
 
     def save(store, file, wait_ms, progress):
         file.write_bytes(b"snapshot")
@@ -93,7 +93,7 @@ def test_stdout_receives_only_the_snapshot(run, tmp_path, monkeypatch, name):
 
 
 def test_snapshot_is_read_from_pipe_and_stdin(run, tmp_path, monkeypatch, threads):
-    file, pipe = saved(tmp_path), tmp_path / "pipe"
+    file, pipe = save_snapshot(tmp_path), tmp_path / "pipe"
     expected = run("snapshot", "status", str(file))
     assert expected.code == 0
     os.mkfifo(pipe)

@@ -5,7 +5,7 @@ import shutil
 import tempfile
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, history, made
+from data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
 
 from danube_raft.errors import DiskFailed
 from danube_raft.offline import verify
@@ -19,7 +19,7 @@ from danube_raft.wire.entry import HardState
 
 @pytest.fixture(scope="module")
 def intact_dir(tmp_path_factory):
-    return made(tmp_path_factory.mktemp("sound") / "data")
+    return build_data_dir(tmp_path_factory.mktemp("sound") / "data")
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_intact_directory_is_reported_and_not_modified(run, data):
 
 def test_verify_replays_write_ahead_log_without_writing(run, tmp_path):
     """A killed node leaves entries in the write-ahead log, and a normal open would flush them to a table."""
-    path = made(tmp_path / "data", (), 0, killed=True)
+    path = build_data_dir(tmp_path / "data", (), 0, killed=True)
     assert any(file.stat().st_size > 4_000 for file in (path / "log").glob("*.log"))
     assert verify_parts(run, path, 0)["start"][1] == f"from an empty store, replaying {ENTRIES} log entries"
 
@@ -154,7 +154,7 @@ def test_disk_read_error_is_not_reported_as_corruption(run, data, monkeypatch):
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 0.9])
 def test_log_corruption_is_detected_at_any_offset(run, tmp_path, fraction, killed):
     """Covers the write-ahead log and a table file."""
-    data = made(tmp_path / "data", killed=killed)
+    data = build_data_dir(tmp_path / "data", killed=killed)
     log_files = (data / "log").glob("*.log" if killed else "*.sst")
     file = max(log_files, key=lambda file: file.stat().st_size)
     flip_bit(file, int(file.stat().st_size * fraction))
@@ -195,7 +195,7 @@ def test_durable_mark_detects_truncated_log(run, data, tmp_path):
     truncated_log = tmp_path / "shorter"
     log = RocksLogStore(truncated_log)
     log.open()
-    log.write([local.Write(1, 0, tuple(history()[:35]), HardState(3, NODE))])
+    log.write([local.Write(1, 0, tuple(sample_entries()[:35]), HardState(3, NODE))])
     log.close()
     shutil.rmtree(data / "log")
     truncated_log.rename(data / "log")
@@ -229,7 +229,7 @@ def test_missing_or_corrupt_metadata_file_is_reported(run, data, name, is_missin
 @pytest.mark.parametrize("purged", [0, 20])
 def test_stale_boot_epoch_file_is_detected(run, tmp_path, purged):
     """The log or a snapshot contains entries of a later boot epoch."""
-    data = made(tmp_path / "data", (20, 30) if purged else (), purged, boot_epoch=2)
+    data = build_data_dir(tmp_path / "data", (20, 30) if purged else (), purged, boot_epoch=2)
     state, detail = verify_parts(run, data, 11)["boot epoch"]
     assert state == "Corrupt"
     assert "boot_epoch.json is stale: it has boot epoch 1, but the log was written in boot epoch 2" in detail

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from ports import free_ports
-from real_node import own_node, until
+from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
@@ -220,7 +220,7 @@ def test_crash_after_transfer_is_not_reported_as_transfer(healthy_survey):
 
 
 def test_endpoint_of_another_cluster_is_reported(run, live_node, tmp_path):
-    with own_node(tmp_path / "data") as other_node:
+    with embedded_node(tmp_path / "data") as other_node:
         result = run("doctor", "--endpoints", f"{live_node.endpoint},{other_node.endpoint}")
     assert result.code == 1
     assert f"{other_node.endpoint} is not serving: it belongs to cluster" in result.out.splitlines()[0]

@@ -1,6 +1,6 @@
 """`doctor` suggests turning off the copies of user records when an application shares /users/."""
 
-from real_node import own_node
+from real_node import embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft_cli.diagnostics.checks import run_checks
@@ -8,7 +8,7 @@ from danube_raft_cli.diagnostics.survey import Surveyor
 
 
 def test_doctor_advises_disabling_copies_if_prefix_is_shared(tmp_path, run):
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
 
         def advice():
             results = run_checks(Surveyor(store, node.endpoint).collect())

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 from ports import free_ports
-from real_node import own_node, until
+from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import
@@ -23,7 +23,7 @@ def etcd(tmp_path_factory):
     """The etcd address of a cluster, and a store for its keys."""
     (port,) = free_ports(1)
     with (
-        own_node(tmp_path_factory.mktemp("etcd") / "data", threads=False, etcd_listen=f"127.0.0.1:{port}") as node,
+        embedded_node(tmp_path_factory.mktemp("etcd") / "data", threads=False, etcd_listen=f"127.0.0.1:{port}") as node,
         MetadataStore(node.endpoint, raw=True) as store,
     ):
         source = EtcdSource(f"127.0.0.1:{port}", 5_000)

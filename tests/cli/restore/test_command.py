@@ -13,7 +13,7 @@ from itertools import count, islice
 import etcd_files
 import msgpack
 import pytest
-from real_node import own_node
+from real_node import embedded_node
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
@@ -46,7 +46,7 @@ def store(live_node):
 def other_node(tmp_path):
     """The endpoint of a second node with a short history, and a client for it."""
     with (
-        own_node(tmp_path / "other", history_max_events=1_000) as node,
+        embedded_node(tmp_path / "other", history_max_events=1_000) as node,
         MetadataStore(node.endpoint, raw=True) as store,
     ):
         yield node.endpoint, store
@@ -206,7 +206,7 @@ def test_rejected_key_is_named_and_the_others_are_restored(run_live, store, pref
 
 
 def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
-    with own_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
         store.put("/a", "x" * 5_000)
         backup = str(tmp_path / "backup.snap")
         run("snapshot", "save", backup, "--endpoints", node.endpoint)
@@ -217,7 +217,7 @@ def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
 
 def test_oversized_key_in_etcd_backup_is_not_deleted(run_live, store, prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
-    file = etcd_files.Edited(etcd_files.real(tmp_path))
+    file = etcd_files.EditableFile(etcd_files.extract_real_file(tmp_path))
     file.put(prefix.encode() + b"large", bytes(10_001))
     store.put(prefix + "large", b"small")
     result = run_live("restore", prefix, "--from", str(file.save()), "-y", "-o", "json")
@@ -375,7 +375,7 @@ def test_backup_restores_keys_and_counters_in_another_cluster(run_live, store, p
 
 def test_etcd_snapshot_can_be_restored_and_exported(run, other_node, tmp_path):
     endpoint, store = other_node
-    file = etcd_files.real(tmp_path)
+    file = etcd_files.extract_real_file(tmp_path)
     records = load_any(file).machine.history.records.values()
     dump = run("export", "--from", str(file)).json
     assert {base64.b64decode(each["key"]): base64.b64decode(each["value"]) for each in dump["kvs"]} == {

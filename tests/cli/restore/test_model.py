@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from real_node import own_node, until
+from real_node import embedded_node, until
 from restore_model import TTL_S, Model, contents
 
 from danube_raft import Key, MetadataStore, when
@@ -76,7 +76,7 @@ class Scenario:
 
     def _start_node(self, **settings):
         self.resources.close()
-        node = own_node(self._directory / f"node{self.migration_count}", ballast_bytes=0, **settings)
+        node = embedded_node(self._directory / f"node{self.migration_count}", ballast_bytes=0, **settings)
         self.endpoint = self.resources.enter_context(node).endpoint
         self.store = self.resources.enter_context(MetadataStore(self.endpoint, raw=True))
         self.store.revision(consistency="linearizable")
@@ -113,7 +113,7 @@ class Scenario:
         if leases := sorted(self.model.leases | self.model.ttl_leases):
             lease = self.rng.choice(leases)
             self.store.lease_revoke(lease)
-            self.model.end_lease(lease)
+            self.model.revoke_lease(lease)
 
     def lock(self):
         """Acquire or release a lock, like a native client or like a client of etcd."""

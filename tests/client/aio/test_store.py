@@ -4,7 +4,7 @@ import asyncio
 import time
 
 import pytest
-from fake_node import HOLD, LOST, NODE_ID, put_event
+from fake_node import DROP, HOLD, NODE_ID, put_event
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import channel as async_channel
@@ -66,7 +66,7 @@ async def disconnected(store):
 
 
 async def test_a_thousand_puts_at_once_share_one_connection_and_few_messages(node):
-    node.page = 2_000
+    node.page_size = 2_000
     async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:
         written = await asyncio.gather(*(store.put(f"/k/{number}", number) for number in range(1_000)))
         assert sorted(put.revision for put in written) == list(range(2, 1_002))
@@ -102,7 +102,7 @@ async def test_a_limited_number_of_writes_is_in_flight(node):
 
 async def test_waiting_for_a_turn_is_part_of_the_deadline(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
-    node.script += [LOST] * 99
+    node.script += [DROP] * 99
     async with AsyncMetadataStore(node.endpoint, timeout_ms=800) as store:
         first = asyncio.create_task(store.put("/a", 1))
         await until(node, lambda: node.of("put"))
@@ -135,7 +135,7 @@ async def test_a_deadline_is_never_early_and_not_late(node, endpoint, monkeypatc
     # Who waited for the end of an attempt would be much later than a busy machine makes anybody.
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 20_000)
-    node.script += [LOST] * 99
+    node.script += [DROP] * 99
     async with AsyncMetadataStore(node.endpoint if endpoint == "node" else endpoint, timeout_ms=250) as store:
         started = time.monotonic()
         with pytest.raises((errors.Timeout, errors.NoConnection)):
@@ -198,7 +198,7 @@ async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_t
 
 async def test_what_is_in_flight_moves_to_the_next_endpoint(node, other):
     async with AsyncMetadataStore([node.endpoint, other.endpoint]) as store:
-        node.script += [LOST] * 99
+        node.script += [DROP] * 99
         puts = [asyncio.create_task(store.put(f"/k/{number}", number)) for number in range(50)]
         await until(node, lambda: len(node.of("put")) == 50)
         await asyncio.to_thread(node.down)
@@ -272,7 +272,7 @@ async def test_the_end_waits_for_the_answers_under_way_and_refuses_the_rest(node
 
 async def test_an_end_that_is_cancelled_ends_what_is_under_way_and_says_what_is_known(node):
     store = AsyncMetadataStore(node.endpoint)
-    node.script += [LOST] * 9
+    node.script += [DROP] * 9
     put, get = asyncio.create_task(store.put("/a", 1)), asyncio.create_task(store.get("/a"))
     await until(node, lambda: len(node.requests) >= 2)
     end = asyncio.create_task(store.aclose())
@@ -453,7 +453,7 @@ async def test_rubbish_disturbs_nothing_else_in_the_loop(node, monkeypatch):
 
 async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_another_socket(node, monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
-    node.script += [LOST] * 9
+    node.script += [DROP] * 9
 
     def refuse(context, endpoint, keyring):
         if endpoint == NOWHERE:

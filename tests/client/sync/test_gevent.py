@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from real_node import ran
+from real_node import run_command
 
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 IMPORT = "from danube_raft import MetadataStore\n"
@@ -33,7 +33,7 @@ with MetadataStore(sys.argv[1]) as store, store.mirror("/a") as mirror, store.wa
 @pytest.mark.process
 @pytest.mark.parametrize("begin", [PATCH + IMPORT, IMPORT + PATCH], ids=["patched first", "loaded first"])
 def test_a_greenlet_that_waits_stops_no_other(danube_node, begin):
-    done = ran(sys.executable, "-c", begin + PROGRAM, danube_node.endpoint)
+    done = run_command(sys.executable, "-c", begin + PROGRAM, danube_node.endpoint)
     assert (done.stdout, done.stderr) == ("1 True 1\nconnected True\n", "")
 
 
@@ -57,5 +57,5 @@ with MetadataStore(sys.argv[1]) as observer:
 
 @pytest.mark.process
 def test_close_works_in_the_hub_that_runs_signal_handlers(danube_node):
-    done = ran(sys.executable, "-c", PATCH + IMPORT + CLOSE_IN_HUB, danube_node.endpoint)
+    done = run_command(sys.executable, "-c", PATCH + IMPORT + CLOSE_IN_HUB, danube_node.endpoint)
     assert (done.returncode, done.stderr) == (0, "")

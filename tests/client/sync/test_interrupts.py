@@ -11,8 +11,8 @@ import traceback
 from contextlib import suppress
 
 import pytest
-from fake_node import LIMIT_S, refuse
-from interrupts import Alarm, every_interrupt, no_resources_lost
+from fake_node import TIMEOUT_S, reject_with
+from interrupts import Alarm, assert_no_leaks, every_interrupt
 from real_node import until
 
 from danube_raft import Key, MetadataStore, State, errors, when
@@ -41,7 +41,7 @@ def scarce_permits(impatient, monkeypatch):
 
 @pytest.fixture
 def client(node):
-    with no_resources_lost(), MetadataStore(node.endpoint, TIMEOUT_MS) as store:
+    with assert_no_leaks(), MetadataStore(node.endpoint, TIMEOUT_MS) as store:
         store.put("/check", 0)
         yield store
     check_serials(node)
@@ -111,7 +111,7 @@ def test_rejected_write_loses_nothing(node, client, interrupts):
 
     answer = node._answer
     node._answer = lambda connection, request: (
-        refuse(errors.LeaseNotFound("gone")) if "/a" in request else answer(connection, request)
+        reject_with(errors.LeaseNotFound("gone")) if "/a" in request else answer(connection, request)
     )
     for interrupt in interrupts:
         interrupt.run(put)
@@ -122,7 +122,7 @@ def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
     # The first endpoint is a host name, which a thread resolves.
     named = node.endpoint.replace("127.0.0.1", "localhost")
     threads.submit(int).result()
-    with no_resources_lost():
+    with assert_no_leaks():
         for interrupt in interrupts:
             with MetadataStore([named, node.endpoint], TIMEOUT_MS) as store:
                 interrupt.run(store.put, "/a", 1)
@@ -133,7 +133,7 @@ def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
 
 
 def test_failover_loses_nothing(node, other, interrupts):
-    with no_resources_lost(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
+    with assert_no_leaks(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
         store._endpoints.leader_index = None
         node.down()
@@ -148,7 +148,7 @@ def test_failover_loses_nothing(node, other, interrupts):
 
 
 def test_close_completes_once_it_has_started(node, interrupts):
-    with no_resources_lost():
+    with assert_no_leaks():
         for interrupt in interrupts:
             store = MetadataStore(node.endpoint, TIMEOUT_MS)
             opened = [store.mirror("/").open(), store.watch("/"), store.leadership()]
@@ -210,7 +210,7 @@ def use_mirror(store):
 @pytest.mark.parametrize("use", [use_watch, use_mirror])
 def test_with_block_releases_its_object(client, interrupts, use):
     use(client)
-    with no_resources_lost():
+    with assert_no_leaks():
         for interrupt in interrupts:
             interrupt.run(use, client)
             check_usable(client, interrupt)
@@ -223,7 +223,7 @@ def test_leadership_handle_stops_with_its_block_or_its_last_reference(client, in
             is_entered = True
             handle.wait(0)
 
-    with no_resources_lost():
+    with assert_no_leaks():
         for interrupt in interrupts:
             is_entered = False
             interrupt.run(use)
@@ -257,7 +257,7 @@ def test_with_block_releases_its_lease(real_client, interrupts, name):
 
 
 def test_start_of_the_background_thread_loses_nothing(node, interrupts):
-    with no_resources_lost():
+    with assert_no_leaks():
         for interrupt in interrupts:
             with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
                 interrupt.run(store.connection)
@@ -288,10 +288,10 @@ def test_rejected_with_block_of_another_thread_keeps_the_lock(real_client, threa
         def __enter__(self):
             if threading.current_thread() is threading.main_thread():
                 self.rival = threads.submit(self.hold)
-                assert has_looked_up.wait(LIMIT_S)
+                assert has_looked_up.wait(TIMEOUT_S)
             else:
                 has_looked_up.set()
-                assert is_held.wait(LIMIT_S)
+                assert is_held.wait(TIMEOUT_S)
             return super().__enter__()
 
         def hold(self):
@@ -300,7 +300,7 @@ def test_rejected_with_block_of_another_thread_keeps_the_lock(real_client, threa
 
     with RacingLock(real_client, "/held", 600_000, None, None) as lock:
         is_held.set()
-        lock.rival.result(LIMIT_S)
+        lock.rival.result(TIMEOUT_S)
         assert real_client.keys("/held/") == [lock.key]
 
 
@@ -377,10 +377,10 @@ def test_shared_channel_survives_interrupts_of_any_thread(node, shared_client, i
 
     writers = [threads.submit(write, f"/{number}") for number in range(5)]
     try:
-        threads.submit(interrupt_writes).result(10 * LIMIT_S)
+        threads.submit(interrupt_writes).result(10 * TIMEOUT_S)
     finally:
         is_done.set()
     for writer in writers:
-        writer.result(LIMIT_S)
-    threads.submit(shared_client.put, "/check", 1).result(LIMIT_S)
+        writer.result(TIMEOUT_S)
+    threads.submit(shared_client.put, "/check", 1).result(TIMEOUT_S)
     assert node.requests[-1][wire.SERIAL] == node.requests[-1][wire.LOW_WATER]

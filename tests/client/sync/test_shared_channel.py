@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_node import HOLD, LIMIT_S, LOST, OK, refuse
+from fake_node import DROP, HOLD, OK, TIMEOUT_S, reject_with
 
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core import call
@@ -40,7 +40,7 @@ def test_threads_share_a_connection_and_each_gets_its_own_results(node):
             assert store.put(f"/{name}", [name, number]).version == number
             assert store.get(f"/{name}").value == [name, number]
 
-    node.script += [*[OK] * 50, refuse(errors.NoLeader("none"))] * 10 + [LOST]
+    node.script += [*[OK] * 50, reject_with(errors.NoLeader("none"))] * 10 + [DROP]
     with MetadataStore(node.endpoint) as store, ThreadPoolExecutor(32) as workers:
         list(workers.map(work, range(32), timeout=30))
     assert len(node.connections) == 1
@@ -52,11 +52,11 @@ def test_threads_share_a_connection_and_each_gets_its_own_results(node):
 def test_a_new_request_wakes_the_driver_and_an_error_reaches_only_its_thread(node, threads, patient):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
         driver = held_put(node, store, threads, "/a")
-        node.script.append(refuse(errors.LeaseNotFound("gone")))
-        assert type(threads.submit(store.put, "/b", 1).exception(LIMIT_S)) is errors.LeaseNotFound
-        assert threads.submit(store.put, "/b", 1).result(LIMIT_S).version == 1
+        node.script.append(reject_with(errors.LeaseNotFound("gone")))
+        assert type(threads.submit(store.put, "/b", 1).exception(TIMEOUT_S)) is errors.LeaseNotFound
+        assert threads.submit(store.put, "/b", 1).result(TIMEOUT_S).version == 1
         node.release()
-        assert driver.result(LIMIT_S).version == 1
+        assert driver.result(TIMEOUT_S).version == 1
 
 
 def test_a_waiting_thread_takes_over_when_the_driver_is_done(node, threads, patient):
@@ -66,7 +66,7 @@ def test_a_waiting_thread_takes_over_when_the_driver_is_done(node, threads, pati
         for put, reply in zip(puts, held, strict=True):
             node._held.append(reply)
             node.release()
-            assert put.result(LIMIT_S).version == 1
+            assert put.result(TIMEOUT_S).version == 1
 
 
 def test_the_main_thread_never_drives_because_signal_handlers_interrupt_it(node):
@@ -85,7 +85,7 @@ def test_a_finalizer_in_the_driver_may_use_the_store(node, threads, monkeypatch)
 
     monkeypatch.setattr(Multiplexer, "flush", interrupted)
     with MetadataStore(node.endpoint) as store:
-        assert threads.submit(store.put, "/a", 1).result(LIMIT_S).version == 1
+        assert threads.submit(store.put, "/a", 1).result(TIMEOUT_S).version == 1
     assert written[0] == 1
 
 
@@ -98,9 +98,9 @@ def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(node, 
         with monkeypatch.context() as patch:
             patch.setattr(Multiplexer, "_deliver", killed)
             node.release()
-            assert type(driver.exception(LIMIT_S)) is SystemExit
-        assert type(follower.exception(LIMIT_S)) is errors.Uncertain
-        assert threads.submit(store.put, "/a", 2).result(LIMIT_S).version == 2
+            assert type(driver.exception(TIMEOUT_S)) is SystemExit
+        assert type(follower.exception(TIMEOUT_S)) is errors.Uncertain
+        assert threads.submit(store.put, "/a", 2).result(TIMEOUT_S).version == 2
     assert node.requests[-1][wire.LOW_WATER] == 3
 
 
@@ -108,7 +108,7 @@ def test_requests_fail_over_together(node, other, threads, patient):
     with MetadataStore([node.endpoint, other.endpoint], timeout_ms=60_000) as store:
         puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
         node.down()
-        assert [put.result(LIMIT_S).version for put in puts] == [1, 1, 1]
+        assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1, 1]
     assert sorted(put[wire.SERIAL] for put in other.of("put")) == [1, 2, 3]
     node.up()
 
@@ -121,6 +121,6 @@ def test_the_last_request_of_a_closed_store_releases_the_channel(node, threads, 
     store.close()
     assert os.fstat(shared._pipe.read_end).st_ino == pipe.st_ino
     node.release()
-    assert [put.result(LIMIT_S).version for put in puts] == [1, 1]
+    assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1]
     assert store._pool.context.closed
     assert not shared._close_pipe.alive

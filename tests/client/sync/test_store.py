@@ -6,8 +6,8 @@ import signal
 import threading
 
 import pytest
-from blocking_store import closed, set_timeout
-from fake_node import CUT, HOLD, LOST, MEMBER, refuse
+from blocking_store import is_closed, set_timeout
+from fake_node import DISCONNECT, DROP, HOLD, MEMBER, reject_with
 
 from danube_raft import MetadataStore, MetaOptions, Revision, errors
 from danube_raft.client.core import call
@@ -135,13 +135,13 @@ def test_a_lost_answer_is_asked_again_and_applied_once(node, store):
 
 
 def test_an_overloaded_node_is_asked_again(node, store):
-    node.script += [refuse(errors.Overloaded("full")), refuse(errors.NoLeader())]
+    node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.NoLeader())]
     assert store.put("/a", 1).version == 1
     assert len({request[wire.SERIAL] for request in node.of("put")}) == 1
 
 
 def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threads):
-    node.script += [HOLD, LOST]
+    node.script += [HOLD, DROP]
     with pytest.raises(errors.Timeout), make(node.endpoint, timeout_ms=150) as hasty:
         hasty.get("/a")
     node.script.clear()
@@ -160,13 +160,13 @@ def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threa
 
 def test_a_lost_connection_is_opened_again(node, store):
     store.put("/a", 1)
-    node.script.append(CUT)
+    node.script.append(DISCONNECT)
     assert store.put("/a", 2).version == 2
     assert node.revision == 3
 
 
 def test_a_write_that_is_never_answered_is_uncertain(node, make):
-    node.script += [LOST] * 9
+    node.script += [DROP] * 9
     with make(node.endpoint, timeout_ms=600) as store:
         with pytest.raises(errors.Uncertain) as caught:
             store.put("/a", 1)
@@ -203,11 +203,11 @@ def test_the_next_endpoint_serves_when_the_first_is_dead(node, make):
 
 
 def test_refusals_reach_the_caller_with_their_details(node, store):
-    node.script.append(refuse(errors.Compacted("compacted at 7", 7)))
+    node.script.append(reject_with(errors.Compacted("compacted at 7", 7)))
     with pytest.raises(errors.Compacted, match="compacted at 7") as caught:
         store.get("/a", revision=3)
     assert caught.value.details == 7
-    node.script.append(refuse(errors.StaleSerial("too old")))
+    node.script.append(reject_with(errors.StaleSerial("too old")))
     with pytest.raises(errors.Uncertain, match="too old"):
         store.put("/a", 1)
 
@@ -291,7 +291,7 @@ def test_a_closed_store_says_so_and_lets_requests_under_way_end(node, threads):
     assert written.result(10).version == 1
     with pytest.raises(errors.Rejected, match="closed"):
         store.get("/a")
-    assert closed(store)
+    assert is_closed(store)
 
 
 def test_a_store_does_not_survive_a_fork(store, monkeypatch):
@@ -335,7 +335,7 @@ def test_status_asks_the_endpoint_that_is_named(node, make):
 
 def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
     monkeypatch.setattr("danube_raft.client.sync.pool.CHANNELS_MAX", 1)
-    node.script += [LOST] * 30
+    node.script += [DROP] * 30
     with MetadataStore(node.endpoint, timeout_ms=400) as store:
         first = threads.submit(store.get, "/a")
         node.until(lambda: node.of("get"))

@@ -3,7 +3,7 @@ never hang.
 """
 
 import pytest
-from blocking_store import closed
+from blocking_store import is_closed
 from fake_node import put_event
 
 from danube_raft import errors
@@ -98,7 +98,7 @@ def test_it_moves_to_another_endpoint(node, other, make, threads):
 
 def test_a_node_that_falls_silent_is_left(node, other, monkeypatch, make, threads):
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
-    node.speak_first = False
+    node.sends_initial_progress = False
     endpoints = f"{node.endpoint},{other.endpoint}"
     with make(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
         taken = threads.submit(take, watch, 1)
@@ -149,7 +149,7 @@ def test_closing_the_store_ends_its_watches(node, make, threads):
     node.until(lambda: len(node.of("watch")) == 3)
     store.close()
     assert [each.result(LIMIT_S) for each in seen] == [[]] * 3
-    assert closed(store)
+    assert is_closed(store)
 
 
 def test_a_watch_closes_while_no_node_can_be_reached(make, threads):

@@ -10,7 +10,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from bootstrap_world import CrashError, World
+from bootstrap_world import BootstrapWorld, CrashError
 
 from danube_raft import net
 from danube_raft.config import Config
@@ -38,8 +38,8 @@ def await_single_cluster(world):
     """The members of the one cluster that all hosts have joined."""
     assert world.run(world.joined, BOOTSTRAP_TIMEOUT_MS), [host.waiting for host in world.hosts]
     assert len({host.cluster_id for host in world.hosts}) == 1
-    (members,) = world.completed.values()
-    assert not any(host.lied for host in world.hosts)
+    (members,) = world.completed_clusters.values()
+    assert not any(host.false_reservations for host in world.hosts)
     return members
 
 
@@ -53,7 +53,7 @@ def start_all(world):
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 7])
 def test_nodes_started_together_bootstrap_one_cluster(size):
-    world = World(size, size)
+    world = BootstrapWorld(size, size)
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
     founding = world.hosts[0].ledger.founding()
@@ -82,7 +82,7 @@ def test_unresolvable_seed_is_named_with_dns_error():
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 def test_nodes_started_minutes_apart_wait_for_each_other(order):
-    world = World(1, node_ids=[30, 10, 20])
+    world = BootstrapWorld(1, node_ids=[30, 10, 20])
     first, second, third = (world.hosts[index] for index in order)
     first.start()
     world.run_for(2 * MINUTE_MS)
@@ -91,13 +91,13 @@ def test_nodes_started_minutes_apart_wait_for_each_other(order):
     second.start()
     world.run_for(2 * MINUTE_MS)
     assert first.waiting == second.waiting == f"waiting for {third.address} to respond"
-    assert not world.completed
+    assert not world.completed_clusters
     third.start()
     assert await_single_cluster(world) == {10, 20, 30}
 
 
 def test_unreachable_seed_is_logged_repeatedly(caplog):
-    world = World(2)
+    world = BootstrapWorld(2)
     one, two, three = world.hosts
     caplog.set_level(logging.INFO, "danube_raft.forming")
     one.start()
@@ -121,13 +121,13 @@ def test_unreachable_seed_is_logged_repeatedly(caplog):
 
 
 def test_seed_list_mismatch_is_reported_with_both_lists():
-    world = World(3)
+    world = BootstrapWorld(3)
     one, two, three = world.hosts
     one.start()
     two.start()
     three.start(("h2:1", "h3:1"))
     world.run_for(MINUTE_MS)
-    assert not world.completed
+    assert not world.completed_clusters
     assert f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1" in one.waiting
     assert f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1" in three.waiting
     three.crash()
@@ -136,12 +136,12 @@ def test_seed_list_mismatch_is_reported_with_both_lists():
 
 
 def test_node_missing_from_own_seed_list_never_joins():
-    world = World(5)
+    world = BootstrapWorld(5)
     one, two, three = world.hosts
     for host in (one, two, three):
         host.start(("h2:1", "h3:1"))
     assert world.run(lambda: bool(two.cluster_id and three.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    assert world.completed[two.cluster_id] == {two.node_id, three.node_id}
+    assert world.completed_clusters[two.cluster_id] == {two.node_id, three.node_id}
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert not one.cluster_id
     assert f"cluster {two.cluster_id} is already running at" in one.waiting
@@ -149,7 +149,7 @@ def test_node_missing_from_own_seed_list_never_joins():
 
 
 def test_node_missing_from_own_seed_list_reports_it():
-    world = World(5)
+    world = BootstrapWorld(5)
     one, two, three = world.hosts
     one.start(("h2:1", "h3:1"))
     two.start(("h2:1", "h3:1", "h9:1"))
@@ -166,7 +166,7 @@ class HostAlias:
 
 
 def test_seed_alias_of_own_node_is_recognized():
-    world = World(6, 2, [10, 20])
+    world = BootstrapWorld(6, 2, [10, 20])
     HostAlias(world, "name1:1", world.hosts[0])
     for host in world.hosts:
         host.start(("name1:1", "h2:1"))
@@ -174,27 +174,27 @@ def test_seed_alias_of_own_node_is_recognized():
 
 
 def test_two_seeds_for_one_node_block_bootstrap():
-    world = World(7, 2)
+    world = BootstrapWorld(7, 2)
     one, two = world.hosts
     HostAlias(world, "name1:1", one)
     seeds = ("name1:1", "h1:1", "h2:1")
     one.start(seeds)
     two.start(seeds)
     world.run_for(MINUTE_MS)
-    assert not world.completed
+    assert not world.completed_clusters
     for host in world.hosts:
         assert f"the seed nodes name1:1 and h1:1 are the same node ({one.node_id})" in host.waiting
 
 
 def test_duplicate_raft_address_blocks_bootstrap():
-    world = World(8)
+    world = BootstrapWorld(8)
     _, two, three = world.hosts
     HostAlias(world, "name2:1", two)
     two.config = replace(two.config, raft_advertise="h1:1")
     for host in world.hosts:
         host.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert not world.completed
+    assert not world.completed_clusters
     assert "all advertise h1:1" in three.waiting
     two.crash()
     two.config = replace(two.config, raft_advertise="")
@@ -204,13 +204,13 @@ def test_duplicate_raft_address_blocks_bootstrap():
 
 def test_duplicate_client_address_blocks_bootstrap():
     """A setting copied from host to host must be caught before the cluster is created with these addresses."""
-    world = World(8)
+    world = BootstrapWorld(8)
     one, two, three = world.hosts
     two.config = replace(two.config, client_advertise=one.config.client_address)
     for host in world.hosts:
         host.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert not world.completed
+    assert not world.completed_clusters
     assert (
         f"all advertise {one.config.client_address}: waiting for each to have its own client_advertise" in three.waiting
     )
@@ -230,7 +230,7 @@ SEND_CRASH_POINTS = 8
 @pytest.mark.parametrize("index", [0, 1, 2])
 def test_bootstrap_survives_one_crash_at_every_point(point, index, occurrence):
     """`occurrence` is how often the point is passed before the crash, because there are many sends."""
-    world = World(occurrence, node_ids=[10, 20, 30])
+    world = BootstrapWorld(occurrence, node_ids=[10, 20, 30])
     host = world.hosts[index]
     pass_counter = itertools.count()
     crash_times = []
@@ -241,7 +241,7 @@ def test_bootstrap_survives_one_crash_at_every_point(point, index, occurrence):
             return True
         return False
 
-    host.dies_at = should_crash
+    host.should_crash_at = should_crash
     start_all(world)
     world.run(lambda: not host.up, BOOTSTRAP_TIMEOUT_MS)
     assert crash_times, "the point was never passed so often"
@@ -256,15 +256,15 @@ def start_with_partition(seed, partitioned_index):
 
     Once node 10 has a plan, its messages to node index `partitioned_index` are dropped.
     """
-    world = World(seed, node_ids=[10, 20, 30])
+    world = BootstrapWorld(seed, node_ids=[10, 20, 30])
     initialiser, target = world.hosts[0], world.hosts[partitioned_index]
 
     def partition_after_promise(change):
         if change == "after promise":
-            world.cut.add((initialiser.address, target.address))
+            world.cut_links.add((initialiser.address, target.address))
         return False
 
-    initialiser.dies_at = partition_after_promise
+    initialiser.should_crash_at = partition_after_promise
     start_all(world)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     return world
@@ -283,7 +283,7 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     assert founding is not None
     assert two.ledger.founding() == founding
     assert three.ledger.founding() is None
-    assert not world.completed
+    assert not world.completed_clusters
     assert one.waiting == "waiting for h3:1 (node 30) to respond"
     one.crash()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
@@ -291,13 +291,13 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     one.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert one.ledger.founding() == founding
-    world.cut = set()
+    world.cut_links = set()
     await_single_cluster(world)
     assert one.ledger.founding() == founding
 
 
 def test_member_down_during_bootstrap_joins_later():
-    world = World(10, node_ids=[10, 20, 30])
+    world = BootstrapWorld(10, node_ids=[10, 20, 30])
     one, _, three = world.hosts
     start_all(world)
     assert world.run(lambda: bool(one.cluster_id), BOOTSTRAP_TIMEOUT_MS)
@@ -309,11 +309,11 @@ def test_member_down_during_bootstrap_joins_later():
 
 
 def test_member_joins_without_reaching_the_initialiser():
-    world = World(11, node_ids=[10, 20, 30])
+    world = BootstrapWorld(11, node_ids=[10, 20, 30])
     one = world.hosts[0]
     start_all(world)
     assert world.run(lambda: bool(one.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    world.cut = {("h3:1", "h1:1"), ("h1:1", "h3:1")}
+    world.cut_links = {("h3:1", "h1:1"), ("h1:1", "h3:1")}
     assert await_single_cluster(world) == {10, 20, 30}
 
 
@@ -321,7 +321,7 @@ def test_member_joins_without_reaching_the_initialiser():
 
 
 def test_member_wiped_before_agreeing_restarts_bootstrap():
-    world = World(12, node_ids=[10, 20, 30])
+    world = BootstrapWorld(12, node_ids=[10, 20, 30])
     one, two, three = world.hosts
     start_all(world)
     assert world.run(lambda: one.ledger.founding() is not None, BOOTSTRAP_TIMEOUT_MS)
@@ -331,7 +331,7 @@ def test_member_wiped_before_agreeing_restarts_bootstrap():
     three.wipe(25)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert two.ledger.founding() == first
-    assert not world.completed
+    assert not world.completed_clusters
     three.start()
     assert await_single_cluster(world) == {10, 20, 25}
     assert one.ledger.founding() != first
@@ -380,17 +380,17 @@ def test_initialiser_with_shorter_seed_list_omits_others():
     three.crash()
     for host in (one, two):
         host.crash()
-        host.dies_at = lambda _change: False
+        host.should_crash_at = lambda _change: False
         host.start(("h1:1", "h2:1"))
     assert world.run(lambda: bool(one.cluster_id and two.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    assert world.completed == {one.cluster_id: {10, 20}}
+    assert world.completed_clusters == {one.cluster_id: {10, 20}}
     three.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert "danube-raft members add h3:1" in three.waiting
 
 
 def test_lost_initialiser_blocks_members_until_wiped():
-    world = World(14, node_ids=[10, 20, 30])
+    world = BootstrapWorld(14, node_ids=[10, 20, 30])
     one, two, three = world.hosts
     start_all(world)
     assert world.run(
@@ -401,7 +401,7 @@ def test_lost_initialiser_blocks_members_until_wiped():
     one.wipe(40)
     one.start()
     world.run_for(MINUTE_MS)
-    assert not world.completed
+    assert not world.completed_clusters
     for host in (two, three):
         assert (
             "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address" in host.waiting
@@ -425,21 +425,21 @@ def bind_to_own_plan(world, host, cluster_id):
 @pytest.mark.parametrize("seed", range(40))
 def test_lowest_id_wins_among_racing_initialisers(seed):
     rng = random.Random(seed)
-    world = World(seed, node_ids=rng.sample([10, 20, 30], 3))
+    world = BootstrapWorld(seed, node_ids=rng.sample([10, 20, 30], 3))
     world.delay_ms = (1, rng.choice([3, 100, 900]))
     initialisers = rng.sample(world.hosts, rng.choice([2, 3]))
     for number, host in enumerate(initialisers):
         bind_to_own_plan(world, host, 100 + number)
     for host in world.hosts:
         host.start()
-    assert world.run(world.joined, 10 * MINUTE_MS)
+    assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
     founding = world.hosts[0].ledger.founding()
     assert founding.initialiser == min(host.node_id for host in initialisers)
 
 
 def test_wiped_member_rejoins_its_running_cluster():
-    world = World(15, node_ids=[10, 20, 30])
+    world = BootstrapWorld(15, node_ids=[10, 20, 30])
     start_all(world)
     await_single_cluster(world)
     three = world.hosts[2]
@@ -488,13 +488,15 @@ def inject_faults(world, steps):
 def test_random_faults_never_put_a_member_in_two_clusters(block):
     for seed in range(block * 40, block * 40 + 40):
         rng = random.Random(seed)
-        world = World(seed, rng.choice([2, 3, 3, 3, 5]))
+        world = BootstrapWorld(seed, rng.choice([2, 3, 3, 3, 5]))
         world.loss = rng.choice([0, 0.05, 0.3])
         world.duplication = rng.choice([0, 0.2])
         world.delay_ms = (1, rng.choice([3, 100, 1_500]))
         for host in world.hosts:
             crash_rate = rng.choice([0, 0.02, 0.2])
-            host.dies_at = lambda change, crash_rate=crash_rate, crash_rng=world.random: crash_rng.random() < crash_rate
+            host.should_crash_at = lambda change, crash_rate=crash_rate, crash_rng=world.random: (
+                crash_rng.random() < crash_rate
+            )
         had_other_seed_lists = inject_faults(world, rng.choice([10, 40]))
         heal_and_converge(world, seed, had_other_seed_lists)
         # With different seed lists in between, nodes may have bootstrapped separate clusters.
@@ -526,7 +528,7 @@ def heal_and_converge(world, seed, had_other_seed_lists):
             or (had_other_seed_lists and host.waiting)
         )
         assert host.cluster_id or is_split_off, (seed, host.waiting)
-        assert not host.lied
+        assert not host.false_reservations
 
 
 # ---------------------------------------------------------------- one node, request by request

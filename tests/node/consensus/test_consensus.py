@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 import pytest
-from stepped_consensus import CLUSTER, EMPTY, FOUNDING, SteppedConsensus, led
+from stepped_consensus import CLUSTER, EMPTY_LOG, FOUNDING, SteppedConsensus, make_follower
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
@@ -22,15 +22,15 @@ def test_follower_forwards_batch_to_leader():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.Propose(3, b"batch"))
-    assert node.to_peers(peer.ForwardBatch) == [(1, peer.ForwardBatch((2, 4, 3), b"batch"))]
-    assert not node.take(local.Write)
-    assert not node.take(local.ProposeRejected)
+    assert node.pop_peer_messages(peer.ForwardBatch) == [(1, peer.ForwardBatch((2, 4, 3), b"batch"))]
+    assert not node.pop_sent(local.Write)
+    assert not node.pop_sent(local.ProposeRejected)
 
 
 def test_batch_without_leader_is_rejected_locally():
     node = SteppedConsensus()
     node.receive(KV, local.Propose(3, b"batch"))
-    assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
+    assert node.pop_sent(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
 
 
 def test_unsendable_batch_is_rejected_locally():
@@ -39,44 +39,44 @@ def test_unsendable_batch_is_rejected_locally():
     node.receive(KV, local.Propose(3, b"batch"))
     (sent,) = [item for edge, item in node.sent if edge == LINKS]
     node.receive(LINKS, SendFailed(*sent))
-    assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
+    assert node.pop_sent(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
 
 
 def test_forwarded_batch_is_never_forwarded_again():
     """Two nodes that each consider the other the leader would forward it back and forth forever."""
     node = SteppedConsensus()
     node.follow(1)
-    node.hear(3, peer.ForwardBatch((3, 1, 1), b"batch"))
-    assert node.to_peers(peer.ForwardBatch) == []
-    assert node.to_peers(peer.ForwardRejected) == [(3, peer.ForwardRejected((3, 1, 1), "not-leader", 1))]
+    node.receive_from_peer(3, peer.ForwardBatch((3, 1, 1), b"batch"))
+    assert node.pop_peer_messages(peer.ForwardBatch) == []
+    assert node.pop_peer_messages(peer.ForwardRejected) == [(3, peer.ForwardRejected((3, 1, 1), "not-leader", 1))]
 
 
 def test_leader_appends_duplicate_forwarded_batch_once():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     for _ in range(3):
-        node.hear(3, peer.ForwardBatch((3, 1, 1), b"batch"))
-    entries = [entry for write in node.take(local.Write) for entry in write.entries]
+        node.receive_from_peer(3, peer.ForwardBatch((3, 1, 1), b"batch"))
+    entries = [entry for write in node.pop_sent(local.Write) for entry in write.entries]
     assert [(entry.kind, entry.origin, entry.payload) for entry in entries] == [(KIND_BATCH, (3, 1, 1), b"batch")]
-    node.hear(3, peer.ForwardBatch((3, 2, 1), b"after a restart"), boot_epoch=2)
-    assert len(node.take(local.Write)) == 1, "a new boot epoch counts anew"
+    node.receive_from_peer(3, peer.ForwardBatch((3, 2, 1), b"after a restart"), boot_epoch=2)
+    assert len(node.pop_sent(local.Write)) == 1, "a new boot epoch counts anew"
 
 
 def test_batch_with_forged_origin_is_rejected():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.ForwardBatch((1, 1, 1), b"batch"))
-    assert node.refused == 1
-    assert not node.take(local.Write)
+    node.win_election()
+    node.receive_from_peer(3, peer.ForwardBatch((1, 1, 1), b"batch"))
+    assert node.rejected_messages == 1
+    assert not node.pop_sent(local.Write)
 
 
 def test_leader_rejection_is_marked_as_from_other_node():
     node = SteppedConsensus()
     node.follow(1)
-    node.hear(1, peer.ForwardRejected((2, 4, 3), "overloaded", 0))
-    assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "overloaded", 0, by_other_node=True)]
-    node.hear(1, peer.ForwardRejected((2, 3, 3), "overloaded", 0))
-    assert node.take(local.ProposeRejected) == [], "that was the boot before"
+    node.receive_from_peer(1, peer.ForwardRejected((2, 4, 3), "overloaded", 0))
+    assert node.pop_sent(local.ProposeRejected) == [local.ProposeRejected(3, "overloaded", 0, by_other_node=True)]
+    node.receive_from_peer(1, peer.ForwardRejected((2, 3, 3), "overloaded", 0))
+    assert node.pop_sent(local.ProposeRejected) == [], "that was the boot before"
 
 
 # ---------------------------------------------------------------- reads
@@ -86,64 +86,64 @@ def test_follower_forwards_read_index_to_leader():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
-    assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=True))]
-    node.hear(1, peer.ForwardReadReply((2, 4, 8), 17))
-    node.hear(1, peer.ForwardReadReply((2, 3, 9), 18))
-    assert node.take(local.ReadReady) == [local.ReadReady(8, 17)]
+    assert node.pop_peer_messages(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=True))]
+    node.receive_from_peer(1, peer.ForwardReadReply((2, 4, 8), 17))
+    node.receive_from_peer(1, peer.ForwardReadReply((2, 3, 9), 18))
+    assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, 17)]
 
 
 def test_read_index_fails_without_leader_or_link():
     node = SteppedConsensus()
     node.receive(KV, local.ReadIndex(7))
-    assert node.take(local.ReadReady) == [local.ReadReady(7, -1)]
-    assert not node.to_peers(peer.ForwardReadIndex)
+    assert node.pop_sent(local.ReadReady) == [local.ReadReady(7, -1)]
+    assert not node.pop_peer_messages(peer.ForwardReadIndex)
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
     (sent,) = [item for edge, item in node.sent if edge == LINKS]
     node.receive(LINKS, SendFailed(*sent))
-    assert node.take(local.ReadReady) == [local.ReadReady(8, -1)]
+    assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, -1)]
 
 
 def test_follower_rejects_forwarded_read():
     node = SteppedConsensus()
     node.follow(1)
-    node.hear(3, peer.ForwardReadIndex((3, 1, 1)))
-    assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), -1))]
+    node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1)))
+    assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), -1))]
 
 
 def test_leader_confirms_forwarded_read_with_heartbeats():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, peer.ForwardReadIndex((3, 1, 1)))
-    assert not node.to_peers(peer.ForwardReadReply)
-    node.hear(3, peer.HeartbeatReply(1, 2, 2, True))
-    assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1)))
+    assert not node.pop_peer_messages(peer.ForwardReadReply)
+    node.receive_from_peer(3, peer.HeartbeatReply(1, 2, 2, True))
+    assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
 
 
 def test_forwarded_read_of_current_term_skips_heartbeats():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
-    assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
-    assert not node.to_peers(peer.Heartbeat)
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
+    assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+    assert not node.pop_peer_messages(peer.Heartbeat)
 
 
 def test_forwarded_read_of_newer_term_is_not_confirmed():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     node.term += 1
-    node.hear(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
-    assert not node.to_peers(peer.ForwardReadReply)
+    node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
+    assert not node.pop_peer_messages(peer.ForwardReadReply)
 
 
 def test_passive_follower_does_not_count_for_its_reads():
     node = SteppedConsensus(read_only=True)
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
-    assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=False))]
+    assert node.pop_peer_messages(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=False))]
 
 
 def test_status_is_served_during_log_recovery():
@@ -166,41 +166,41 @@ def test_status_is_served_during_log_recovery():
 )
 def test_misaddressed_or_non_member_message_is_rejected(header):
     node = SteppedConsensus()
-    node.hear(1, peer.Heartbeat(0, 0, 0), **header)
-    assert node.refused == 1
+    node.receive_from_peer(1, peer.Heartbeat(0, 0, 0), **header)
+    assert node.rejected_messages == 1
     assert node.handler.report(node.now)["leader_id"] == 0
 
 
 def test_only_initialiser_writes_first_entry():
-    first, second = (SteppedConsensus(1, recovered=EMPTY), SteppedConsensus(2, recovered=EMPTY))
-    (write, *_) = first.take(local.Write)
+    first, second = (SteppedConsensus(1, recovered=EMPTY_LOG), SteppedConsensus(2, recovered=EMPTY_LOG))
+    (write, *_) = first.pop_sent(local.Write)
     assert [(entry.index, entry.payload) for entry in write.entries] == [(1, FOUNDING.configuration)]
-    assert second.take(local.Write) == []
+    assert second.pop_sent(local.Write) == []
     second.advance(FIRST_LOG_DELAY_MS)
-    assert second.to_peers(peer.RequestPreVote) == [], "it knows no configuration"
+    assert second.pop_peer_messages(peer.RequestPreVote) == [], "it knows no configuration"
 
 
 def test_founding_member_with_empty_log_accepts_entries():
-    node = SteppedConsensus(2, recovered=EMPTY)
-    assert node.take(SetPeers) == [SetPeers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
+    node = SteppedConsensus(2, recovered=EMPTY_LOG)
+    assert node.pop_sent(SetPeers) == [SetPeers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
     node.term = 2
     entry = Entry(1, 1, 2, 0, 5, (0, 0, 0), FOUNDING.configuration)
-    node.hear(1, peer.AppendEntries(0, 0, 0, 0, (entry,)))
-    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 1, 0, 0, True))]
-    assert node.take(SetPeers) == [], "nothing has changed"
+    node.receive_from_peer(1, peer.AppendEntries(0, 0, 0, 0, (entry,)))
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 1, 0, 0, True))]
+    assert node.pop_sent(SetPeers) == [], "nothing has changed"
 
 
 def test_entries_are_resent_after_send_failure():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.Propose(1, b"x"))
     failed_send = next(item for edge, item in node.sent if edge == LINKS and item.header.receiver == 3)
     node.receive(LINKS, SendFailed(*failed_send))
     node.sent.clear()
     node.now += 100
-    node.hear(3, peer.HeartbeatReply(0, 2, 2, True))
-    resent = [message.entries for to, message in node.to_peers(peer.AppendEntries) if to == 3]
+    node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True))
+    resent = [message.entries for to, message in node.pop_peer_messages(peer.AppendEntries) if to == 3]
     assert [entry.payload for entry in resent[0]] == [b"x"]
 
 
@@ -212,24 +212,24 @@ def test_follower_campaigns_soon_after_leader_disconnects():
     node.receive(LINKS, LinkDown(1))
     node.now += Config().heartbeat_ms + Config().retry_max_ms
     node.tick()
-    assert [to for to, _ in node.to_peers(peer.RequestPreVote)] == [1, 3]
+    assert [to for to, _ in node.pop_peer_messages(peer.RequestPreVote)] == [1, 3]
 
 
 def test_stopping_leader_transfers_to_responsive_member():
     node = SteppedConsensus()
     node.receive(KV, local.TransferLeadership())
-    assert node.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=False)]
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    assert node.pop_sent(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=False)]
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.TransferLeadership())
-    assert node.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=True)]
-    assert [to for to, _ in node.to_peers(peer.TimeoutNow)] == [3]
+    assert node.pop_sent(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=True)]
+    assert [to for to, _ in node.pop_peer_messages(peer.TimeoutNow)] == [3]
 
 
 def test_member_status_on_leader_and_follower():
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 1, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 1, 0, 0, True))
     rows = {row["node_id"]: row for row in node.handler.report(node.now)["members"]}
     assert [rows[node_id]["is_leader"] for node_id in (1, 2, 3)] == [False, True, False]
     assert [rows[node_id]["reachable"] for node_id in (1, 2, 3)] == [False, True, True]
@@ -247,12 +247,12 @@ def member_field(node, field):
 def test_vote_requests_do_not_make_member_reachable():
     """A member that receives nothing constantly sends vote requests."""
     node = SteppedConsensus()
-    node.lead()
-    node.hear(3, peer.HeartbeatReply(0, 1, 1, True, low_space=True))
-    node.wait(Config().election_min_ms, match=1)
-    node.hear(3, peer.RequestPreVote(9, 9, 9))
+    node.win_election()
+    node.receive_from_peer(3, peer.HeartbeatReply(0, 1, 1, True, low_space=True))
+    node.advance_as_leader(Config().election_min_ms, match=1)
+    node.receive_from_peer(3, peer.RequestPreVote(9, 9, 9))
     assert member_field(node, "reachable") == [True, True, True]
-    node.wait(1, match=1)
+    node.advance_as_leader(1, match=1)
     assert member_field(node, "reachable") == [True, True, False]
     assert member_field(node, "low_space") == [False, False, True]
 
@@ -260,20 +260,20 @@ def test_vote_requests_do_not_make_member_reachable():
 def test_lost_ack_log_line_names_member_address(caplog):
     """Operators recognise hosts, not node IDs."""
     node = SteppedConsensus(2)
-    node.lead()
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, peer.AppendReply(False, 2, 1, 1, True))
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(3, peer.AppendReply(False, 2, 1, 1, True))
     assert "127.0.0.1:3 (node 3) lost log entries that it had acknowledged (up to index 2)" in caplog.text
 
 
 def test_leaderless_node_logs_silent_members(caplog):
     """This also applies after bootstrapping: here the initialiser was lost immediately."""
-    node = SteppedConsensus(2, recovered=EMPTY)
+    node = SteppedConsensus(2, recovered=EMPTY_LOG)
     with caplog.at_level(logging.INFO, logger="danube_raft.consensus"):
         for _ in range(40):
             wake_at = node.handler.next_timer()
             node.now = max(node.now + 1, wake_at)
-            node.hear(3, peer.PreVoteReply(9, False))
+            node.receive_from_peer(3, peer.PreVoteReply(9, False))
     messages = [record.getMessage() for record in caplog.records if "no leader" in record.getMessage()]
     assert messages
     assert set(messages) == {"no leader: waiting for 127.0.0.1:1 (node 1) to respond"}
@@ -286,24 +286,24 @@ def entry(index, node_id):
 
 
 def test_unawaited_entries_are_delivered_in_one_batch():
-    node = led()
-    node.hear(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
+    node = make_follower()
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
     node.advance(APPLY_DELAY_MS - 1)
-    node.hear(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, 3),)))
-    assert node.take(local.Committed) == []
+    node.receive_from_peer(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, 3),)))
+    assert node.pop_sent(local.Committed) == []
     node.advance(1)
-    assert [message.entries[0].index for message in node.take(local.Committed)] == [21, 22]
+    assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [21, 22]
 
 
 def test_own_entry_is_delivered_without_delay():
-    node = led()
-    node.hear(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
-    node.hear(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, node.node_id),)))
-    assert [message.entries[0].index for message in node.take(local.Committed)] == [21, 22]
+    node = make_follower()
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
+    node.receive_from_peer(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, node.node_id),)))
+    assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [21, 22]
 
 
 def test_entry_awaited_by_read_is_delivered_without_delay():
-    node = led()
-    node.hear(1, peer.ForwardReadReply((node.node_id, 4, 1), 22))
-    node.hear(1, peer.AppendEntries(20, 2, 22, 0, (entry(21, 1), entry(22, 1))))
-    assert [len(message.entries) for message in node.take(local.Committed)] == [2]
+    node = make_follower()
+    node.receive_from_peer(1, peer.ForwardReadReply((node.node_id, 4, 1), 22))
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 22, 0, (entry(21, 1), entry(22, 1))))
+    assert [len(message.entries) for message in node.pop_sent(local.Committed)] == [2]

@@ -3,11 +3,20 @@
 from dataclasses import replace
 
 import pytest
-from kv_snapshots import whole
-from snapshot_store import CLUSTER, add, opened, spoil
+from kv_snapshots import encode_snapshot
+from snapshot_store import CLUSTER, add_snapshot, flip_bit, open_store
 from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_consensus import FOUNDING, TINY, SteppedConsensus, done, leading, read, recovered, take_snapshots
-from stepped_kv import NEVER_DUE, SteppedKv, grown, puts
+from stepped_consensus import (
+    FOUNDING,
+    SMALL_LIMITS,
+    SteppedConsensus,
+    complete_chunk_reads,
+    leader_with_purged_log,
+    recovered,
+    snapshot_done,
+    take_snapshots,
+)
+from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, kv_with_snapshots, puts
 
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
@@ -16,12 +25,12 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
 
-BACKOFF_MS = TINY.snapshot_backoff_max_ms
+BACKOFF_MS = SMALL_LIMITS.snapshot_backoff_max_ms
 
 
 def take_sent_chunks(node):
     """Take the chunks that were sent, as (index, offset) pairs."""
-    chunks = [(message.index, message.offset) for _, message in read(node, b"x" * 250)]
+    chunks = [(message.index, message.offset) for _, message in complete_chunk_reads(node, b"x" * 250)]
     node.sent.clear()
     return chunks
 
@@ -38,12 +47,12 @@ def reject_snapshot(node, index):
 
 def leader_with_one_snapshot():
     """Node 2 leads, and its log starts after its only snapshot. Node 3 is empty."""
-    node = SteppedConsensus(config=TINY, recovered=recovered(purged=9, last=9), points=((9, 1),), load=False)
-    node.receive(KV, done(9, 1))
+    node = SteppedConsensus(config=SMALL_LIMITS, recovered=recovered(purged=9, last=9), points=((9, 1),), load=False)
+    node.receive(KV, snapshot_done(9, 1))
     node.receive(KV, local.Applied(9))
-    node.lead()
-    node.hear(1, peer.AppendReply(True, 10, 0, 0, True))
-    node.hear(3, peer.AppendReply(False, 9, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(1, peer.AppendReply(True, 10, 0, 0, True))
+    node.receive_from_peer(3, peer.AppendReply(False, 9, 0, 0, True))
     return node
 
 
@@ -51,34 +60,34 @@ def leader_with_one_snapshot():
 
 
 def test_rejected_snapshot_is_verified_before_resending(caplog):
-    node = leading()
+    node = leader_with_purged_log()
     reject_snapshot(node, 15)
-    assert node.take(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
+    assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
     assert "127.0.0.1:3 (node 3) rejected the snapshot at index 15 after receiving all of it" in caplog.text
     assert take_sent_chunks(node) == []
 
 
 def test_unreadable_snapshot_is_verified():
-    node = leading()
-    assert read(node, b"") == []
-    assert node.take(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
+    node = leader_with_purged_log()
+    assert complete_chunk_reads(node, b"") == []
+    assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
 
 
 def test_rejected_single_chunk_snapshot_is_verified():
     """The peer requests offset 0 both before and after receiving the chunk."""
-    node = leading(size=90)
+    node = leader_with_purged_log(size=90)
     assert take_sent_chunks(node) == [(15, 0)]
-    node.hear(3, peer.SnapshotChunkReply(15, 2, 0, False))
-    assert node.take(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
+    node.receive_from_peer(3, peer.SnapshotChunkReply(15, 2, 0, False))
+    assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
 
 
 def test_older_snapshot_is_sent_if_newest_is_deleted():
-    node = leading()
+    node = leader_with_purged_log()
     reject_snapshot(node, 15)
     node.receive(KV, local.SnapshotUnusable(15, 2))
     assert take_sent_chunks(node) == [(10, 0)]
-    node.receive(KV, done(20))
-    node.hear(3, peer.SnapshotChunkReply(10, 2, 100, False))
+    node.receive(KV, snapshot_done(20))
+    node.receive_from_peer(3, peer.SnapshotChunkReply(10, 2, 100, False))
     assert take_sent_chunks(node) == [(10, 100), (10, 200)], "a transfer in progress continues"
 
 
@@ -87,28 +96,28 @@ def test_replacement_is_sent_if_only_snapshot_is_deleted():
     node = leader_with_one_snapshot()
     reject_snapshot(node, 9)
     node.receive(KV, local.SnapshotUnusable(9, 1))
-    node.wait(BACKOFF_MS + 1, 10)
+    node.advance_as_leader(BACKOFF_MS + 1, 10)
     assert take_sent_chunks(node) == []
-    node.receive(KV, done(9, 1))
+    node.receive(KV, snapshot_done(9, 1))
     assert take_sent_chunks(node) == [(9, 0)]
 
 
 def test_newer_snapshot_replaces_unreadable_one_in_transfer():
-    node = leading()
-    assert read(node, b"") == []
-    node.wait(200)
-    node.receive(KV, done(20))
+    node = leader_with_purged_log()
+    assert complete_chunk_reads(node, b"") == []
+    node.advance_as_leader(200)
+    node.receive(KV, snapshot_done(20))
     assert take_sent_chunks(node) == [(20, 0)]
 
 
 def test_leader_without_snapshots_sends_nothing_and_idles():
     """This holds even though a snapshot that two newer ones had replaced was being transferred."""
-    node = leading(snapshots=(5, 10))
+    node = leader_with_purged_log(snapshots=(5, 10))
     assert take_sent_chunks(node) == [(10, 0)]
     take_snapshots(node, 15, 20)
     for index in (15, 20):
         node.receive(KV, local.SnapshotUnusable(index, 2))
-    node.wait(2 * BACKOFF_MS)
+    node.advance_as_leader(2 * BACKOFF_MS)
     assert node.handler.next_timer() > node.now
     assert take_sent_chunks(node) == []
 
@@ -118,23 +127,23 @@ def test_intact_snapshot_is_resent_after_backoff():
     node = leader_with_one_snapshot()
     for _ in range(3):
         reject_snapshot(node, 9)
-        assert node.take(local.CheckSnapshot) == [local.CheckSnapshot(9, 1)]
+        assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(9, 1)]
         node.sent.clear()
-        node.wait(BACKOFF_MS - 1, 10)
-        assert node.take(local.ReadChunk) == []
-        node.wait(2, 10)
+        node.advance_as_leader(BACKOFF_MS - 1, 10)
+        assert node.pop_sent(local.ReadChunk) == []
+        node.advance_as_leader(2, 10)
 
 
 def test_purge_waits_for_two_usable_snapshots():
     """The log must reach back to two snapshots, because the remaining one may be corrupt too."""
-    node = leading()
+    node = leader_with_purged_log()
     reject_snapshot(node, 15)
     node.receive(KV, local.SnapshotUnusable(15, 2))
     assert take_snapshots(node, 20) == []
-    node.hear(3, peer.HeartbeatReply(0, 20, 2, True))
+    node.receive_from_peer(3, peer.HeartbeatReply(0, 20, 2, True))
     for index in (21, 22):
         node.receive(KV, local.Propose(index, b"batch"))
-    node.hear(1, peer.AppendReply(True, 22, 0, 0, True))
+    node.receive_from_peer(1, peer.AppendReply(True, 22, 0, 0, True))
     node.receive(KV, local.Applied(22))
     assert take_snapshots(node, 22) == [local.Purge(20, 200, FOUNDING.configuration)]
 
@@ -150,34 +159,34 @@ def request_verification(node, index):
 
 
 def test_corrupt_snapshot_is_replaced_byte_for_byte(tmp_path, caplog):
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     original = newest.read_bytes()
-    spoil(newest, len(original) // 2)
+    flip_bit(newest, len(original) // 2)
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
     assert "deleted the corrupt snapshot, taking a new one; check the disk" in caplog.text
-    assert node.held() == [(10, 1)]
-    snapshot = node.snapshot()
+    assert node.stored_snapshots() == [(10, 1)]
+    snapshot = node.complete_snapshot()
     assert (snapshot.index, snapshot.size_bytes) == (20, len(original))
     assert newest.read_bytes() == original
-    assert node.held() == [(20, 1), (10, 1)]
+    assert node.stored_snapshots() == [(20, 1), (10, 1)]
 
 
 def test_replacement_snapshot_includes_later_entries(tmp_path):
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     node.commit(*puts(21, 25))
-    spoil(next(tmp_path.glob("*-*20.snap")))
+    flip_bit(next(tmp_path.glob("*-*20.snap")))
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
-    assert node.snapshot().index == 25
-    assert node.held() == [(25, 1), (10, 1)]
+    assert node.complete_snapshot().index == 25
+    assert node.stored_snapshots() == [(25, 1), (10, 1)]
 
 
 def test_intact_snapshot_survives_verification(tmp_path, caplog):
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     assert request_verification(node, 20) == request_verification(node, 10) == []
     assert "is intact, although" in caplog.text
-    assert node.take(local.GetChain) == [], "no other one is made"
-    assert node.held() == [(20, 1), (10, 1)]
+    assert node.pop_sent(local.GetChain) == [], "no other one is made"
+    assert node.stored_snapshots() == [(20, 1), (10, 1)]
 
 
 def test_unreadable_snapshot_is_not_deleted(tmp_path, monkeypatch, caplog):
@@ -187,14 +196,14 @@ def test_unreadable_snapshot_is_not_deleted(tmp_path, monkeypatch, caplog):
         raise DiskFailed("input/output error")
         yield
 
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     node.commit(*puts(21, 25))
     monkeypatch.setattr(node.store, "read", fail)
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
     assert "failed to verify the snapshot at index 20: input/output error" in caplog.text
-    assert node.held() == [(20, 1), (10, 1)]
-    assert node.snapshot().index == 25
-    assert node.held() == [(25, 1), (20, 1), (10, 1)]
+    assert node.stored_snapshots() == [(20, 1), (10, 1)]
+    assert node.complete_snapshot().index == 25
+    assert node.stored_snapshots() == [(25, 1), (20, 1), (10, 1)]
 
 
 def test_idle_node_replaces_unreadable_snapshot(tmp_path, monkeypatch):
@@ -204,42 +213,42 @@ def test_idle_node_replaces_unreadable_snapshot(tmp_path, monkeypatch):
         raise DiskFailed("input/output error")
         yield
 
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     monkeypatch.setattr(node.store, "read", fail)
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
-    assert node.snapshot().index == 20
+    assert node.complete_snapshot().index == 20
 
 
 def test_older_snapshot_is_kept_until_two_new_ones_exist(tmp_path):
     """After a start the node tracks only the snapshot that it loaded. It becomes corrupt, and the next may too."""
-    grown(tmp_path, 10, 20)
-    node = SteppedKv(tmp_path, NEVER_DUE, boot_epoch=2)
+    kv_with_snapshots(tmp_path, 10, 20)
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
     node.hear(local.LoadSnapshot(20, 1))
     node.commit(*puts(21, 25))
-    spoil(next(tmp_path.glob("*-*20.snap")))
+    flip_bit(next(tmp_path.glob("*-*20.snap")))
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
-    node.snapshot()
-    assert node.held() == [(25, 1), (10, 1)]
+    node.complete_snapshot()
+    assert node.stored_snapshots() == [(25, 1), (10, 1)]
     node.commit(*puts(26, 30))
-    node.make()
-    assert node.held() == [(30, 1), (25, 1)]
+    node.take_snapshot()
+    assert node.stored_snapshots() == [(30, 1), (25, 1)]
 
 
 def test_superseded_snapshot_is_reported_unusable(tmp_path):
-    node = grown(tmp_path, 10, 20, 30)
+    node = kv_with_snapshots(tmp_path, 10, 20, 30)
     assert request_verification(node, 10) == [local.SnapshotUnusable(10, 1)]
-    assert node.take(local.GetChain) == []
+    assert node.pop_sent(local.GetChain) == []
 
 
 def test_verification_is_skipped_while_taking_snapshot(tmp_path):
     """The child that takes a snapshot deletes older ones based on what was known when it started."""
-    node = grown(tmp_path, 10, 20)
+    node = kv_with_snapshots(tmp_path, 10, 20)
     node.commit(*puts(21, 25))
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    spoil(next(tmp_path.glob("*-*20.snap")))
+    flip_bit(next(tmp_path.glob("*-*20.snap")))
     assert request_verification(node, 20) == []
-    node.snapshot()
+    node.complete_snapshot()
     assert len(list(tmp_path.iterdir())) == 2
 
 
@@ -247,8 +256,8 @@ def test_verification_is_skipped_while_taking_snapshot(tmp_path):
 
 
 def test_truncated_snapshot_yields_empty_chunk(tmp_path, caplog):
-    store = opened(tmp_path)
-    meta = add(store, 9)
+    store = open_store(tmp_path)
+    meta = add_snapshot(store, 9)
     with store.path(meta).open("r+b") as file:
         file.truncate(80)
     snapshot_io = SnapshotIo(store, CLUSTER)
@@ -260,17 +269,17 @@ def test_truncated_snapshot_yields_empty_chunk(tmp_path, caplog):
 
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_first_chunk_reopens_replaced_snapshot(tmp_path, in_memory):
-    store = MemorySnapshots(folder := MemoryFolder(), CLUSTER) if in_memory else opened(tmp_path)
-    meta = add(store, 9)
+    store = MemorySnapshots(folder := MemoryFolder(), CLUSTER) if in_memory else open_store(tmp_path)
+    meta = add_snapshot(store, 9)
     original = store.read_chunk(meta, 0, 1 << 20)
     if in_memory:
         folder.flip(meta.name, 70)
     else:
-        spoil(store.path(meta), 70)
+        flip_bit(store.path(meta), 70)
     snapshot_io = SnapshotIo(store, CLUSTER)
     request = local.ReadChunk(9, 1, 0, 1 << 20)
     assert snapshot_io.read(request, 1_000).data != original
-    assert add(store, 9) == meta
+    assert add_snapshot(store, 9) == meta
     assert snapshot_io.read(request, 1_000).data == original
     store.delete_before(meta._replace(term=2))
     assert snapshot_io.read(request, 1_000).data == original, "it is held open, and the next transfer may begin with it"
@@ -300,20 +309,20 @@ def test_follower_catches_up_despite_corrupt_leader_snapshots(corruption, caplog
     cluster = SteppedCluster([ClusterNode(number, SMALL_SNAPSHOTS, 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     lagging_node = next(node for number, node in sorted(cluster.nodes.items()) if node is not leader)
-    cluster.cut.add(lagging_node.node_id)
+    cluster.partitioned.add(lagging_node.node_id)
     for number in range(60):
-        assert cluster.ask(leader, "put", f"/k{number % 7}", b"%300d" % number)[0] == 0
+        assert cluster.call(leader, "put", f"/k{number % 7}", b"%300d" % number)[0] == 0
         cluster.advance(150)
     commit_index = leader.status()["commit_index"]
     assert leader.status()["purged_index"] > lagging_node.status()["last_index"]
     corrupt_snapshots(leader, corruption)
     caplog.clear()
-    cluster.cut.clear()
+    cluster.partitioned.clear()
     deadline = cluster.now + 60_000
     while lagging_node.machine.applied_index < commit_index:
         assert cluster.now < deadline, "it is never brought up"
         cluster.advance(200)
     assert cluster.leader() is leader
     assert lagging_node.machine.applied_index >= commit_index
-    assert whole(lagging_node.machine) == whole(leader.machine)
+    assert encode_snapshot(lagging_node.machine) == encode_snapshot(leader.machine)
     assert 1 <= caplog.text.count("deleted the corrupt snapshot") <= 2

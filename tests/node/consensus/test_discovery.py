@@ -1,7 +1,7 @@
 """How a node determines whether it is a member of the cluster."""
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus, recovered
+from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus, recovered
 
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.handler import PROBES, FromPeer
@@ -25,9 +25,9 @@ def test_removed_node_in_another_cluster_is_no_rival():
     *members, removed_member = MEMBERS
     removal = MemberChangeRecord(1, "removed", removed_member.node_id, removed_member.raft_addr, "by an operator")
     configuration = pack_configuration(Configuration(tuple(members), (), (removal,)))
-    node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, configuration),)))
-    node.lead()
-    node.wait(1_000, match=2)
+    node = SteppedConsensus(recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, configuration),)))
+    node.win_election()
+    node.advance_as_leader(1_000, match=2)
     for address, is_rival in ((removed_member.raft_addr, False), ("127.0.0.1:99", True)):
         info = peer.NodeInfo(9, CLUSTER + 1, address, "127.0.0.1:98", (), True, 9, 1)
         node.receive(PROBES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))

@@ -61,7 +61,7 @@ def follower():
 @pytest.fixture
 def leader():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     advance_as_leader(node, 500, 1, 3)
     return node
 
@@ -118,7 +118,7 @@ def test_election_line_ignores_late_transfer_message(follower):
 
 
 def test_step_down_line_names_hung_fsync_despite_pause(leader):
-    leader.hangs = True
+    leader.is_disk_stalled = True
     leader.receive(KV, local.Propose(1, b"batch"))
     pause(leader, 1_100)
     advance_as_leader(leader, 1_500, 1, 3)

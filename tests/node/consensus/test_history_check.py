@@ -35,12 +35,12 @@ def read_outline(node, chain=CHAIN):
 
 
 def deliver_compare_reply(node, request, term_starts=TERM_STARTS, chain=CHAIN):
-    node.hear_exactly(1, peer.CompareLogReply(request.id, term_starts, 10, chain))
+    node.receive_raw_from_peer(1, peer.CompareLogReply(request.id, term_starts, 10, chain))
 
 
 def verified_follower():
     node = follower()
-    node.hear_exactly(1, HEARTBEAT)
+    node.receive_raw_from_peer(1, HEARTBEAT)
     deliver_compare_reply(node, read_outline(node))
     node.sent.clear()
     return node
@@ -54,20 +54,20 @@ def diagnostics(node):
 def test_follower_accepts_nothing_until_the_check_passes():
     node = follower()
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
-        node.hear_exactly(1, message)
+        node.receive_raw_from_peer(1, message)
     request = read_outline(node)
-    assert node.to_peers(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
+    assert node.pop_peer_messages(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
     assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
     assert node.handler.report(node.now)["commit_index"] == 0
     deliver_compare_reply(node, request)
-    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
-    assert node.take(local.ReadReady) == [local.ReadReady(8, 5)]
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
+    assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, 5)]
 
 
 @pytest.mark.parametrize("outline", [{"term_starts": OTHER_TERM_STARTS}, {"chain": OTHER_CHAIN}])
 def test_follower_exits_if_the_leader_has_another_history(outline):
     node = follower()
-    node.hear_exactly(1, APPEND)
+    node.receive_raw_from_peer(1, APPEND)
     with pytest.raises(HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"):
         deliver_compare_reply(node, read_outline(node), **outline)
     assert node.peek(local.Write) == []
@@ -76,7 +76,7 @@ def test_follower_exits_if_the_leader_has_another_history(outline):
 def test_follower_compares_the_last_shared_entry_in_a_second_round():
     node = follower()
     node.term = 3
-    node.hear_exactly(1, HEARTBEAT)
+    node.receive_raw_from_peer(1, HEARTBEAT)
     leader_starts = pack_term_starts([TermStart(1, 2, CHAIN), TermStart(7, 3, CHAIN)])
     deliver_compare_reply(node, read_outline(node), leader_starts, OTHER_CHAIN)
     second = read_outline(node)
@@ -87,12 +87,12 @@ def test_follower_compares_the_last_shared_entry_in_a_second_round():
 
 def test_follower_retries_the_request_and_ignores_other_replies():
     node = follower()
-    node.hear_exactly(1, APPEND)
+    node.receive_raw_from_peer(1, APPEND)
     request = read_outline(node)
     deliver_compare_reply(node, request._replace(id=request.id - 1))
     node.advance(Config().heartbeat_ms)
-    node.hear_exactly(1, HEARTBEAT)
-    assert node.to_peers(peer.CompareLog) == [(1, request)]
+    node.receive_raw_from_peer(1, HEARTBEAT)
+    assert node.pop_peer_messages(peer.CompareLog) == [(1, request)]
     assert node.peek(local.Write) == []
 
 
@@ -109,24 +109,24 @@ def test_follower_retries_the_request_and_ignores_other_replies():
 def test_check_is_repeated_if_the_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
     node = verified_follower()
     node.now += silence_ms
-    node.hear_exactly(sender, APPEND._replace(boot_nonce=nonce))
+    node.receive_raw_from_peer(sender, APPEND._replace(boot_nonce=nonce))
     assert bool(node.peek(local.GetOutline)) == is_repeated
     assert bool(node.peek(local.Write)) != is_repeated
 
 
 def test_installed_snapshot_inherits_the_term_starts_of_the_leader():
     node = verified_follower()
-    node.hear_exactly(1, chunk())
+    node.receive_raw_from_peer(1, chunk())
     node.receive(LOG, local.Staged(30, 2, 100, True))
-    assert [point.term_starts for point in node.take(local.InstallPoint)] == [TERM_STARTS]
+    assert [point.term_starts for point in node.pop_sent(local.InstallPoint)] == [TERM_STARTS]
 
 
 def test_snapshot_of_the_previous_leader_is_not_installed():
     node = verified_follower()
-    node.hear_exactly(1, chunk())
-    node.hear_exactly(3, HEARTBEAT)
+    node.receive_raw_from_peer(1, chunk())
+    node.receive_raw_from_peer(3, HEARTBEAT)
     node.receive(LOG, local.Staged(30, 2, 100, True))
-    assert node.take(local.InstallPoint) == []
+    assert node.pop_sent(local.InstallPoint) == []
 
 
 # ---------------------------------------------------------------- a leader of release 0.3.0
@@ -134,9 +134,9 @@ def test_snapshot_of_the_previous_leader_is_not_installed():
 
 def resend_last_entry(node):
     """An old leader probes, is rejected, and resends entry 9. Returns the job for the log-writer."""
-    node.hear_exactly(1, APPEND._replace(boot_nonce=0))
+    node.receive_raw_from_peer(1, APPEND._replace(boot_nonce=0))
     assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 9, 8, 2, False))]
-    node.hear_exactly(1, peer.AppendEntries(8, 2, 10, 0, entries(9, 10)))
+    node.receive_raw_from_peer(1, peer.AppendEntries(8, 2, 10, 0, entries(9, 10)))
     (job,) = node.take(local.CompareEntry)
     assert job.entry == entries(9, 9)[0]
     assert node.peek(local.Write) == node.to_peers(peer.CompareLog) == []
@@ -159,10 +159,10 @@ def test_follower_exits_if_the_resent_entry_of_an_old_leader_differs():
 def test_follower_never_accepts_old_leader_with_a_shorter_log_in_its_term(differs):
     """If only a no-op can be compared, the follower waits for the leader's next entry."""
     node = follower()
-    node.hear_exactly(1, peer.AppendEntries(5, 2, 5, 0, ()))
+    node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 5, 0, ()))
     assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 5, 4, 2, False))]
     node.advance(Config().heartbeat_ms)
-    node.hear_exactly(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
+    node.receive_raw_from_peer(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
     (job,) = node.take(local.CompareEntry)
     with pytest.raises(HistoryConflict, match="entry 5 ") if differs else nullcontext():
         node.receive(LOG, local.EntryCompared(job.id, differs))
@@ -185,7 +185,7 @@ def request_outline(leader, follower_chain):
 
 def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
     leader = SteppedConsensus()
-    leader.lead()
+    leader.win_election()
     request_outline(leader, OTHER_CHAIN)
     assert diagnostics(leader)["history_conflicts"] == [(0, 3, 1)]
     assert "entry 1 of 127.0.0.1:3 (node 3) belongs to another history" in caplog.text
@@ -196,18 +196,18 @@ def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
 def test_leader_wakes_for_the_outline_while_its_write_is_pending():
     """The leader normally ignores its disk until a follower acknowledges, but here the follower is waiting for it."""
     leader = SteppedConsensus()
-    leader.lead()
-    leader.hangs = True
+    leader.win_election()
+    leader.is_disk_stalled = True
     leader.receive(KV, local.Propose(1, b"batch"))
     assert leader.handler.muted_edge == LOG
-    leader.hear(3, peer.CompareLog(7, 1, TERM_STARTS, 1, 1, CHAIN))
+    leader.receive_from_peer(3, peer.CompareLog(7, 1, TERM_STARTS, 1, 1, CHAIN))
     assert leader.handler.muted_edge == ""
 
 
 def test_leader_steps_down_for_a_second_leader_of_its_term(caplog):
     leader = SteppedConsensus()
-    leader.lead()
-    leader.hear_exactly(1, HEARTBEAT)
+    leader.win_election()
+    leader.receive_raw_from_peer(1, HEARTBEAT)
     assert "node 1 is also the leader of term 2" in caplog.text
     assert leader.handler.report(leader.now)["role"] == "follower"
     assert len(leader.peek(local.GetOutline)) == 1
@@ -215,7 +215,7 @@ def test_leader_steps_down_for_a_second_leader_of_its_term(caplog):
 
 def test_leader_reports_a_member_that_lost_acknowledged_entries():
     leader = SteppedConsensus()
-    leader.lead()
-    leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    leader.hear(3, peer.AppendReply(False, 2, 1, 1, True))
+    leader.win_election()
+    leader.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
+    leader.receive_from_peer(3, peer.AppendReply(False, 2, 1, 1, True))
     assert diagnostics(leader)["lost_acks"] == [(0, 3, 2)]

@@ -1,7 +1,7 @@
 """The interaction between the leader and a node that joins, has moved, or was removed."""
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
+from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
@@ -38,26 +38,26 @@ def test_joining_node_finds_moved_leader():
         (NEW_ADDRESS, 3, three._replace(raft_addr=NEW_ADDRESS)),
     ):
         node.advance(PROBE_INTERVAL_MS)
-        assert probed_address in {probe.address for probe in node.take(PeerProbe)}
+        assert probed_address in {probe.address for probe in node.pop_sent(PeerProbe)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
         node.receive(PROBES, FromPeer((probed_address.encode(),), header, info))
-    node.take(PeerProbe)
+    node.pop_sent(PeerProbe)
     node.advance(JOIN_INTERVAL_MS)
-    joins = {probe.address for probe in node.take(PeerProbe) if isinstance(probe.message, peer.Join)}
+    joins = {probe.address for probe in node.pop_sent(PeerProbe) if isinstance(probe.message, peer.Join)}
     assert NEW_ADDRESS in joins
 
 
 def test_address_change_waits_for_first_commit_of_term():
     node = SteppedConsensus()
     node.follow(1, term=1)
-    node.hear(1, peer.AppendEntries(1, 1, 1, 0, ()))
-    node.lead()
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+    node.win_election()
     join = peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ())
-    node.hear(3, join)
+    node.receive_from_peer(3, join)
     assert appended_configurations(node) == []
-    node.wait(100, match=2)
-    node.hear(3, join)
+    node.advance_as_leader(100, match=2)
+    node.receive_from_peer(3, join)
     (members,) = appended_configurations(node)
     assert {member.node_id: member.raft_addr for member in members}[3] == NEW_ADDRESS
 
@@ -66,22 +66,22 @@ def test_address_change_waits_for_first_commit_of_term():
 def test_nodes_on_copied_volume_are_logged_by_address(caplog, extra_boots):
     """The copy was started as often as the original, or once more. Each claims the address back in turn."""
     node = SteppedConsensus()
-    node.lead()
-    node.wait(100, match=2)
-    node.hear(3, peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ()), boot_epoch=5 + extra_boots)
+    node.win_election()
+    node.advance_as_leader(100, match=2)
+    node.receive_from_peer(3, peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ()), boot_epoch=5 + extra_boots)
     assert "copies" not in caplog.text
-    node.hear(3, peer.Join(VOTER, *MEMBERS[2][2:4], ()), boot_epoch=5)
+    node.receive_from_peer(3, peer.Join(VOTER, *MEMBERS[2][2:4], ()), boot_epoch=5)
     (copy_record,) = [record for record in caplog.records if "copies" in record.getMessage()]
     assert copy_record.getMessage().startswith(
         f"127.0.0.1:3 and {NEW_ADDRESS} both run as node 3, on copies of one data directory"
     )
     # Of two copies with the same boot epoch, one must take a new ID.
-    later_epochs = [message.boot_epoch for _, message in node.to_peers(peer.LaterBoot)]
+    later_epochs = [message.boot_epoch for _, message in node.pop_peer_messages(peer.LaterBoot)]
     assert later_epochs == [6]
     caplog.clear()
     last_index = node.handler.report(node.now)["last_index"]
-    node.hear(3, peer.AppendReply(True, last_index, 0, 0, True), boot_epoch=6)
-    node.hear(3, peer.AppendReply(False, last_index, 1, 1, True), boot_epoch=6)
+    node.receive_from_peer(3, peer.AppendReply(True, last_index, 0, 0, True), boot_epoch=6)
+    node.receive_from_peer(3, peer.AppendReply(False, last_index, 1, 1, True), boot_epoch=6)
     assert "lost log entries" in caplog.text
     assert "on copies of one data directory" in caplog.text
     assert "disk" not in caplog.text
@@ -89,14 +89,14 @@ def test_nodes_on_copied_volume_are_logged_by_address(caplog, extra_boots):
 
 def test_member_moving_twice_is_not_reported_as_copy(caplog):
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     for boot_epoch, address in (
         (5, NEW_ADDRESS),
         (6, MEMBERS[2].raft_addr),
         (6, MEMBERS[2].raft_addr),
         (7, NEW_ADDRESS),
     ):
-        node.hear(3, peer.Join(VOTER, address, MEMBERS[2].client_addr, ()), boot_epoch=boot_epoch)
+        node.receive_from_peer(3, peer.Join(VOTER, address, MEMBERS[2].client_addr, ()), boot_epoch=boot_epoch)
     assert "copies" not in caplog.text
 
 
@@ -107,27 +107,27 @@ def without_node_4():
 
 def test_join_from_removed_node_is_ignored():
     """The node may have seen its removal without having learned that it is committed."""
-    node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, without_node_4()),)))
-    node.lead()
-    node.hear(4, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
-    assert all(4 not in dict(peers.addresses) for peers in node.take(SetPeers))
-    node.wait(1_000, match=2)
+    node = SteppedConsensus(recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, without_node_4()),)))
+    node.win_election()
+    node.receive_from_peer(4, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
+    assert all(4 not in dict(peers.addresses) for peers in node.pop_sent(SetPeers))
+    node.advance_as_leader(1_000, match=2)
     assert appended_configurations(node) == []
 
 
 def test_join_with_node_id_0_is_rejected():
     """ID 0 means no node, as in a vote that has not been cast."""
     node = SteppedConsensus()
-    node.lead()
-    node.hear(0, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
-    assert node.refused == 1
-    assert node.take(SetPeers) == []
+    node.win_election()
+    node.receive_from_peer(0, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
+    assert node.rejected_messages == 1
+    assert node.pop_sent(SetPeers) == []
 
 
 def test_node_removed_while_down_exits_after_probe():
     """After a start, the node does not know any entry to be committed."""
     full_configuration = pack_configuration(Configuration(MEMBERS))
-    node = SteppedConsensus(4, recovered=FIRST._replace(configurations=((1, full_configuration),)))
+    node = SteppedConsensus(4, recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, full_configuration),)))
     address = MEMBERS[0].raft_addr.encode()
     info = peer.NodeInfo(1, CLUSTER, *MEMBERS[0][2:4], (), True, 1, 1, without_node_4(), 9)
     header = peer.Header(CLUSTER, 1, 4, 1, 1)
@@ -141,28 +141,28 @@ def test_node_repeats_join_until_membership_is_committed():
     node.follow(1)
     full_configuration = pack_configuration(Configuration(MEMBERS))
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, full_configuration)
-    node.hear(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
-    node.wait(2 * JOIN_INTERVAL_MS)
-    joins = [probe for probe in node.take(PeerProbe) if isinstance(probe.message, peer.Join)]
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
+    node.advance_as_leader(2 * JOIN_INTERVAL_MS)
+    joins = [probe for probe in node.pop_sent(PeerProbe) if isinstance(probe.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
-    node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
+    node.receive_from_peer(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()
-    node.wait(2 * JOIN_INTERVAL_MS)
-    assert not node.to_peers(peer.Join)
+    node.advance_as_leader(2 * JOIN_INTERVAL_MS)
+    assert not node.pop_peer_messages(peer.Join)
 
 
 def test_reelected_leader_keeps_replicating_to_joining_node():
     """Regression (seed 1798225393): the leader still listed the node as joining but never sent it anything."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     join = peer.Join(VOTER, "127.0.0.1:98", "127.0.0.1:99", ())
-    node.hear(9, join)
-    node.wait(1)
+    node.receive_from_peer(9, join)
+    node.advance_as_leader(1)
     node.follow(1, node.term + 1)
-    node.hear(1, peer.TimeoutNow())
+    node.receive_from_peer(1, peer.TimeoutNow())
     node.term += 1
-    node.hear(3, peer.VoteReply(True))
+    node.receive_from_peer(3, peer.VoteReply(True))
     node.sent.clear()
-    node.hear(9, join)
-    node.wait(Config().heartbeat_ms)
-    assert 9 in [to for to, _ in node.to_peers(peer.AppendEntries | peer.Heartbeat)]
+    node.receive_from_peer(9, join)
+    node.advance_as_leader(Config().heartbeat_ms)
+    assert 9 in [to for to, _ in node.pop_peer_messages(peer.AppendEntries | peer.Heartbeat)]

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
+from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
@@ -33,7 +33,7 @@ def complete_change(node, action, address, *, learner=False):
 def test_adding_existing_learner_promotes_it():
     """Without --learner, `members add` means a voter, whatever the node was before."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     complete_change(node, "demote", "127.0.0.1:3")
     assert complete_change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "learner"
     assert complete_change(node, "add", "127.0.0.1:3")["kind"] == "voter"
@@ -41,39 +41,39 @@ def test_adding_existing_learner_promotes_it():
 
 def test_adding_voter_as_learner_keeps_it_voter():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     assert complete_change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "voter"
 
 
 def test_removed_node_sending_join_is_not_readmitted():
     """Regression: it rejoined before learning of its removal, then exited and left the cluster without a quorum."""
     node = SteppedConsensus()
-    node.lead()
-    node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.LeaderRequest(1, ("change_members", "remove", MEMBERS[2].raft_addr, False, "", False)))
-    (reply,) = node.take(local.LeaderResult)
+    (reply,) = node.pop_sent(local.LeaderResult)
     assert reply.response[0] == 0, reply
-    node.hear(1, peer.AppendReply(True, 3, 0, 0, True))
-    node.hear(1, peer.AppendReply(True, 4, 0, 0, True))
-    node.wait(6_000)
-    (*_, links) = node.take(SetPeers)
+    node.receive_from_peer(1, peer.AppendReply(True, 3, 0, 0, True))
+    node.receive_from_peer(1, peer.AppendReply(True, 4, 0, 0, True))
+    node.advance_as_leader(6_000)
+    (*_, links) = node.pop_sent(SetPeers)
     assert dict(links.addresses).keys() == {1}
     for sender in (3, 4):
         member = MEMBERS[sender - 1]
-        node.hear(sender, peer.Join(VOTER, member.raft_addr, member.client_addr, ()))
+        node.receive_from_peer(sender, peer.Join(VOTER, member.raft_addr, member.client_addr, ()))
     node.tick()
-    (links,) = node.take(SetPeers)
+    (links,) = node.pop_sent(SetPeers)
     assert dict(links.addresses).keys() == {1, 4}
 
 
 def test_invited_node_that_falls_silent_is_still_reported():
     """A reply without a node ID tells the client that nothing has started."""
     node, new_member = SteppedConsensus(config=replace(Config(), seed_nodes=("a:1",))), MEMBERS[3]
-    node.lead()
+    node.win_election()
 
     def add():
         node.receive(KV, local.LeaderRequest(1, ("change_members", "add", new_member.raft_addr)))
-        code, response = node.take(local.LeaderResult)[-1].response
+        code, response = node.pop_sent(local.LeaderResult)[-1].response
         assert code == 0, response
         return response["node_id"]
 
@@ -81,7 +81,7 @@ def test_invited_node_that_falls_silent_is_still_reported():
     info = peer.NodeInfo(4, 0, new_member.raft_addr, new_member.client_addr, ("a:1",), False, 0, 1)
     node.receive(PROBES, FromPeer((new_member.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
-    node.wait(REPLY_MAX_AGE_MS + 1, match=2)
+    node.advance_as_leader(REPLY_MAX_AGE_MS + 1, match=2)
     assert add() == 4
 
 
@@ -92,29 +92,29 @@ def member_addresses(node):
 def test_leader_with_new_address_updates_configuration():
     """Regression: the other nodes already followed it, but a node that came back later could not find it."""
     node = SteppedConsensus(config=replace(Config(), raft_advertise="moved:2"))
-    node.lead()
-    node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.wait(JOIN_INTERVAL_MS)
+    node.win_election()
+    node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
+    node.advance_as_leader(JOIN_INTERVAL_MS)
     assert member_addresses(node) == [MEMBERS[0].raft_addr, "moved:2", MEMBERS[2].raft_addr]
 
 
 def test_member_address_changes_once_new_leader_commits():
     node = SteppedConsensus()
     node.follow(1)
-    node.hear(1, peer.AppendEntries(1, 1, 1, 0, ()))
-    node.lead()
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+    node.win_election()
     join = peer.Join(VOTER, "moved:3", MEMBERS[2].client_addr, ())
-    node.hear(3, join)
+    node.receive_from_peer(3, join)
     assert "moved:3" not in member_addresses(node)
-    node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, join)
+    node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(3, join)
     assert "moved:3" in member_addresses(node)
 
 
 def test_request_from_other_version_gets_error_response():
     """Regression: such a request crashed the leader's consensus process."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     requests = {
         (
             "change_members",
@@ -127,18 +127,18 @@ def test_request_from_other_version_gets_error_response():
         ("a later question", 1): InvalidArgument.code,
     }
     for request, code in requests.items():
-        node.hear(3, peer.AskLeader((3, 1, 1), pack(request)))
-        ((_, reply),) = node.to_peers(peer.LeaderReply)
+        node.receive_from_peer(3, peer.AskLeader((3, 1, 1), pack(request)))
+        ((_, reply),) = node.pop_peer_messages(peer.LeaderReply)
         assert unpack(reply.answer)[0] == code
 
 
 def test_concurrent_joining_nodes_are_limited():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     for sender in range(10, 10 + 2 * JOINING_MAX):
-        node.hear(sender, peer.Join(VOTER, f"new:{sender}", f"new:{sender + 100}", ()))
+        node.receive_from_peer(sender, peer.Join(VOTER, f"new:{sender}", f"new:{sender + 100}", ()))
     node.tick()
-    *_, links = node.take(SetPeers)
+    *_, links = node.pop_sent(SetPeers)
     assert len(links.addresses) == 2 + JOINING_MAX
 
 
@@ -148,13 +148,13 @@ def test_node_below_feature_level_cannot_join(level, should_join, caplog):
     quorum.
     """
     node = SteppedConsensus()
-    node.lead()
-    node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
+    node.win_election()
+    node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.Applied(0, feature_level=2))
     new_member = MEMBERS[3]
-    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (), feature_level=level))
-    node.hear(4, peer.AppendReply(True, 2, 0, 0, True))
-    node.wait(CHECK_INTERVAL_MS)
+    node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (), feature_level=level))
+    node.receive_from_peer(4, peer.AppendReply(True, 2, 0, 0, True))
+    node.advance_as_leader(CHECK_INTERVAL_MS)
     assert (new_member.raft_addr in member_addresses(node)) == should_join
     assert ("install the version that the other nodes run" in caplog.text) != should_join
 
@@ -178,8 +178,8 @@ def rejection_reason(node, *request):
 
 def test_rejected_change_names_unreachable_member():
     node = SteppedConsensus()
-    node.lead()
-    node.wait(Config().election_min_ms + 1)
+    node.win_election()
+    node.advance_as_leader(Config().election_min_ms + 1)
     reason = rejection_reason(node, "remove", MEMBERS[0].raft_addr, False, "", False)
     assert reason.startswith(
         "after this change, 2 of 2 voters must be reachable, but 127.0.0.1:3 (node 3) is not. Start it, or remove it first."
@@ -188,8 +188,8 @@ def test_rejected_change_names_unreachable_member():
 
 def test_last_voter_cannot_be_removed_even_with_force():
     configurations = ((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
-    node = SteppedConsensus(recovered=FIRST._replace(configurations=configurations))
-    node.lead()
+    node = SteppedConsensus(recovered=FIRST_ENTRY_ONLY._replace(configurations=configurations))
+    node.win_election()
     for force in (False, True):
         reason = rejection_reason(node, "remove", MEMBERS[1].raft_addr, False, "", force)
         assert reason.startswith(
@@ -199,15 +199,15 @@ def test_last_voter_cannot_be_removed_even_with_force():
 
 def test_rejected_transfer_explains_requirements():
     node = SteppedConsensus()
-    node.lead()
-    node.wait(Config().election_min_ms, match=0)
+    node.win_election()
+    node.advance_as_leader(Config().election_min_ms, match=0)
     requirement = "become leader now: the target must be a voter that is reachable and nearly caught up"
     assert rejection_reason(node, "transfer", "", False, "", False) == f"no other member can {requirement}"
     assert rejection_reason(node, "transfer", "1", False, "", False) == f"1 cannot {requirement}"
-    node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.LeaderRequest(1, ("change_members", "transfer", "1", False, "", False)))
-    node.take(local.LeaderResult)
+    node.pop_sent(local.LeaderResult)
     reason = rejection_reason(node, "transfer", "3", False, "", False)
     assert reason == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
 
@@ -228,7 +228,7 @@ def acknowledge_log(node, *followers):
 @pytest.mark.parametrize("action", ["remove", "demote"])
 def test_change_before_first_commit_of_term_is_retryable(action, force):
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     assert request_change(node, action, "1", force) == NoLeader.code
     acknowledge_log(node, 1, 3)
     assert request_change(node, action, "1", force) == 0
@@ -238,7 +238,7 @@ def test_change_before_first_commit_of_term_is_retryable(action, force):
 def test_new_leader_waits_for_slow_voter_before_rejecting(action, member):
     """Each request depends on node 1, which responds later than node 3."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 3)
     assert request_change(node, action, member) == NoLeader.code
     acknowledge_log(node, 1)
@@ -248,15 +248,15 @@ def test_new_leader_waits_for_slow_voter_before_rejecting(action, member):
 @pytest.mark.parametrize(("action", "member"), [("remove", "1"), ("transfer", "3")])
 def test_voter_silent_for_election_timeout_causes_rejection(action, member):
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 1)
-    node.wait(Config().election_min_ms + 1, match=2)
+    node.advance_as_leader(Config().election_min_ms + 1, match=2)
     assert request_change(node, action, member) == Rejected.code
 
 
 def test_transfer_to_learner_is_rejected_after_first_acks():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 1, 3)
     complete_change(node, "demote", "3")
     assert request_change(node, "transfer", "3") == Rejected.code
@@ -265,10 +265,10 @@ def test_transfer_to_learner_is_rejected_after_first_acks():
 def test_request_to_removed_leader_is_retryable():
     """The removal is reported as complete while that leader still transfers leadership."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 1, 3)
     complete_change(node, "remove", "2")
-    successor = node.to_peers(peer.TimeoutNow)[0][0]
+    successor = node.pop_peer_messages(peer.TimeoutNow)[0][0]
     other = "3" if successor == 1 else "1"
     assert request_change(node, "remove", other) == NoLeader.code
     assert request_change(node, "transfer", other) == NoLeader.code
@@ -276,7 +276,7 @@ def test_request_to_removed_leader_is_retryable():
 
 def test_change_during_another_change_is_rejected():
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 1, 3)
     assert request_change(node, "demote", "1") == 0
     assert request_change(node, "demote", "3") == MembersChanging.code
@@ -284,14 +284,14 @@ def test_change_during_another_change_is_rejected():
 
 def test_new_leader_delays_joining_node_without_warning(caplog):
     node, new_member = SteppedConsensus(), MEMBERS[3]
-    node.lead()
-    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, ()))
+    node.win_election()
+    node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, ()))
     acknowledge_log(node, 4)
-    node.wait(CHECK_INTERVAL_MS, match=0)
+    node.advance_as_leader(CHECK_INTERVAL_MS, match=0)
     assert new_member.raft_addr not in member_addresses(node)
     assert "cannot join" not in caplog.text
     acknowledge_log(node, 1)
-    node.wait(CHECK_INTERVAL_MS, match=2)
+    node.advance_as_leader(CHECK_INTERVAL_MS, match=2)
     assert new_member.raft_addr in member_addresses(node)
 
 
@@ -301,7 +301,7 @@ def test_new_leader_does_not_count_crashed_leader_as_healthy():
     node.follow(1)
     crashed_at = node.now
     node.receive(LINKS, LinkDown(1))
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 3)
     assert node.now - crashed_at < Config().election_min_ms
     assert request_change(node, "remove", "3") == NoLeader.code
@@ -310,9 +310,9 @@ def test_new_leader_does_not_count_crashed_leader_as_healthy():
 
 def test_new_leader_does_not_replace_member_before_its_first_ack():
     node, new_member = SteppedConsensus(), MEMBERS[3]
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 3)
-    node.hear(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (1,)))
+    node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (1,)))
     acknowledge_log(node, 4)
     node.advance(CHECK_INTERVAL_MS)
     assert new_member.raft_addr not in member_addresses(node)
@@ -320,7 +320,7 @@ def test_new_leader_does_not_replace_member_before_its_first_ack():
 
 def test_promotion_before_first_ack_of_learner_is_retryable():
     members = (MEMBERS[1], MEMBERS[2]._replace(kind=LEARNER))
-    recovered = FIRST._replace(configurations=((1, pack_configuration(Configuration(members))),))
+    recovered = FIRST_ENTRY_ONLY._replace(configurations=((1, pack_configuration(Configuration(members))),))
     node = SteppedConsensus(recovered=recovered, members=members)
     node.tick()
     node.term += 1  # the only voter has elected itself
@@ -332,10 +332,10 @@ def test_promotion_before_first_ack_of_learner_is_retryable():
 def test_last_heartbeat_to_removed_member_has_boot_nonce():
     """With another nonce, the member would restart its history check, and not learn that its removal is committed."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     acknowledge_log(node, 1, 3)
     complete_change(node, "remove", "3")
-    (nonce,) = {message.boot_nonce for _, message in node.to_peers(peer.AppendEntries)}
-    last = [message for receiver, message in node.to_peers(peer.Heartbeat) if receiver == 3][-1]
+    (nonce,) = {message.boot_nonce for _, message in node.pop_peer_messages(peer.AppendEntries)}
+    last = [message for receiver, message in node.pop_peer_messages(peer.Heartbeat) if receiver == 3][-1]
     assert last.commit_index == node.handler.report(node.now)["last_index"]
     assert last.boot_nonce == nonce != 0

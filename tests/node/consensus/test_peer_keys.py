@@ -9,7 +9,7 @@ import pytest
 import zmq
 from cluster_keys import ClusterKeys
 from ports import free_ports
-from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
+from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 from wire_samples import PEER
 
 from danube_raft.config import Config
@@ -55,7 +55,7 @@ def keys(tmp_path):
 @pytest.fixture
 def node(keys):
     """Node 2 of three."""
-    first = FIRST._replace(configurations=((1, pack_configuration(Configuration(KEYED_MEMBERS[:3]))),))
+    first = FIRST_ENTRY_ONLY._replace(configurations=((1, pack_configuration(Configuration(KEYED_MEMBERS[:3]))),))
     node_keys = NodeKeys((keys.cluster,), SECRETS[2])
     config = Config(seed_nodes=("127.0.0.1:1",))
     return SteppedConsensus(config=config, recovered=first, keys=node_keys, members=KEYED_MEMBERS[:3])
@@ -94,7 +94,7 @@ class RaftPort:
         self._clients.append(client)
         client.linger = 0
         if secret is not None:
-            (keys or self._keys).prove(client, secret, PEER_PORT_LABEL)
+            (keys or self._keys).authenticate(client, secret, PEER_PORT_LABEL)
         client.connect(f"tcp://{self._address}")
         return client
 

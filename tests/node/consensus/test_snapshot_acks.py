@@ -14,11 +14,11 @@ def test_follower_acknowledges_snapshot_only_when_durable():
     """
     node = SteppedConsensus()
     node.follow(1)
-    node.hangs = True
-    node.hear(1, peer.AppendEntries(1, 1, 3, 0, entries(2, 3)))
-    (write,) = node.take(local.Write)
-    node.hear(1, chunk(3))
-    assert node.to_peers(peer.SnapshotChunkReply) == []
+    node.is_disk_stalled = True
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 3, 0, entries(2, 3)))
+    (write,) = node.pop_sent(local.Write)
+    node.receive_from_peer(1, chunk(3))
+    assert node.pop_peer_messages(peer.SnapshotChunkReply) == []
     node.receive(LOG, local.Durable(write.seq))
-    node.hear(1, chunk(3))
-    assert node.to_peers(peer.SnapshotChunkReply) == [(1, peer.SnapshotChunkReply(3, 2, 100, installed=True))]
+    node.receive_from_peer(1, chunk(3))
+    assert node.pop_peer_messages(peer.SnapshotChunkReply) == [(1, peer.SnapshotChunkReply(3, 2, 100, installed=True))]

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from stepped import SteppedNode
 from stepped_consensus import FOUNDING, SteppedConsensus
+from stepped_node import SteppedNode
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
@@ -94,9 +94,9 @@ def transfer_targets(node):
 def make_leader():
     """Node 2 leads; nodes 1 and 3 have everything."""
     node = SteppedConsensus()
-    node.lead()
+    node.win_election()
     for other in (1, 3):
-        node.hear(other, peer.AppendReply(True, 2, 0, 0, True))
+        node.receive_from_peer(other, peer.AppendReply(True, 2, 0, 0, True))
     node.sent.clear()
     return node
 
@@ -138,7 +138,7 @@ def test_new_leader_awaits_space_reports_before_transfer():
     assert transfer_targets(node) == []
     node.now += Config().heartbeat_ms
     node.tick()
-    assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [False, False]
+    assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [False, False]
     run_heartbeats(node, TRANSFER_RETRY_MS // 100)
     assert set(transfer_targets(node)) == {1}
 
@@ -147,16 +147,16 @@ def test_leader_without_successor_reports_low_space():
     """Otherwise the other nodes would keep accepting writes that fill the leader's disk."""
     node = make_leader()
     for other in (1, 3):
-        node.hear(other, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
+        node.receive_from_peer(other, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
     node.receive(LOG, LOW_SPACE)
     assert transfer_targets(node) == []
     node.now += Config().heartbeat_ms
     node.tick()
-    assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [True, True]
+    assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [True, True]
     node.sent.clear()
-    node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
+    node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
     node.now += TRANSFER_RETRY_MS
-    node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
+    node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
     assert transfer_targets(node) == [1]
 
 
@@ -164,7 +164,7 @@ def test_follower_rejects_writes_while_leader_is_low():
     node = SteppedConsensus()
     node.follow(1)
     for low in (True, False, True):
-        node.hear(1, peer.Heartbeat(0, 0, 0, low))
+        node.receive_from_peer(1, peer.Heartbeat(0, 0, 0, low))
         node.advance(node.handler._config.heartbeat_ms)
     assert low_space_updates(node) == [True, False, True]
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
@@ -177,8 +177,8 @@ def test_follower_reports_low_space_in_heartbeat_replies():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(LOG, LOW_SPACE)
-    node.hear(1, peer.Heartbeat(0, 0, 0))
-    assert [message.low_space for _, message in node.to_peers(peer.HeartbeatReply)] == [True]
+    node.receive_from_peer(1, peer.Heartbeat(0, 0, 0))
+    assert [message.low_space for _, message in node.pop_peer_messages(peer.HeartbeatReply)] == [True]
 
 
 def test_low_space_follower_still_acknowledges():
@@ -186,8 +186,8 @@ def test_low_space_follower_still_acknowledges():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(LOG, LOW_SPACE)
-    node.hear(1, peer.AppendEntries(1, 1, 0, 0, ()))
-    assert [message.success for _, message in node.to_peers(peer.AppendReply)] == [True]
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 0, 0, ()))
+    assert [message.success for _, message in node.pop_peer_messages(peer.AppendReply)] == [True]
 
 
 # ---------------------------------------------------------------- clients
@@ -197,8 +197,8 @@ def test_low_space_follower_still_acknowledges():
 def low_space_node():
     """A single node with a few records and a nearly full disk."""
     node = SteppedNode()
-    node.ask("put", "/old", b"v")
-    node.ask("put_with_ttl", "/lease", b"v", 60_000)
+    node.call("put", "/old", b"v")
+    node.call("put_with_ttl", "/lease", b"v", 60_000)
     node.consensus.receive(LOG, LOW_SPACE, node.now)
     node.settle()
     return node
@@ -240,19 +240,19 @@ def test_writes_resume_when_space_is_available(low_space_node):
 def test_read_only_node_serves_reads_and_rejects_writes():
     """A single node's whole log is known to be committed. There is no leader, so linearizable reads get no response."""
     node = SteppedNode()
-    node.ask("put", "/old", b"v")
+    node.call("put", "/old", b"v")
     applied_index = node.machine.applied_index
     node.read_only = True
     node.power_loss()
-    assert node.ask("get", "/old", consistency="stale")[2][1] == b"v"
-    assert node.ask("get", "/old", consistency="session")[2][1] == b"v"
+    assert node.call("get", "/old", consistency="stale")[2][1] == b"v"
+    assert node.call("get", "/old", consistency="session")[2][1] == b"v"
     for op, arguments in (("put", ("/new", b"v")), ("delete", ("/old",)), ("compact", (1,))):
-        assert node.ask(op, *arguments)[0] == NoSpace.code
+        assert node.call(op, *arguments)[0] == NoSpace.code
     request_id = node.send("get", "/old", timeout_ms=1_000, consistency="linearizable")
     node.advance(2_000)
-    assert [reply[2] == 0 for reply in node.take(request_id)] == [False]
+    assert [reply[2] == 0 for reply in node.pop_replies(request_id)] == [False]
     assert node.machine.applied_index == applied_index
     assert node.status()["read_only"] is True
     node.read_only = False
     node.power_loss()
-    assert node.ask("put", "/new", b"v")[0] == 0
+    assert node.call("put", "/new", b"v")[0] == 0

@@ -6,16 +6,16 @@ Only the handler is stepped; the test acts as its kv-server, log-writer and peer
 import pytest
 from stepped_consensus import (
     MEMBERS,
-    TINY,
+    SMALL_LIMITS,
     SteppedConsensus,
     chunk,
-    done,
+    complete_chunk_reads,
     entries,
-    leading,
-    led,
-    read,
+    leader_with_purged_log,
+    make_follower,
     recovered,
-    stage,
+    report_staged,
+    snapshot_done,
 )
 
 from danube_raft.errors import Corrupt
@@ -31,8 +31,8 @@ PURGED_LOG = recovered(purged=10, last=20, term=2)
 
 def stateless_node(*, read_only=False):
     """A follower of node 1 whose log has the entries 11 to 20, and whose kv-server has found no snapshot."""
-    node = SteppedConsensus(config=TINY, recovered=PURGED_LOG, load=False, read_only=read_only)
-    assert node.take(local.LoadSnapshot) == []
+    node = SteppedConsensus(config=SMALL_LIMITS, recovered=PURGED_LOG, load=False, read_only=read_only)
+    assert node.pop_sent(local.LoadSnapshot) == []
     return node
 
 
@@ -44,9 +44,9 @@ def take_snapshot_requests(node):
 def stateless_follower():
     node = stateless_node()
     node.term = 2
-    node.hear(1, peer.AppendEntries(20, 2, 20, 0, ()))
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 20, 0, ()))
     assert take_snapshot_requests(node) == [(1, 10)]
-    node.to_peers(peer.AppendReply)
+    node.pop_peer_messages(peer.AppendReply)
     return node
 
 
@@ -72,36 +72,36 @@ def test_stateless_node_does_not_campaign():
         node.now = min(node.now + 1_000, node.handler.next_timer())
         node.tick()
     assert take_snapshot_requests(node) == []
-    assert node.to_peers(peer.RequestPreVote) == []
+    assert node.pop_peer_messages(peer.RequestPreVote) == []
 
 
 def test_stateless_node_votes_and_acknowledges():
     node = stateless_follower()
-    node.hear(1, peer.AppendEntries(20, 2, 21, 0, entries(21, 22)))
-    acks = [message for _, message in node.to_peers(peer.AppendReply)]
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, entries(21, 22)))
+    acks = [message for _, message in node.pop_peer_messages(peer.AppendReply)]
     assert [(ack.success, ack.match_index, ack.counted) for ack in acks] == [(True, 22, True)]
-    node.now += TINY.election_max_ms
-    node.hear(3, peer.RequestVote(22, 2, True), term=3)
-    assert [message.granted for _, message in node.to_peers(peer.VoteReply)] == [True]
+    node.now += SMALL_LIMITS.election_max_ms
+    node.receive_from_peer(3, peer.RequestVote(22, 2, True), term=3)
+    assert [message.granted for _, message in node.pop_peer_messages(peer.VoteReply)] == [True]
 
 
 def test_stateless_node_loads_snapshot_and_replays_log():
     node = stateless_follower()
-    node.hear(1, chunk(15))
-    assert [(job.index, job.offset) for job in node.take(local.StageChunk)] == [(15, 0)]
-    stage(node, 100, complete=True, index=15)
-    assert node.take(local.InstallPoint) == [], "its log stays as it is"
-    assert node.take(local.SnapshotInstalled) == [local.SnapshotInstalled(15, 2)]
-    assert node.take(local.Committed) == []
-    node.receive(KV, done(15), local.Applied(15))
-    for job in node.take(local.ReadLog):
+    node.receive_from_peer(1, chunk(15))
+    assert [(job.index, job.offset) for job in node.pop_sent(local.StageChunk)] == [(15, 0)]
+    report_staged(node, 100, complete=True, index=15)
+    assert node.pop_sent(local.InstallPoint) == [], "its log stays as it is"
+    assert node.pop_sent(local.SnapshotInstalled) == [local.SnapshotInstalled(15, 2)]
+    assert node.pop_sent(local.Committed) == []
+    node.receive(KV, snapshot_done(15), local.Applied(15))
+    for job in node.pop_sent(local.ReadLog):
         node.receive(LOG, local.LogChunk(job.first, entries(job.first, 20)))
     node.advance(APPLY_DELAY_MS)
-    delivered_indexes = [entry.index for message in node.take(local.Committed) for entry in message.entries]
+    delivered_indexes = [entry.index for message in node.pop_sent(local.Committed) for entry in message.entries]
     assert delivered_indexes == [16, 17, 18, 19, 20]
-    node.hear(1, chunk(15))
-    assert node.take(local.StageChunk) == []
-    assert node.to_peers(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
+    node.receive_from_peer(1, chunk(15))
+    assert node.pop_sent(local.StageChunk) == []
+    assert node.pop_peer_messages(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
     node.now += REQUEST_INTERVAL_MS
     node.tick()
     assert take_snapshot_requests(node) == []
@@ -109,24 +109,24 @@ def test_stateless_node_loads_snapshot_and_replays_log():
 
 def test_stateless_node_ignores_snapshot_before_its_log():
     node = stateless_follower()
-    node.hear(1, chunk(9))
-    assert node.take(local.StageChunk) == []
+    node.receive_from_peer(1, chunk(9))
+    assert node.pop_sent(local.StageChunk) == []
 
 
 def test_stateless_node_installs_snapshot_ahead_of_its_log():
     node = stateless_follower()
-    node.hear(1, chunk(30))
-    stage(node, 100, complete=True, index=30)
-    (point,) = node.take(local.InstallPoint)
-    assert node.take(local.SnapshotInstalled) == []
+    node.receive_from_peer(1, chunk(30))
+    report_staged(node, 100, complete=True, index=30)
+    (point,) = node.pop_sent(local.InstallPoint)
+    assert node.pop_sent(local.SnapshotInstalled) == []
     node.receive(LOG, local.Durable(point.seq))
-    assert node.take(local.SnapshotInstalled) == [local.SnapshotInstalled(30, 2)]
+    assert node.pop_sent(local.SnapshotInstalled) == [local.SnapshotInstalled(30, 2)]
 
 
 def test_node_with_state_ignores_committed_snapshot():
-    node = led()
-    node.hear(1, chunk(15))
-    assert node.take(local.StageChunk) == []
+    node = make_follower()
+    node.receive_from_peer(1, chunk(15))
+    assert node.pop_sent(local.StageChunk) == []
 
 
 def test_read_only_stateless_node_requests_no_snapshot():
@@ -150,71 +150,71 @@ def test_stateless_sole_voter_exits_as_corrupt():
 
 def make_leader(snapshots=(10, 15)):
     """Node 2 leads, and node 1 has all of its log."""
-    node = leading(snapshots=snapshots)
+    node = leader_with_purged_log(snapshots=snapshots)
     node.sent.clear()
     return node
 
 
 def test_leader_sends_snapshot_reaching_requested_index():
-    node = leading()
-    assert [to for to, _ in read(node)] == [3]
+    node = leader_with_purged_log()
+    assert [to for to, _ in complete_chunk_reads(node)] == [3]
     node.sent.clear()
-    node.hear(1, peer.AskSnapshot(12))
-    assert node.take(local.RequestSnapshot) == []
-    assert [(to, message.index) for to, message in read(node)] == [(1, 15)]
+    node.receive_from_peer(1, peer.AskSnapshot(12))
+    assert node.pop_sent(local.RequestSnapshot) == []
+    assert [(to, message.index) for to, message in complete_chunk_reads(node)] == [(1, 15)]
 
 
 def test_leader_takes_snapshot_if_none_is_recent_enough():
     node = make_leader()
-    node.hear(1, peer.AskSnapshot(18))
-    assert node.take(local.RequestSnapshot) == [local.RequestSnapshot(18)]
+    node.receive_from_peer(1, peer.AskSnapshot(18))
+    assert node.pop_sent(local.RequestSnapshot) == [local.RequestSnapshot(18)]
     assert 1 not in node.handler._snapshots._sender._transfers
-    node.receive(KV, done(20))
+    node.receive(KV, snapshot_done(20))
     node.sent.clear()
-    node.hear(1, peer.AskSnapshot(18))
-    assert node.take(local.RequestSnapshot) == []
-    node.wait(100)
+    node.receive_from_peer(1, peer.AskSnapshot(18))
+    assert node.pop_sent(local.RequestSnapshot) == []
+    node.advance_as_leader(100)
     assert 1 in node.handler._snapshots._sender._transfers
 
 
 def test_transfer_stops_when_request_expires():
     node = make_leader()
-    node.hear(1, peer.AskSnapshot(12))
+    node.receive_from_peer(1, peer.AskSnapshot(12))
     sender = node.handler._snapshots._sender
     assert 1 in sender._transfers
-    node.wait(REQUEST_TTL_MS + 100)
+    node.advance_as_leader(REQUEST_TTL_MS + 100)
     assert 1 not in sender._transfers
 
 
 def test_transfer_stops_when_peer_has_loaded_snapshot():
     node = make_leader()
-    node.hear(1, peer.AskSnapshot(12))
-    node.hear(1, peer.SnapshotChunkReply(15, 2, 250, True))
+    node.receive_from_peer(1, peer.AskSnapshot(12))
+    node.receive_from_peer(1, peer.SnapshotChunkReply(15, 2, 250, True))
     node.tick()
     assert 1 not in node.handler._snapshots._sender._transfers
 
 
 def test_follower_ignores_snapshot_request():
-    node = led()
-    node.hear(3, peer.AskSnapshot(12))
-    assert node.take(local.RequestSnapshot) == []
+    node = make_follower()
+    node.receive_from_peer(3, peer.AskSnapshot(12))
+    assert node.pop_sent(local.RequestSnapshot) == []
 
 
 def diverged_node(**options):
     """A node with its whole log, whose state a digest at index 18 has found diverged."""
     snapshots = local.SnapshotsFound((), diverged_index=18)
-    return SteppedConsensus(config=TINY, load=False, found=snapshots, **options)
+    return SteppedConsensus(config=SMALL_LIMITS, load=False, snapshots_found=snapshots, **options)
 
 
 def test_diverged_node_requests_a_snapshot_instead_of_replaying_its_log():
     node = diverged_node(recovered=recovered(last=20, term=2))
     node.term = 2
-    node.hear(1, peer.AppendEntries(20, 2, 20, 0, ()))
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 20, 0, ()))
     assert take_snapshot_requests(node) == [(1, 18)]
-    node.hear(1, chunk(17))
-    assert node.take(local.StageChunk) == [], "the log after an older snapshot may contain the cause"
-    node.hear(1, chunk(18))
-    stage(node, 100, complete=True, index=18)
+    node.receive_from_peer(1, chunk(17))
+    assert node.pop_sent(local.StageChunk) == [], "the log after an older snapshot may contain the cause"
+    node.receive_from_peer(1, chunk(18))
+    report_staged(node, 100, complete=True, index=18)
     assert node.peek(local.LoadSnapshot | local.SnapshotInstalled) == [local.SnapshotInstalled(18, 2)]
 
 

@@ -10,10 +10,10 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from authenticated_kv import ADMIN, AuthenticatedKv
+from authenticated_kv import KEYS as NODE_KEYS
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from keyed_kv import ADMIN, KeyedKv
-from keyed_kv import KEYS as NODE_KEYS
 from stepped_kv import SteppedKv
 from wire_samples import REQUESTS
 
@@ -67,7 +67,7 @@ LEAST = {
 
 @pytest.fixture
 def node(tmp_path):
-    node = KeyedKv(tmp_path)
+    node = AuthenticatedKv(tmp_path)
     node.machine.set_feature_level(FEATURE_LEVEL)
     return node
 
@@ -361,7 +361,7 @@ def test_a_node_that_still_reads_its_log_tells_its_status(tmp_path):
     node = SteppedKv(tmp_path)
     node.ask("status", 1)
     (asked,) = node.take(local.StatusRequest)
-    node.hear(local.StatusReply(asked.id, {"role": "starting", "pids": {}}))
+    node.receive_from_consensus(local.StatusReply(asked.id, {"role": "starting", "pids": {}}))
     assert node.replies(1)[0][2]["role"] == "starting"
 
 
@@ -385,10 +385,10 @@ def test_the_client_port_learns_which_keys_are_known(node):
 
 def test_a_node_that_has_not_caught_up_refuses_nobody_for_good(tmp_path):
     """The node may not have applied the addition of the access key yet."""
-    KeyedKv(tmp_path)
+    AuthenticatedKv(tmp_path)
     behind = SteppedKv(tmp_path, keys=NODE_KEYS)
     assert behind.kv.should_accept_key("s" * 40)
-    behind.ask("get", 1, "/a", key="s" * 40)
+    behind.send_and_run("get", 1, "/a", key="s" * 40)
     assert statuses(behind, 1) == [errors.NoLeader.code]
 
 
@@ -508,7 +508,7 @@ def texts(answer):
 def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
     """In etcd, a reader of one key could watch an open range from it and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
     with tempfile.TemporaryDirectory() as scratch:
-        node = KeyedKv(Path(scratch))
+        node = AuthenticatedKv(Path(scratch))
     user = node.add("u", *paths)
     for key in KEYS:
         node.write("put", key, value_of(key))

@@ -4,10 +4,10 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from keyed_kv import KeyedKv
-from stepped import ENVELOPE, SteppedNode
+from authenticated_kv import AuthenticatedKv
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_kv import batch
+from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
@@ -115,7 +115,7 @@ def test_large_requests_wait_for_one_another():
         node.send("delete_prefix", "/done"),
     ]
     node.settle()
-    answers = [node.take(request)[0] for request in requests]
+    answers = [node.pop_replies(request)[0] for request in requests]
     assert [answer[2] for answer in answers] == [0] * 7
     assert [answer[7] for answer in answers[:5]] == [20, True, 30, 20, 20]
     assert batches == [
@@ -213,7 +213,7 @@ def cluster():
     cluster = SteppedCluster([ClusterNode(number, CONFIG, 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     for number in range(MANY):
-        assert cluster.ask(leader, "put", f"/many/{number:03}", b"")[0] == 0
+        assert cluster.call(leader, "put", f"/many/{number:03}", b"")[0] == 0
     cluster.advance(200)
     return cluster
 
@@ -257,8 +257,8 @@ def test_a_node_that_lags_deletes_nothing_after_the_answer(cluster):
 
 def test_a_key_that_is_removed_meanwhile_ends_its_large_delete(tmp_path):
     """This holds whether the request is queued or its first chunk is in flight."""
-    node = KeyedKv(tmp_path, delete_max_keys=20)
-    keys = [node.add(name, write=("/many",)) for name in ("first", "second")]
+    node = AuthenticatedKv(tmp_path, delete_max_keys=20)
+    keys = [node.add_user(name, write=("/many",)) for name in ("first", "second")]
     for number in range(MANY):
         node.write("put", f"/many/{number}", b"")
     for number, key in enumerate(keys, 1):
@@ -274,8 +274,8 @@ def test_a_key_that_is_removed_meanwhile_ends_its_large_delete(tmp_path):
 
 def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
     """A rejection would imply that nothing was deleted."""
-    node = KeyedKv(tmp_path, delete_max_keys=20)
-    key = node.add("first", write=("/many",))
+    node = AuthenticatedKv(tmp_path, delete_max_keys=20)
+    key = node.add_user("first", write=("/many",))
     for number in range(MANY):
         node.write("put", f"/many/{number}", b"")
     node.send("delete_prefix", 1, "/many/", key=key, client_id=1, serial=1)

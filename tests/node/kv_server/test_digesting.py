@@ -5,9 +5,9 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 from payloads import command, payload
-from stepped_kv import FOLLOWER, SteppedKv, batch, members, planted, puts, state
+from stepped_kv import FOLLOWER, SteppedKv, batch, machine_after, members, plant_snapshot, puts
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
@@ -39,7 +39,7 @@ def report(index, node_id, sha256, of, version=FORMAT, feature_level=1):
 
 
 def sha(machine):
-    return hashlib.sha256(whole(machine)).digest()
+    return hashlib.sha256(encode_snapshot(machine)).digest()
 
 
 def proposed(node):
@@ -75,7 +75,7 @@ def test_the_hash_is_of_the_state_behind_the_whole_entry_that_asks(tmp_path):
     node.commit(*puts(2, 5), asks, *puts(7, 9))
     node.advance(20)
     assert proposed(node) == [
-        ("digest_report", 6, FORMAT, sha(state(members(1, 1, 2, 3), *puts(2, 5), asks)), limits.FEATURE_LEVEL)
+        ("digest_report", 6, FORMAT, sha(machine_after(members(1, 1, 2, 3), *puts(2, 5), asks)), limits.FEATURE_LEVEL)
     ]
     assert status(node)["digests"] == 1
 
@@ -83,7 +83,7 @@ def test_the_hash_is_of_the_state_behind_the_whole_entry_that_asks(tmp_path):
 def test_a_node_that_has_not_caught_up_leaves_it_out(tmp_path):
     """The node may be replaying old digest requests."""
     node = SteppedKv(tmp_path, CONFIG)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(members(1, 1, 2, 3), digest(2))
     node.advance(20)
     assert proposed(node) == []
@@ -104,7 +104,7 @@ def test_a_request_during_a_digest_joins_it(tmp_path):
     """Otherwise frequent requests would evict each index before any node has hashed it."""
     node = serving(tmp_path)
     node.commit(digest(2))
-    node.ask("digest", 8)
+    node.send_and_run("digest", 8)
     ((code, _, index),) = node.replies(8)
     assert (code, index) == (STATUS_OK, 2)
     assert proposed(node) == []
@@ -112,7 +112,7 @@ def test_a_request_during_a_digest_joins_it(tmp_path):
     node.advance(20)
     proposed(node)
     node.commit(batch(3, b"", (1, 1, 1)))
-    node.ask("digest", 9)
+    node.send_and_run("digest", 9)
     assert proposed(node) == [("digest",)]
 
 
@@ -124,9 +124,9 @@ def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
     node = serving(tmp_path)
     digests(node)._worker._start_job = Unkillable
     node.commit(digest(2))
-    planted(tmp_path, state(members(1, 1, 2, 3), *puts(2, 9)))
-    node.hear(local.SnapshotInstalled(9, 1))
-    node.ask("digest", 8)
+    plant_snapshot(tmp_path, machine_after(members(1, 1, 2, 3), *puts(2, 9)))
+    node.receive_from_consensus(local.SnapshotInstalled(9, 1))
+    node.send_and_run("digest", 8)
     ((code, _, message, *_),) = node.replies(8)
     assert code == Overloaded.code
     assert "digest at index 2 has not finished" in message
@@ -181,9 +181,9 @@ def test_one_that_does_not_end_is_given_up(tmp_path):
 def test_the_hash_of_a_state_that_was_replaced_says_nothing(tmp_path):
     node = serving(tmp_path)
     node.commit(digest(2))
-    machine = state(members(1, 1, 2, 3), *puts(2, 9))
-    planted(tmp_path, machine)
-    node.hear(local.SnapshotInstalled(9, 1))
+    machine = machine_after(members(1, 1, 2, 3), *puts(2, 9))
+    plant_snapshot(tmp_path, machine)
+    node.receive_from_consensus(local.SnapshotInstalled(9, 1))
     node.advance(20)
     assert proposed(node) == []
     node.commit(report(10, 2, RIGHT, 2), report(11, 3, RIGHT, 2))
@@ -197,7 +197,7 @@ def test_the_leader_asks_so_often_and_once(tmp_path):
     node.machine.feature_level = limits.FEATURE_LEVEL
     node.advance(15_000)
     assert proposed(node) == [], "it does not lead"
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     assert proposed(node) == [("digest",)]
     node.advance(400)
     assert proposed(node) == [], "one is in flight"
@@ -214,12 +214,12 @@ def test_the_leader_asks_so_often_and_once(tmp_path):
 def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
     """A new cluster's first digest shows what all members support. An older cluster gets time to roll back."""
     node = serving(tmp_path, replace(CONFIG, digest_ms=600_000))
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     node.advance(1_000)
     assert ("digest",) in proposed(node)
     old = serving(tmp_path / "old", replace(CONFIG, digest_ms=600_000))
     old.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
-    old.hear(LEADER)
+    old.receive_from_consensus(LEADER)
     old.advance(100_000)
     assert proposed(old) == []
 
@@ -230,7 +230,7 @@ def test_a_new_cluster_with_a_large_state_makes_one_digest_at_a_time(tmp_path):
     digests(node)._worker._start_job = partial(
         SlicedJob, encode=lambda _: iter(lambda: b"endless", b""), poll_interval_ms=10
     )
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     assert proposed(node) == [("digest",)]
     node.commit(batch(2, payload("digest"), (1, 1, 1)))
     node.advance(5_000)
@@ -240,7 +240,7 @@ def test_a_new_cluster_with_a_large_state_makes_one_digest_at_a_time(tmp_path):
 def test_one_that_an_operator_asked_for_counts(tmp_path):
     node = serving(tmp_path, replace(CONFIG, digest_ms=10_000))
     node.machine.feature_level = limits.FEATURE_LEVEL
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     node.advance(9_000)
     node.commit(digest(2))
     node.advance(400)
@@ -253,7 +253,7 @@ def test_one_that_an_operator_asked_for_counts(tmp_path):
 def test_never_is_a_time_too(tmp_path):
     node = serving(tmp_path)
     node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     node.advance(10_000_000)
     assert proposed(node) == []
 
@@ -265,12 +265,12 @@ def test_all_alike_is_nothing_to_speak_of(tmp_path, caplog):
     node = serving(tmp_path)
     node.commit(digest(2))
     node.advance(20)
-    right = sha(state(members(1, 1, 2, 3), digest(2)))
+    right = sha(machine_after(members(1, 1, 2, 3), digest(2)))
     node.commit(report(3, 2, right, 2), report(4, 3, right, 2), report(5, 1, right, 2))
     assert status(node)["digest_difference"] == ""
     assert status(node)["digest_index"] == 2
     assert "differ" not in caplog.text
-    node.ask("digest_reports", 9)
+    node.send_and_run("digest_reports", 9)
     (reply,) = node.replies(9)
     assert reply[0] == STATUS_OK
     assert reply[2:] == (2, tuple((node_id, FORMAT, right) for node_id in (1, 2, 3)))
@@ -280,20 +280,20 @@ def test_the_leader_raises_the_feature_level_once_all_members_support_it(tmp_pat
     """This completes a rolling upgrade. Before that, a new command would make the replicas diverge."""
 
     def commit_own(index):
-        (own,) = node.take(local.Propose)
+        (own,) = node.pop_sent(local.Propose)
         node.commit(batch(index, own.payload, (1, 1, own.seq)))
 
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 2)
     node = serving(tmp_path)
     node.machine.cluster_ms = NEW_CLUSTER_MS
     for index, role, level_of_node_3 in ((2, FOLLOWER, 2), (6, LEADER, 1), (10, LEADER, 2)):
-        node.hear(role)
+        node.receive_from_consensus(role)
         node.commit(digest(index))
         right = sha(node.machine)
         node.advance(20)
         commit_own(index + 1)
         node.commit(report(index + 2, 2, right, index, feature_level=2))
-        assert not node.take(local.Propose), "node 3 has not reported"
+        assert not node.pop_sent(local.Propose), "node 3 has not reported"
         node.commit(report(index + 3, 3, right, index, feature_level=level_of_node_3))
     assert node.machine.feature_level == 1
     commit_own(14)
@@ -303,7 +303,7 @@ def test_the_leader_raises_the_feature_level_once_all_members_support_it(tmp_pat
     node.advance(20)
     commit_own(16)
     node.commit(*(report(15 + who, who, right, 15, feature_level=2) for who in (2, 3)))
-    assert not node.take(local.Propose), "the level is raised already"
+    assert not node.pop_sent(local.Propose), "the level is raised already"
 
 
 def test_another_node_that_has_diverged_is_named(tmp_path, caplog):
@@ -330,7 +330,7 @@ def test_without_a_majority_everybody_warns_and_goes_on(tmp_path, caplog):
     node.commit(report(3, 1, RIGHT, 2), report(4, 2, WRONG, 2))
     assert "no majority of voters agrees" in status(node)["digest_difference"]
     assert "no majority of voters agrees" in caplog.text
-    node.ask("get", 9, "/a")
+    node.send_and_run("get", 9, "/a")
     assert node.replies(9)[0][0] == STATUS_OK
 
 
@@ -350,7 +350,7 @@ def test_the_most_are_no_majority(tmp_path):
     node.commit(digest(2))
     node.advance(20)
     node.commit(report(3, 1, WRONG, 2), report(4, 2, RIGHT, 2), report(5, 3, RIGHT, 2))
-    node.ask("get", 9, "/a", consistency="stale")
+    node.send_and_run("get", 9, "/a", consistency="stale")
     assert node.replies(9)[0][0] == STATUS_OK
 
 
@@ -371,7 +371,7 @@ def shown(directory):
     """Return a node with a snapshot, and the entry that will reveal that its state has diverged."""
     node = serving(directory / "snapshots")
     node.commit(*puts(2, 11))
-    node.make()
+    node.take_snapshot()
     node.commit(digest(12))
     node.advance(20)
     node.commit(report(13, 2, RIGHT, 12), report(14, 3, RIGHT, 12))
@@ -382,7 +382,7 @@ def test_a_diverged_node_ends_before_anything_more_leaves_it(tmp_path):
     """The node has reported its hash, so that the other nodes can identify it."""
     node, last = shown(tmp_path)
     assert [op for op, *_ in proposed(node)] == ["digest_report"]
-    node.ask("watch", 5, "/")
+    node.send_and_run("watch", 5, "/")
     node.sent.clear()
     node.send("get", 9, "/k2", consistency="stale")
     with pytest.raises(StateLost, match="its digest at index 12 differs from the majority of voters"):
@@ -392,7 +392,7 @@ def test_a_diverged_node_ends_before_anything_more_leaves_it(tmp_path):
 
 def restart_after_divergence(tmp_path):
     node, last = shown(tmp_path)
-    assert node.held() == [(11, 1)]
+    assert node.stored_snapshots() == [(11, 1)]
     with pytest.raises(StateLost):
         node.commit(last)
     return SteppedKv(tmp_path / "snapshots", CONFIG, boot_epoch=2)
@@ -408,7 +408,7 @@ def node_name(index):
 
 def test_diverged_node_offers_no_snapshot_after_restart(tmp_path):
     """The files stay in place, because they are needed if the node turns out to have another history."""
-    (found,) = restart_after_divergence(tmp_path).take(local.SnapshotsFound)
+    (found,) = restart_after_divergence(tmp_path).pop_sent(local.SnapshotsFound)
     assert found.points == ()
     assert found.diverged_index > 11
     assert file_names(tmp_path / "snapshots") == [node_name(11), f"diverged-{found.diverged_index}"]
@@ -416,11 +416,11 @@ def test_diverged_node_offers_no_snapshot_after_restart(tmp_path):
 
 def test_leader_snapshot_replaces_diverged_snapshots(tmp_path):
     node = restart_after_divergence(tmp_path)
-    planted(tmp_path / "snapshots", state(members(1, 1, 2, 3), *puts(2, 20)))
-    node.hear(local.SnapshotInstalled(20, 1))
+    plant_snapshot(tmp_path / "snapshots", machine_after(members(1, 1, 2, 3), *puts(2, 20)))
+    node.receive_from_consensus(local.SnapshotInstalled(20, 1))
     assert file_names(tmp_path / "set-aside" / "snapshots") == [node_name(11)]
     again = SteppedKv(tmp_path / "snapshots", CONFIG, boot_epoch=3)
-    assert again.take(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1),))]
+    assert again.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1),))]
 
 
 def test_node_stays_down_if_divergence_cannot_be_recorded(tmp_path):
@@ -438,31 +438,31 @@ def test_node_stays_down_if_divergence_cannot_be_recorded(tmp_path):
 def test_a_node_without_a_state_sends_clients_elsewhere_until_it_has_loaded_one(tmp_path, op):
     node = SteppedKv(tmp_path, CONFIG)
     args = ("/k2", b"v") if op == "put" else ("/k2",)
-    node.ask(op, 9, *args)
+    node.send_and_run(op, 9, *args)
     ((code, _, message, *_),) = node.replies(9)
     assert code == NoLeader.code
     assert "try another node" in message
-    right = state(members(1, 1, 2, 3), *puts(2, 14))
-    planted(tmp_path, right)
-    node.hear(local.SnapshotInstalled(14, 1))
-    assert node.take(local.Applied) == [local.Applied(14)]
-    assert whole(node.machine) == whole(right)
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 14))
-    node.ask("get", 10, "/k2", consistency="stale")
+    right = machine_after(members(1, 1, 2, 3), *puts(2, 14))
+    plant_snapshot(tmp_path, right)
+    node.receive_from_consensus(local.SnapshotInstalled(14, 1))
+    assert node.pop_sent(local.Applied) == [local.Applied(14)]
+    assert encode_snapshot(node.machine) == encode_snapshot(right)
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 14))
+    node.send_and_run("get", 10, "/k2", consistency="stale")
     assert node.replies(10)[0][0] == STATUS_OK
 
 
 def test_the_leader_makes_one_that_a_follower_needs(tmp_path):
     node = serving(tmp_path)
     node.commit(*puts(2, 11))
-    node.make()
-    node.hear(local.RequestSnapshot(11))
-    assert node.take(local.GetChain) == [], "there is one"
-    node.hear(local.RequestSnapshot(13))
-    assert node.take(local.GetChain) == [], "nor can there be one yet"
+    node.take_snapshot()
+    node.receive_from_consensus(local.RequestSnapshot(11))
+    assert node.pop_sent(local.GetChain) == [], "there is one"
+    node.receive_from_consensus(local.RequestSnapshot(13))
+    assert node.pop_sent(local.GetChain) == [], "nor can there be one yet"
     node.commit(*puts(12, 13))
-    node.hear(local.RequestSnapshot(13))
-    assert node.take(local.GetChain) == [local.GetChain(13)]
+    node.receive_from_consensus(local.RequestSnapshot(13))
+    assert node.pop_sent(local.GetChain) == [local.GetChain(13)]
 
 
 # ---------------------------------------------------------------- reports of before
@@ -470,19 +470,19 @@ def test_the_leader_makes_one_that_a_follower_needs(tmp_path):
 
 def test_what_an_earlier_start_of_this_node_has_reported_accuses_nobody(tmp_path):
     """The node diverged at index 2, and restarts from the leader's snapshot at 3. The reports follow in the log."""
-    machine = state(members(1, 1, 2, 3), digest(2), *puts(3, 3))
-    planted(tmp_path, machine)
+    machine = machine_after(members(1, 1, 2, 3), digest(2), *puts(3, 3))
+    plant_snapshot(tmp_path, machine)
     node = SteppedKv(tmp_path, CONFIG, boot_epoch=2)
-    node.hear(local.LoadSnapshot(3, 1))
+    node.receive_from_consensus(local.LoadSnapshot(3, 1))
     node.commit(report(4, 1, WRONG, 2), report(5, 2, RIGHT, 2), report(6, 3, RIGHT, 2))
 
 
 def test_slices_hash_what_was_there_when_they_began():
-    machine = state(*puts(1, 50))
+    machine = machine_after(*puts(1, 50))
     job = SlicedJob(DIGEST_CHILD, partial(hash_state, machine))
     job.send_input(b"go")
     for entry in puts(51, 60):
         machine.apply(entry)
     while (found := job.poll()) is None:
         pass
-    assert found == sha(state(*puts(1, 50)))
+    assert found == sha(machine_after(*puts(1, 50)))

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from keyed_kv import KeyedKv
+from authenticated_kv import AuthenticatedKv
 from payloads import payload
 from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_kv import FOLLOWER, NEVER_DUE, SteppedKv, batch, members
+from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -26,7 +26,7 @@ class Follower(SteppedKv):
     """Node 1 of a new cluster, at feature level 1."""
 
     def __init__(self, directory, node_ids=(1, 2, 3)):
-        super().__init__(directory, NEVER_DUE)
+        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS)
         self.serve()
         self.commit(members(1, *node_ids))
 
@@ -48,7 +48,7 @@ class Follower(SteppedKv):
     def commit_proposals(self):
         """Commit all that this node proposes, and return the operations."""
         operations = []
-        while proposals := self.take(local.Propose):
+        while proposals := self.pop_sent(local.Propose):
             for proposal in proposals:
                 operations += [command[NAME] for command in unpack_batch(proposal.payload)]
                 self.commit_proposal(proposal)
@@ -56,7 +56,7 @@ class Follower(SteppedKv):
 
     def enable_auth(self, number):
         """Return the message of the rejection, or "" if the request has succeeded."""
-        self.ask("auth_enable", number)
+        self.send_and_run("auth_enable", number)
         self.commit_proposals()
         ((status, _, *fields),) = self.replies(number)
         assert status in (0, errors.Timeout.code)
@@ -78,26 +78,26 @@ def raised_from_level_2(directory, level):
 def test_no_node_of_a_new_cluster_is_ready_below_the_level(digest_ms):
     config = replace(Config(), digest_ms=digest_ms)
     cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
-    while not all(node.kv.ready for node in cluster.up()):
+    while not all(node.kv.ready for node in cluster.running_nodes()):
         assert cluster.now < 10_000
         cluster.now += not cluster.step()
-        assert all(node.machine.feature_level == FEATURE_LEVEL for node in cluster.up() if node.kv.ready)
+        assert all(node.machine.feature_level == FEATURE_LEVEL for node in cluster.running_nodes() if node.kv.ready)
 
 
 def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
-    node = SteppedKv(tmp_path, NEVER_DUE)
-    node.hear(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
+    node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
     node.commit(members(1, 1))
-    (skipped,) = node.take(local.Propose)
+    (skipped,) = node.pop_sent(local.Propose)
     node.commit(batch(2, skipped.payload, (1, 1, skipped.seq)))
     node.tick()
-    (repeated,) = node.take(local.Propose)
+    (repeated,) = node.pop_sent(local.Propose)
     assert [command[NAME] for command in unpack_batch(repeated.payload)] == ["digest"]
 
 
 def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
     node = Follower(tmp_path)
-    node.hear(node.kv.replica.role)
+    node.receive_from_consensus(node.kv.replica.role)
     node.advance(FOLLOWER_RAISE_MS)
     assert node.commit_proposals()[0] == "digest"
 
@@ -193,7 +193,7 @@ def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
         (2, "digest"),
         (2, "digest_report", second_digest, FORMAT, bytes(32), 4),
     )
-    node.hear(node.kv.replica.role._replace(role="leader", leader_id=1))
+    node.receive_from_consensus(node.kv.replica.role._replace(role="leader", leader_id=1))
     # The new leader replays the entries of an earlier boot epoch, and then processes the reports.
     node.commit(*(batch(at, payload(*write), (sender, 0, at)) for at, (sender, *write) in enumerate(log, 2)))
     assert "raise_feature_level" in node.commit_proposals()
@@ -208,11 +208,11 @@ def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
 def test_node_confirms_only_after_its_anonymous_writes(tmp_path, level, confirmation):
     node = Follower(tmp_path)
     node.write("raise_feature_level", 2)
-    node.ask("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
-    (delayed,) = node.take(local.Propose)
+    node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
+    (delayed,) = node.pop_sent(local.Propose)
     node.write("raise_feature_level", level)
     node.report_digest({})
-    assert not any(confirmation.encode() in each.payload for each in node.take(local.Propose))
+    assert not any(confirmation.encode() in each.payload for each in node.pop_sent(local.Propose))
     node.commit_proposal(delayed)
     node.report_digest({})
     assert confirmation in node.commit_proposals()
@@ -221,7 +221,7 @@ def test_node_confirms_only_after_its_anonymous_writes(tmp_path, level, confirma
 def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
     node = Follower(tmp_path, node_ids=(2, 3))
     node.write("raise_feature_level", 2)
-    node.ask("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
+    node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
     assert [status for status, *_ in node.replies(1)] == [errors.NoLeader.code]
 
 
@@ -231,14 +231,14 @@ def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)])
 def test_lease_keys_are_checked_on_arrival_below_level_4(tmp_path, level, command):
-    node = KeyedKv(tmp_path)
+    node = AuthenticatedKv(tmp_path)
     node.machine.set_feature_level(level)
-    key = node.add("app", write=("/a",))
-    node.ask("lease_grant", 1, 60_000, key=key)
-    node.ask("lock", 2, "/a/lock", 1, key=key)
+    key = node.add_user("app", write=("/a",))
+    node.send_and_run("lease_grant", 1, 60_000, key=key)
+    node.send_and_run("lock", 2, "/a/lock", 1, key=key)
     node.settle()
     for number, path, status in ((3, "/b", errors.PermissionDenied.code), (4, "/a", 0)):
         node.write("user_set", "app", (), (path,))
-        node.ask(command[0], number, *command[1:], key=key)
+        node.send_and_run(command[0], number, *command[1:], key=key)
         node.settle()
         assert node.replies(number)[0][0] == status

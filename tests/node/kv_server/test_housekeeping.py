@@ -4,8 +4,8 @@ from dataclasses import replace
 from sys import getsizeof
 
 from payloads import payload
-from stepped import SteppedNode
 from stepped_kv import SteppedKv, batch
+from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.kv import history
@@ -28,7 +28,7 @@ def test_a_lost_expiry_of_what_was_renewed_meanwhile_wakes_nobody(tmp_path):
     """A timer in the past without anything due would keep the process busy."""
     node = SteppedKv(tmp_path)
     node.serve()
-    node.hear(local.Role("leader", 1, 1, 0, node.now, 0))
+    node.receive_from_consensus(local.Role("leader", 1, 1, 0, node.now, 0))
     start = node.now
 
     def renew(index, ttl_ms):
@@ -49,7 +49,7 @@ def test_an_expiry_that_got_lost_is_proposed_again(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.commit(batch(1, payload("put_with_ttl", "/a", b"x", TTL_MS)))
-    node.hear(local.Role("leader", 1, 1, 10, node.now, 1))
+    node.receive_from_consensus(local.Role("leader", 1, 1, 10, node.now, 1))
     node.advance(TTL_MS)
     assert proposed(node) == {(1, "expire")}
     node.advance(REQUEST_MS - 1)
@@ -63,7 +63,7 @@ def test_compactions_follow_one_another_until_the_history_fits(monkeypatch):
     monkeypatch.setattr(history, "MAX_COMPACTED_EVENTS", 3)
     node = SteppedNode(replace(Config(), history_max_events=10))
     for number in range(40):
-        node.ask("put", f"/k{number}", b"")
+        node.call("put", f"/k{number}", b"")
     node.advance(CHECK_DELAY_MS)
     assert len(node.machine.history.events) <= 12
 
@@ -73,7 +73,7 @@ def test_a_follower_releases_memory_once_after_its_state_has_shrunk(tmp_path, mo
     monkeypatch.setattr(memory, "RELEASE_MIN_BYTES", 10_000)
     monkeypatch.setattr(memory, "_malloc_trim", trims.append)
     node = SteppedKv(tmp_path)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*(batch(index, payload("put", f"/k{index}", b"")) for index in range(1, 201)))
     records = node.machine.history.records
     full_bytes = getsizeof(records)

@@ -1,8 +1,8 @@
 """Polls and lock requests are woken only by changes to their own keys."""
 
 import pytest
-from stepped import SteppedNode
-from work import lines_run
+from line_counter import count_executed_lines
+from stepped_node import SteppedNode
 
 from danube_raft.errors import Compacted
 from danube_raft.node.kv_server import key_waiters
@@ -26,10 +26,10 @@ def test_a_poll_skips_other_keys_even_if_their_events_are_compacted(monkeypatch,
     node = SteppedNode()
     woken, idle = waiting_poll(node, ("/a", "/c")), waiting_poll(node, "/idle")
     for _ in range(3):
-        node.ask("put", "/b", b"")
-    node.ask("compact", node.kv.replica.machine.revision)
-    assert node.take(woken) == []
-    node.ask("put", "/c/1", b"")
+        node.call("put", "/b", b"")
+    node.call("compact", node.kv.replica.machine.revision)
+    assert node.pop_replies(woken) == []
+    node.call("put", "/c/1", b"")
     node.settle()
     revision = node.kv.replica.machine.revision
     assert poll_result(node, woken) == (0, ["/c/1"], revision)
@@ -43,7 +43,7 @@ def test_a_poll_fails_if_its_event_is_compacted_in_the_same_batch():
     node.send("put", "/a", b"")
     node.send("compact", node.kv.replica.machine.revision + 1)
     node.settle()
-    assert [reply[2] for reply in node.take(poll)] == [Compacted.code]
+    assert [reply[2] for reply in node.pop_replies(poll)] == [Compacted.code]
 
 
 def test_a_write_costs_nothing_for_the_polls_of_other_keys():
@@ -52,8 +52,8 @@ def test_a_write_costs_nothing_for_the_polls_of_other_keys():
         for number in range(size):
             node.send("watch_poll", f"/p/{number:04d}", node.kv.replica.machine.revision, 5_000)
         node.settle()
-        node.ask("put", "/warm", b"")
-        return lines_run(lambda: node.ask("put", "/p/0001", b""))
+        node.call("put", "/warm", b"")
+        return count_executed_lines(lambda: node.call("put", "/p/0001", b""))
 
     assert work(300) < 1.2 * work(30)
 
@@ -62,11 +62,11 @@ def test_releasing_a_lock_costs_nothing_for_the_waiters_of_other_locks():
     def work(size):
         node = SteppedNode()
         for lease in (1, 2):
-            node.ask("lease_grant", 60_000)
+            node.call("lease_grant", 60_000)
             requests = [node.send("lock", f"/locks/{number:04d}", lease, 10_000) for number in range(size)]
             node.settle()
-        lines = lines_run(lambda: (node.ask("delete", "/locks/0000/1"), node.settle()))
-        assert [len(node.take(request)) for request in requests[:2]] == [1, 0]
+        lines = count_executed_lines(lambda: (node.call("delete", "/locks/0000/1"), node.settle()))
+        assert [len(node.pop_replies(request)) for request in requests[:2]] == [1, 0]
         return lines
 
     assert work(300) < 1.2 * work(30)
@@ -91,7 +91,7 @@ def test_an_operation_costs_the_same_with_ten_times_the_keys_leases_and_watches(
             node.send("watch", f"/k/{number:04d}", None, 1 << 20)
         node.settle()
         # The first reader of past events sorts the index.
-        node.ask("watch_poll", "/k/0002", 1, 0)
-        return lines_run(lambda: node.ask(*operation))
+        node.call("watch_poll", "/k/0002", 1, 0)
+        return count_executed_lines(lambda: node.call(*operation))
 
     assert work(400) < 1.3 * work(40)

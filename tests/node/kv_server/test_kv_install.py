@@ -4,9 +4,9 @@ import weakref
 from collections import Counter
 
 import pytest
-from kv_snapshots import whole
+from kv_snapshots import encode_snapshot
 from payloads import payload
-from stepped_kv import SteppedKv, batch, planted, put, puts, state
+from stepped_kv import SteppedKv, batch, machine_after, plant_snapshot, put, puts
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
@@ -19,8 +19,8 @@ from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
 
 def leader(directory, *entries):
     """The leader's state after these entries, whose snapshot has arrived in the directory."""
-    machine = state(*entries)
-    planted(directory, machine)
+    machine = machine_after(*entries)
+    plant_snapshot(directory, machine)
     return machine
 
 
@@ -43,12 +43,12 @@ def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):
     machine = leader(tmp_path, *puts(1, 20))
     install(node, machine)
     assert [type(message) for _, message in node.sent[:2]] == [local.SnapshotDone, local.Applied]
-    assert node.take(local.SnapshotDone)[0].index == 20
-    assert node.take(local.Applied)[0] == local.Applied(20)
+    assert node.pop_sent(local.SnapshotDone)[0].index == 20
+    assert node.pop_sent(local.Applied)[0] == local.Applied(20)
     node.commit(*puts(19, 22))
     for entry in puts(21, 22):
         machine.apply(entry)
-    assert whole(node.machine) == whole(machine)
+    assert encode_snapshot(node.machine) == encode_snapshot(machine)
     assert node.settled == 2, "once at its start"
 
 
@@ -64,10 +64,10 @@ def test_the_old_state_is_freed_without_a_garbage_collection(tmp_path):
 
 def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_start():
     """If the snapshot counted as corrupt, the node would request it from the leader again."""
-    folder, machine = MemoryFolder(), state(*puts(1, 20))
+    folder, machine = MemoryFolder(), machine_after(*puts(1, 20))
     store = MemorySnapshots(folder, 77)
     writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN)
-    writer.write(whole(machine))
+    writer.write(encode_snapshot(machine))
     meta = writer.commit()
     saved = SnapshotFiles(store, Counter())
     for before in range(3):
@@ -75,7 +75,7 @@ def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_
         with pytest.raises(DiskFailed):
             saved.install(meta.index, meta.term)
     assert not folder.failing
-    assert whole(saved.install(meta.index, meta.term)) == whole(machine)
+    assert encode_snapshot(saved.install(meta.index, meta.term)) == encode_snapshot(machine)
     with pytest.raises(StateLost, match="is missing"):
         saved.install(meta.index + 1, meta.term)
     folder.flip(meta.name, 0)
@@ -89,20 +89,20 @@ def test_a_state_never_goes_back(tmp_path):
     node.commit(*puts(6, 30))
     node.sent.clear()
     install(node, leader(tmp_path, *puts(1, 20)))
-    (done,) = node.take(local.SnapshotDone)
+    (done,) = node.pop_sent(local.SnapshotDone)
     assert (done.index, done.stamp_ms) == (20, 200)
-    assert set(node.take(local.Applied)) == {local.Applied(30)}
+    assert set(node.pop_sent(local.Applied)) == {local.Applied(30)}
     node.commit(*puts(31, 31))
-    assert whole(node.machine) == whole(leader(tmp_path / "other", *puts(1, 31)))
+    assert encode_snapshot(node.machine) == encode_snapshot(leader(tmp_path / "other", *puts(1, 31)))
 
 
 def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
     """A batch that the snapshot covers was applied, or never can be. The next batch may be lost."""
     node = follower(tmp_path)
-    node.ask("put", 1, "/a", b"a", client_id=8, serial=3)
-    node.ask("put", 2, "/b", b"b")
-    node.ask("put", 3, "/c", b"c", client_id=8, serial=5, low_water=3)
-    first, second, third = node.take(local.Propose)
+    node.send_and_run("put", 1, "/a", b"a", client_id=8, serial=3)
+    node.send_and_run("put", 2, "/b", b"b")
+    node.send_and_run("put", 3, "/c", b"c", client_id=8, serial=5, low_water=3)
+    first, second, third = node.pop_sent(local.Propose)
     install(
         node,
         leader(
@@ -116,7 +116,7 @@ def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
     assert node.replies(1) == [(0, 8, 8, 1, None)]
     assert node.replies(2)[0][0] == Uncertain.code
     assert node.replies(3) == []
-    assert node.take(local.Propose) == [third]
+    assert node.pop_sent(local.Propose) == [third]
     assert node.kv.writes.batches.waiting_commands == 1
     node.commit(batch(21, third.payload, (1, 1, third.seq)))
     assert node.replies(3)[0][0] == 0
@@ -126,9 +126,9 @@ def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
 def test_a_batch_that_the_snapshot_skipped_is_not_called_applied(tmp_path):
     """The batch's seq is below the highest and its session has no result: it was skipped, or the result was discarded."""
     node = follower(tmp_path)
-    node.ask("put", 1, "/a", b"a", client_id=8, serial=3)
-    node.ask("put", 2, "/b", b"b", client_id=9, serial=1)
-    _, second = node.take(local.Propose)
+    node.send_and_run("put", 1, "/a", b"a", client_id=8, serial=3)
+    node.send_and_run("put", 2, "/b", b"b", client_id=9, serial=1)
+    _, second = node.pop_sent(local.Propose)
     install(node, leader(tmp_path, *puts(1, 6), batch(7, second.payload, (1, 1, second.seq))))
     assert node.replies(1)[0][0] == Uncertain.code
     assert node.replies(2)[0][0] == 0
@@ -138,8 +138,8 @@ def test_batches_of_an_earlier_boot_say_nothing_about_these(tmp_path):
     """Seqs restart with each boot epoch."""
     node = SteppedKv(tmp_path, boot_epoch=3)
     node.serve()
-    node.ask("put", 1, "/a", b"a")
-    (proposed,) = node.take(local.Propose)
+    node.send_and_run("put", 1, "/a", b"a")
+    (proposed,) = node.pop_sent(local.Propose)
     install(node, leader(tmp_path, put(1, "/x", origin=(1, 2, 50))))
     assert node.replies(1) == []
     node.commit(batch(2, proposed.payload, (1, 3, proposed.seq)))
@@ -149,20 +149,20 @@ def test_batches_of_an_earlier_boot_say_nothing_about_these(tmp_path):
 def test_housekeeping_that_the_snapshot_covers_is_proposed_again_when_due(tmp_path):
     """No client waits for the command, but the leader's kv-server keeps only one of each kind in flight."""
     node = follower(tmp_path)
-    node.hear(local.Role("leader", 2, 1, 0, node.now, 0))
-    node.ask("put_with_ttl", 1, "/t", b"v", 100)
-    node.commit(batch(6, node.take(local.Propose)[0].payload, (1, 1, 1)))
+    node.receive_from_consensus(local.Role("leader", 2, 1, 0, node.now, 0))
+    node.send_and_run("put_with_ttl", 1, "/t", b"v", 100)
+    node.commit(batch(6, node.pop_sent(local.Propose)[0].payload, (1, 1, 1)))
     node.advance(3_000)
-    (expire,) = node.take(local.Propose)[:1]
-    node.hear(local.Role("follower", 3, 9, 0, node.now, 0))
+    (expire,) = node.pop_sent(local.Propose)[:1]
+    node.receive_from_consensus(local.Role("follower", 3, 9, 0, node.now, 0))
     node.sent.clear()
     machine = leader(tmp_path, *puts(1, 5), batch(6, payload("put_with_ttl", "/t", b"v", 100)),
                      batch(7, expire.payload, (1, 1, expire.seq)))  # fmt: skip
     install(node, machine)
     assert len(node.machine.leases) == len(machine.leases)
-    node.hear(local.Role("leader", 4, 1, machine.cluster_ms, node.now, 0))
+    node.receive_from_consensus(local.Role("leader", 4, 1, machine.cluster_ms, node.now, 0))
     node.advance(3_000)
-    assert any(b"expire" in proposed.payload for proposed in node.take(local.Propose))
+    assert any(b"expire" in proposed.payload for proposed in node.pop_sent(local.Propose))
 
 
 # ---------------------------------------------------------------- watches and reads
@@ -176,8 +176,8 @@ def events(node, number):
 def test_watches_go_on_from_where_they_are(tmp_path):
     """They get every event once, as if the entries had been applied one by one."""
     node = follower(tmp_path)
-    node.ask("watch", 1, "/", 2, 1 << 20, False, False, True, True)
-    node.ask("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
+    node.send_and_run("watch", 1, "/", 2, 1 << 20, False, False, True, True)
+    node.send_and_run("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
     assert events(node, 1) == [2, 3, 4, 5, 6]
     install(node, leader(tmp_path, *puts(1, 20)))
     assert events(node, 1) == list(range(2, 22))
@@ -189,8 +189,8 @@ def test_watches_go_on_from_where_they_are(tmp_path):
 def test_watches_that_lost_events_hear_it(tmp_path):
     """The watches fail with an error, and never have a gap."""
     node = follower(tmp_path)
-    node.ask("watch", 1, "/", 2, 1 << 20, False, False, True, True)
-    node.ask("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
+    node.send_and_run("watch", 1, "/", 2, 1 << 20, False, False, True, True)
+    node.send_and_run("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
     compacted = batch(20, payload("compact", 15))
     install(node, leader(tmp_path, *puts(1, 19), compacted))
     assert node.replies(1)[-1][0] == Compacted.code
@@ -201,9 +201,9 @@ def test_watches_that_lost_events_hear_it(tmp_path):
 def test_reads_that_wait_for_the_state_are_answered_from_the_new_one(tmp_path, level):
     node = follower(tmp_path)
     minimum = {"min_revision": (7, 18)} if level == "session" else {}
-    node.ask("get", 1, "/k0", consistency=level, **minimum)
-    for asked in node.take(local.ReadIndex):
-        node.hear(local.ReadReady(asked.id, 20))
+    node.send_and_run("get", 1, "/k0", consistency=level, **minimum)
+    for asked in node.pop_sent(local.ReadIndex):
+        node.receive_from_consensus(local.ReadReady(asked.id, 20))
     assert node.replies(1) == []
     install(node, leader(tmp_path, *puts(1, 20)))
     assert node.replies(1)[0][2][3] == 21
@@ -212,8 +212,8 @@ def test_reads_that_wait_for_the_state_are_answered_from_the_new_one(tmp_path, l
 def test_a_node_catches_up_by_a_snapshot(tmp_path):
     """It may cover everything that the leader had committed."""
     node = SteppedKv(tmp_path)
-    node.hear(local.LoadSnapshot(0, 0), local.Role("follower", 1, 9, 0, 0, 0))
-    node.hear(local.ReadReady(FIRST_ROUND_ID, 20))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0), local.Role("follower", 1, 9, 0, 0, 0))
+    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 20))
     assert not node.kv.ready
     install(node, leader(tmp_path, *puts(1, 20)))
     assert node.kv.ready
@@ -227,16 +227,16 @@ def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
     node = follower(tmp_path)
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    (asked,) = node.take(local.GetChain)
+    (asked,) = node.pop_sent(local.GetChain)
     install(node, leader(tmp_path, *puts(1, 20)))
-    node.take(local.SnapshotDone)
-    node.hear(local.Chain(asked.index, 1, bytes(16)))
+    node.pop_sent(local.SnapshotDone)
+    node.receive_from_consensus(local.Chain(asked.index, 1, bytes(16)))
     node.advance(100)
-    assert node.take(local.SnapshotDone) == []
-    assert node.held() == [(20, 1)]
+    assert node.pop_sent(local.SnapshotDone) == []
+    assert node.stored_snapshots() == [(20, 1)]
     node.commit(*puts(21, 40))
-    assert node.make().index == 40
-    assert node.held() == [(40, 1), (20, 1)]
+    assert node.take_snapshot().index == 40
+    assert node.stored_snapshots() == [(40, 1), (20, 1)]
 
 
 def test_a_given_up_snapshot_takes_nothing_of_the_leaders_with_it(tmp_path):
@@ -246,4 +246,4 @@ def test_a_given_up_snapshot_takes_nothing_of_the_leaders_with_it(tmp_path):
     node.tick()
     install(node, leader(tmp_path, *puts(1, 5)))
     node.advance(100)
-    assert node.held() == [(5, 1)]
+    assert node.stored_snapshots() == [(5, 1)]

@@ -4,8 +4,8 @@ import gc
 
 import pytest
 from payloads import payload
-from stepped import SteppedNode
 from stepped_kv import ENVELOPE, FOLLOWER, SteppedKv, batch, put
+from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
@@ -25,7 +25,7 @@ NOOP = Entry(1, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"")
 def node(tmp_path):
     """A follower's kv-server after a restart."""
     node = SteppedKv(tmp_path, boot_epoch=2)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     return node
 
 

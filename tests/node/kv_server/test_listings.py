@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from keyed_kv import KeyedKv
-from stepped import SteppedNode
+from authenticated_kv import AuthenticatedKv
 from stepped_kv import SteppedKv
+from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, PermissionDenied
@@ -17,7 +17,7 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
 def with_leases(count, config=None):
     node = SteppedNode(config)
     for _ in range(count):
-        node.ask("lease_grant", 60_000)
+        node.call("lease_grant", 60_000)
     return node
 
 
@@ -30,26 +30,26 @@ def listed(node, prefix=""):
 def test_locks_are_listed_with_their_holders_and_those_that_wait():
     node = with_leases(11)
     for lease in (3, 1, 2):
-        node.ask("lock", "/locks/a", lease)
-    node.ask("put", "/etcd/b", b"", False, 11)
-    node.ask("put", "/brokers/x", b"", False, 1)
-    node.ask("put_with_ttl", "/private/12", b"", 60_000)
+        node.call("lock", "/locks/a", lease)
+    node.call("put", "/etcd/b", b"", False, 11)
+    node.call("put", "/brokers/x", b"", False, 1)
+    node.call("put_with_ttl", "/private/12", b"", 60_000)
     a = ("/locks/a", "/locks/a/3", 2)
     assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
     for number in range(20):
-        node.ask("put", f"/more/keys/than/leases{number}", b"")
+        node.call("put", f"/more/keys/than/leases{number}", b"")
     assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
     assert listed(node, "/locks/") == listed(node, "/locks/a") == ([a], True)
-    assert 59_000 < node.ask("lock_list", "/locks/")[2][0][2] <= 60_000
+    assert 59_000 < node.call("lock_list", "/locks/")[2][0][2] <= 60_000
     # The key holds the lock, with or without its lease.
-    node.ask("put", "/locks/a/3", b"")
+    node.call("put", "/locks/a/3", b"")
     assert listed(node, "/locks/") == ([a], True)
 
 
 def test_a_long_list_ends_with_its_page():
     node = with_leases(1, replace(Config(), page_max_bytes=4_096))
     for name in "abc":
-        node.ask("lock", f"/{name}", 1, 0, bytes(3_000))
+        node.call("lock", f"/{name}", 1, 0, bytes(3_000))
     assert listed(node) == ([("/a", "/a/1", 0), ("/b", "/b/1", 0)], False)
     assert listed(node, "/c") == ([("/c", "/c/1", 0)], True)
 
@@ -59,23 +59,23 @@ def test_among_too_many_leases_no_waiter_is_taken_for_the_holder(monkeypatch):
         monkeypatch.setattr(module, "LIST_WORK", 5)
     node = with_leases(10)
     for lease in (10, 1):
-        node.ask("lock", "/a", lease)
-    node.ask("lock", "/b", 9)
+        node.call("lock", "/a", lease)
+    node.call("lock", "/b", 9)
     for number in range(20):
-        node.ask("put", f"/k{number}", b"")
+        node.call("put", f"/k{number}", b"")
     assert listed(node) == ([("/a", "/a/10", 1)], False)
     assert listed(node, "/b") == ([("/b", "/b/9", 0)], True)
 
 
 def test_a_user_sees_only_the_locks_that_it_may_read(tmp_path):
-    node = KeyedKv(tmp_path)
-    key = node.add("viewer", read=("/mine", "/theirs/2*"))
+    node = AuthenticatedKv(tmp_path)
+    key = node.add_user("viewer", read=("/mine", "/theirs/2*"))
     for lease in (1, 2):
         node.write("lease_grant", 60_000)
         for name in ("/mine", "/theirs"):
             node.write("lock", name, lease, 0, b"secret", 0)
     for number, prefix in enumerate(("", "/mine/", "/theirs/2"), 1):
-        node.ask("lock_list", number, prefix, key=key)
+        node.send_and_run("lock_list", number, prefix, key=key)
     assert node.replies(1)[0][0] == PermissionDenied.code
     assert [row[0] for row in node.replies(2)[0][2]] == ["/mine"]
     assert node.replies(3)[0][2:] == ((), True)
@@ -83,7 +83,7 @@ def test_a_user_sees_only_the_locks_that_it_may_read(tmp_path):
 
 def test_a_node_that_has_not_caught_up_lists_no_locks(tmp_path):
     node = SteppedKv(tmp_path)
-    node.ask("lock_list", 1)
+    node.send_and_run("lock_list", 1)
     assert node.replies(1)[0][0] == NoLeader.code
 
 
@@ -92,10 +92,10 @@ def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
     node = with_leases(1)
     node.machine.feature_level = 3
     for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE):
-        assert node.ask("lease_grant", 60_000, lease)[0] == 0
-    pages = [[row[0] for row in node.ask("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]
+        assert node.call("lease_grant", 60_000, lease)[0] == 0
+    pages = [[row[0] for row in node.call("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]
     assert pages == [[1], [], [MAX_INTEGER, 2**63 - 1], [MAX_LEASE]]
     etcd = b"etcd", pack_caller(b"", b"host"), b""
     number = node.send("lease_list", envelope=etcd)
     node.settle()
-    assert len(node.take(number, etcd)[0][7]) == 4
+    assert len(node.pop_replies(number, etcd)[0][7]) == 4

@@ -1,7 +1,7 @@
 """A lock request waits on the node until it holds the lock, and never acquires it for a client that has given up."""
 
 import pytest
-from stepped import CLUSTER_ID, SteppedNode
+from stepped_node import CLUSTER_ID, SteppedNode
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
@@ -15,8 +15,8 @@ def node():
     """A node with the leases 1, 2 and 3, of which 1 holds the lock."""
     node = SteppedNode()
     for _ in range(3):
-        node.ask("lease_grant", 60_000)
-    assert node.ask("lock", NAME, 1)[2:] == (token_of(node, 1), 0)
+        node.call("lease_grant", 60_000)
+    assert node.call("lock", NAME, 1)[2:] == (token_of(node, 1), 0)
     return node
 
 

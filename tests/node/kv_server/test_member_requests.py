@@ -10,11 +10,11 @@ from danube_raft.wire.local import LeaderRequest
 def test_query_is_resent_but_change_is_not(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
-    node.ask("members", 1)
-    node.ask("change_members", 2, "remove", "a:1")
+    node.send_and_run("members", 1)
+    node.send_and_run("change_members", 2, "remove", "a:1")
     for _ in range(1 + CHANGE_TIMEOUT_MS // QUERY_RETRY_MS):
         node.advance(QUERY_RETRY_MS)
-    sent = [request.request[0] for request in node.take(LeaderRequest)]
+    sent = [request.request[0] for request in node.pop_sent(LeaderRequest)]
     assert (sent.count("change_members"), sent.count("members") > 1) == (1, True)
     assert node.replies(2)[0][0] == Uncertain.code
 
@@ -27,4 +27,4 @@ def test_change_rejected_as_overloaded_is_not_sent(tmp_path):
     node.tick()
     rejected = {number for number in range(1, 12) if node.replies(number)}
     assert {node.replies(number)[0][0] for number in rejected} == {Overloaded.code}
-    assert {int(request.request[2]) for request in node.take(LeaderRequest)} == set(range(1, 12)) - rejected
+    assert {int(request.request[2]) for request in node.pop_sent(LeaderRequest)} == set(range(1, 12)) - rejected

@@ -4,7 +4,7 @@ The batches of such a start would be mistaken for duplicates from the earlier st
 """
 
 import pytest
-from stepped_kv import SteppedKv, planted, put, state
+from stepped_kv import SteppedKv, machine_after, plant_snapshot, put
 
 from danube_raft.errors import RaftStateLost
 from danube_raft.wire import local
@@ -16,24 +16,24 @@ WHY = r"boot_epoch\.json is a stale copy: it gives this start boot epoch 2, but 
 @pytest.mark.parametrize("start", [3, 2])
 def test_an_own_batch_of_a_later_start_or_of_this_one_is_found_in_the_log(tmp_path, start):
     node = SteppedKv(tmp_path, node_id=ME, boot_epoch=2)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     with pytest.raises(RaftStateLost, match=WHY.format(start)):
         node.commit(put(1, "/k", origin=(ME, start, 1)))
 
 
 def test_it_is_found_in_a_snapshot(tmp_path):
-    planted(tmp_path, state(put(1, "/k", origin=(ME, 3, 1))))
+    plant_snapshot(tmp_path, machine_after(put(1, "/k", origin=(ME, 3, 1))))
     node = SteppedKv(tmp_path, node_id=ME, boot_epoch=2)
     with pytest.raises(RaftStateLost, match=WHY.format(3)):
-        node.hear(local.LoadSnapshot(1, 1))
+        node.receive_from_consensus(local.LoadSnapshot(1, 1))
 
 
 def test_earlier_starts_other_nodes_and_own_batches_are_as_they_should_be(tmp_path):
     node = SteppedKv(tmp_path, node_id=ME, boot_epoch=2)
     node.serve()
     node.commit(put(1, "/k", origin=(ME, 1, 7)), put(2, "/k", origin=(OTHER, 8, 1)))
-    node.ask("put", 5, "/k", b"mine")
-    (proposed,) = node.take(local.Propose)
+    node.send_and_run("put", 5, "/k", b"mine")
+    (proposed,) = node.pop_sent(local.Propose)
     node.commit(put(3, "/k", origin=(ME, 2, proposed.seq)))
     ((status, *_),) = node.replies(5)
     assert status == 0

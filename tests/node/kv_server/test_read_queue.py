@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from stepped import ENVELOPE, SteppedNode
 from stepped_kv import SteppedKv
+from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
@@ -17,7 +17,7 @@ OTHER = (b"other", b"")
 def node_with(records, size=10, **settings):
     node = SteppedNode(replace(Config(), **settings))
     for number in range(records):
-        node.ask("put", f"/k{number:04}", b"v" * size)
+        node.call("put", f"/k{number:04}", b"v" * size)
     return node
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 from payloads import command
-from stepped import SteppedNode
 from stepped_kv import SteppedKv, put
+from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV, LOG
@@ -38,7 +38,7 @@ def lines(caplog, monkeypatch):
 
 def served(config=CONFIG):
     node = SteppedNode(config)
-    assert node.ask("put", "/first", b"v")[0] == 0
+    assert node.call("put", "/first", b"v")[0] == 0
     return node
 
 
@@ -114,7 +114,7 @@ def test_a_session_read_waits_for_the_revision(lines):
     node.send("get", "/k", min_revision=(77, 3))
     node.settle()
     node.advance(1_300)
-    node.ask("put", "/k", b"v")
+    node.call("put", "/k", b"v")
     assert lines == ["slow request: get took 1300 ms, 1300 ms of it waiting for the last revision seen by the client"]
 
 
@@ -145,10 +145,10 @@ def reader(directory):
     """A node with a linearizable read that was confirmed after 100 ms, for an entry that the node does not have."""
     node = SteppedKv(directory, CONFIG)
     node.serve()
-    node.ask("get", 1, "/k", consistency="linearizable")
-    (question,) = node.take(ReadIndex)
+    node.send_and_run("get", 1, "/k", consistency="linearizable")
+    (question,) = node.pop_sent(ReadIndex)
     node.advance(100)
-    node.hear(ReadReady(question.id, 1))
+    node.receive_from_consensus(ReadReady(question.id, 1))
     return node
 
 

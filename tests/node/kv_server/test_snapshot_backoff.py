@@ -25,7 +25,7 @@ FIRST_MS = max(BACKOFF_FACTOR * ESTIMATE_MIN_MS, BACKOFF_MIN_MS)
 @pytest.fixture
 def node(tmp_path):
     node = SteppedKv(tmp_path, FEW)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     return node
 
 
@@ -101,7 +101,7 @@ def test_a_failure_says_nothing_of_what_one_costs(node, goes_on):
 @pytest.mark.parametrize("node_id", [1, 5, 9])
 def test_the_turns_of_all_nodes_fit_into_a_short_rest(tmp_path, node_id):
     node = SteppedKv(tmp_path, FEW, node_id=node_id)
-    node.hear(local.LoadSnapshot(0, 0))
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(members(1, *range(1, 10)), *puts(2, 20))
     node.advance(FIRST_MS)
     all_due_at = node.now

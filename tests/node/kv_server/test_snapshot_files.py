@@ -3,7 +3,7 @@
 import gc
 from collections import Counter
 
-from stepped_kv import CLUSTER_ID, SteppedKv, grown, planted, put, state
+from stepped_kv import CLUSTER_ID, SteppedKv, kv_with_snapshots, machine_after, plant_snapshot, put
 
 from danube_raft.config import MIB
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
@@ -13,8 +13,8 @@ from danube_raft.wire import local
 
 def test_a_load_says_how_far_it_is(tmp_path):
     """Each report also signals to the watchdog that the process is not stuck."""
-    machine = state(*(put(index, f"/k{index}", bytes(MIB)) for index in range(1, 4)))
-    planted(tmp_path, machine)
+    machine = machine_after(*(put(index, f"/k{index}", bytes(MIB)) for index in range(1, 4)))
+    plant_snapshot(tmp_path, machine)
     reports = []
     files = SnapshotFiles(SnapshotDir(tmp_path, CLUSTER_ID), Counter(), reports.append)
     files.open()
@@ -28,10 +28,10 @@ def test_the_garbage_collector_never_looks_at_a_state_that_is_being_loaded(tmp_p
     """`on_state_loaded` excludes the state from garbage collection. An earlier collection would take seconds with millions of
     keys.
     """
-    grown(tmp_path, 10)
+    kv_with_snapshots(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
     collects = []
     monkeypatch.setattr(node.kv.snapshots.files, "on_state_loaded", lambda: collects.append(gc.isenabled()))
-    node.hear(local.LoadSnapshot(10, 1))
+    node.receive_from_consensus(local.LoadSnapshot(10, 1))
     assert collects == [False]
     assert gc.isenabled()

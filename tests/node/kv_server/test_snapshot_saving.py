@@ -4,7 +4,7 @@ import itertools
 from dataclasses import replace
 
 import pytest
-from stepped_kv import FOLLOWER, NEVER_DUE, SteppedKv, chain, puts
+from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, chain, puts
 
 from danube_raft.errors import DiskFailed, NoLeader, NoSpace
 from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -23,7 +23,7 @@ def ask(node, op, *args):
 
 @pytest.fixture
 def node(tmp_path):
-    node = SteppedKv(tmp_path, NEVER_DUE)
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
     node.serve()
     node.commit(*puts(1, 10))
     return node
@@ -67,7 +67,7 @@ def test_asking_again_does_not_shorten_the_pause_after_a_failure(node, monkeypat
         assert ask(node, "snapshot_take", 10)[3] is None
         node.advance(200)
     assert node.take(local.GetChain) == []
-    node.advance(NEVER_DUE.snapshot_backoff_max_ms)
+    node.advance(NO_AUTOMATIC_SNAPSHOTS.snapshot_backoff_max_ms)
     assert node.snapshot().index == 10
 
 
@@ -75,7 +75,7 @@ def test_where_the_disk_was_found_full_what_is_there_is_handed_out_and_no_other_
     ask(node, "snapshot_take")
     done = node.snapshot()
     node.kv.close()
-    full = SteppedKv(tmp_path, NEVER_DUE, boot_epoch=2, read_only=True)
+    full = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2, read_only=True)
     full.serve(done.index, done.term)
     assert ask(full, "snapshot_take")[3][0] == done.index
     full.commit(*puts(11, 12))
@@ -102,8 +102,8 @@ def test_a_node_that_has_not_applied_that_much_makes_none_for_it(node):
 
 
 def test_a_node_that_does_not_know_how_old_its_state_is_takes_none(tmp_path):
-    node = SteppedKv(tmp_path, NEVER_DUE)
-    node.hear(local.LoadSnapshot(0, 0), FOLLOWER)
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
+    node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER)
     node.commit(*puts(1, 3))
     assert ask(node, "snapshot_take")[0] == NoLeader.code
 
@@ -123,7 +123,7 @@ def test_its_chunks_are_the_file(node, tmp_path):
 
 
 def test_no_chunk_is_larger_than_an_answer_may_be(tmp_path):
-    node = SteppedKv(tmp_path, replace(NEVER_DUE, page_max_bytes=1_024))
+    node = SteppedKv(tmp_path, replace(NO_AUTOMATIC_SNAPSHOTS, page_max_bytes=1_024))
     node.serve()
     node.commit(*puts(1, 30))
     ask(node, "snapshot_take")

@@ -1,7 +1,7 @@
 """Authentication of clients of the etcd port, and the data that only that port may read."""
 
 import pytest
-from keyed_kv import ADMIN, KEYS, KeyedKv
+from authenticated_kv import ADMIN, KEYS, AuthenticatedKv
 from stepped_kv import ENVELOPE
 
 from danube_raft.errors import PermissionDenied
@@ -19,7 +19,7 @@ NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)
 
 @pytest.fixture
 def node(tmp_path):
-    node = KeyedKv(tmp_path)
+    node = AuthenticatedKv(tmp_path)
     node.machine.set_feature_level(FEATURE_LEVEL)
     node.write("user_create", "root", HASH, b"s" * 32)
     node.write("user_grant_role", "root", "root")

@@ -4,8 +4,8 @@ import sys
 from random import Random
 
 import pytest
-from keyed_kv import ADMIN, KeyedKv
-from stepped import SteppedNode
+from authenticated_kv import ADMIN, AuthenticatedKv
+from stepped_node import SteppedNode
 
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
@@ -118,8 +118,8 @@ def test_the_node_stops_counting_when_nobody_looks(node):
 
 
 def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
-    node = KeyedKv(tmp_path)
-    key = node.add("billing", write=("*",))
+    node = AuthenticatedKv(tmp_path)
+    key = node.add_user("billing", write=("*",))
     for number, op in enumerate(("usage", "diagnostics"), 1):
         node.ask(op, number, key=key)
         assert node.replies(number)[0][0] == PermissionDenied.code

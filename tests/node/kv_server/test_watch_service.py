@@ -21,7 +21,7 @@ from danube_raft.wire.client import pack_request
 def node(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
-    node.ask("watch", 5, "/k", None, 100_000)
+    node.send_and_run("watch", 5, "/k", None, 100_000)
     node.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]))
     return node
 
@@ -66,12 +66,12 @@ def test_a_node_without_a_leader_owes_its_progress_marks(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))
-    node.ask("watch", 1, "/", None, 100_000)
-    node.ask("watch_progress", 2, 1)
+    node.send_and_run("watch", 1, "/", None, 100_000)
+    node.send_and_run("watch_progress", 2, 1)
     assert node.replies(1) == []
     node.receive(CONSENSUS, FOLLOWER)
     assert len(node.replies(1)) == 1
-    node.ask("watch_progress", 3, 1)
+    node.send_and_run("watch_progress", 3, 1)
     assert len(node.replies(1)) == 2
 
 

@@ -4,7 +4,7 @@ It runs on the in-memory log and is driven in the same way as by the event loop.
 """
 
 import pytest
-from snapshot_store import CHAIN, CLUSTER, add, names, opened, spoil
+from snapshot_store import CHAIN, CLUSTER, add_snapshot, file_names, flip_bit, open_store
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost
@@ -444,8 +444,8 @@ def stage_request(meta, content, first, last):
 @pytest.fixture
 def source(tmp_path):
     """Another node's snapshot and its bytes."""
-    source = opened(tmp_path / "source")
-    meta = add(source, 9)
+    source = open_store(tmp_path / "source")
+    meta = add_snapshot(source, 9)
     return source, meta, source.path(meta).read_bytes()
 
 
@@ -471,7 +471,7 @@ def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
     store = source[0]
     if in_memory:
         store = MemorySnapshots(MemoryFolder(), CLUSTER)
-        add(store, 9)
+        add_snapshot(store, 9)
     content = store.read_chunk(source[1], 0, 1 << 20)
     snapshot_io = SnapshotIo(store, CLUSTER)
     writer = LogWriter(make_boot(Config(space_check_ms=100)), log, log.mark, snapshot_io, free_bytes=lambda: 1 << 40)
@@ -488,7 +488,7 @@ def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
 
 def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
     _, meta, content = source
-    store = opened(tmp_path / "target")
+    store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     half = meta.size // 2
     assert run_iteration(writer, stage_request(meta, content, half, meta.size)) == [Staged(9, 1, 0, False)], (
@@ -505,7 +505,7 @@ def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
 
 def test_restarted_log_writer_resumes_partial_snapshot(log, source, tmp_path):
     _, meta, content = source
-    store = opened(tmp_path / "target")
+    store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     run_iteration(writer, stage_request(meta, content, 0, 50))
     writer.close()
@@ -516,13 +516,13 @@ def test_restarted_log_writer_resumes_partial_snapshot(log, source, tmp_path):
 def test_corrupt_received_snapshot_is_requested_again(log, source, tmp_path):
     """A node that used the snapshot would lose the state that it covers."""
     source_store, meta, content = source
-    spoil(source_store.path(meta))
+    flip_bit(source_store.path(meta))
     corrupt_content = source_store.path(meta).read_bytes()
-    store = opened(tmp_path / "target")
+    store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     run_iteration(writer, stage_request(meta, corrupt_content, 0, 100))
     assert run_iteration(writer, stage_request(meta, corrupt_content, 100, meta.size)) == [Staged(9, 1, 0, False)]
-    assert names(store) == []
+    assert file_names(store) == []
     run_iteration(writer, stage_request(meta, content, 0, 100))
     assert run_iteration(writer, stage_request(meta, content, 100, meta.size)) == [Staged(9, 1, meta.size, True)]
 
@@ -530,13 +530,13 @@ def test_corrupt_received_snapshot_is_requested_again(log, source, tmp_path):
 def test_newer_snapshot_discards_partial_one(log, source, tmp_path):
     """An abandoned partial snapshot must not occupy disk space until the next start."""
     source_store, meta, content = source
-    newer = add(source_store, 12)
-    store = opened(tmp_path / "target")
+    newer = add_snapshot(source_store, 12)
+    store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     run_iteration(writer, stage_request(meta, content, 0, 50))
     run_iteration(writer, stage_request(newer, source_store.path(newer).read_bytes(), 0, 50))
-    assert len(names(store)) == 1
-    assert names(store)[0].startswith(newer.name)
+    assert len(file_names(store)) == 1
+    assert file_names(store)[0].startswith(newer.name)
 
 
 def test_disk_failure_while_staging_raises(log, source, tmp_path):
@@ -550,7 +550,7 @@ def test_snapshot_verification_reports_progress(log, source, tmp_path):
     """A log-writer that reads a large file for longer than the watchdog timeout must not be considered dead."""
     _, meta, content = source
     reports = []
-    snapshot_io = SnapshotIo(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
+    snapshot_io = SnapshotIo(open_store(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
     writer = LogWriter(make_boot(), log, log.mark, snapshot_io)
     writer.start(1)
     run_iteration(writer, stage_request(meta, content, 0, meta.size))

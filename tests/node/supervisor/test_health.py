@@ -7,7 +7,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from fake_node import LOST, FakeNode
+from fake_node import DROP, FakeNode
 from ports import free_ports
 from real_node import until
 
@@ -158,7 +158,7 @@ def test_read_error_becomes_unready_reason(healthy, error):
 
 def test_unresponsive_client_port_is_not_ready(healthy, monkeypatch):
     monkeypatch.setattr("danube_raft.node.supervisor.health.RESPONSE_TIMEOUT_MS", 50)
-    healthy.node.script.append(LOST)
+    healthy.node.script.append(DROP)
     assert healthy.reasons() == [f"the client port {healthy.node.endpoint} did not respond within 50 ms"]
 
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from stepped import SteppedNode
+from stepped_node import SteppedNode
 
 from danube_raft import __version__
 from danube_raft.node.boot import Identity

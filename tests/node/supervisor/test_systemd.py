@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 from ports import free_ports
-from real_node import WAIT_S, RealNode, own_node
+from real_node import WAIT_S, RealNode, embedded_node
 
 from danube_raft.node.supervisor.systemd import Systemd
 
@@ -78,7 +78,7 @@ def test_ready_notification_is_retried_after_full_queue(systemd):
 
 
 def test_embedded_node_sends_no_notifications(tmp_path, systemd):
-    with own_node(tmp_path / "data", threads=False):
+    with embedded_node(tmp_path / "data", threads=False):
         pass
     systemd.setblocking(False)
     with suppress(BlockingIOError):

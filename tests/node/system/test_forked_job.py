@@ -13,9 +13,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from kv_snapshots import grown, whole
-from snapshot_store import spoil
-from stepped_kv import CLUSTER_ID, TINY, SteppedKv, chain, puts
+from kv_snapshots import encode_snapshot, populated_machine
+from snapshot_store import flip_bit
+from stepped_kv import CLUSTER_ID, SMALL_LIMITS, SteppedKv, chain, puts
 
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
@@ -83,7 +83,7 @@ def files(tmp_path):
 @pytest.fixture
 def waiting_job(files):
     """A child that waits for its point."""
-    job = fork_snapshot_job(files, grown())
+    job = fork_snapshot_job(files, populated_machine())
     yield job
     job.kill()
     await_snapshot(job)
@@ -99,9 +99,9 @@ def await_child_setup(job):
 
 
 def test_snapshot_captures_state_at_fork(files):
-    machine = grown()
+    machine = populated_machine()
     job = fork_snapshot_job(files, machine)
-    before = whole(machine)
+    before = encode_snapshot(machine)
     machine.history.records.clear()
     job.send_input(chain(142))
     meta = await_snapshot(job)
@@ -124,14 +124,14 @@ def test_child_deletes_old_snapshots(files, tmp_path):
 
 def test_child_replaces_corrupt_snapshot_of_same_index(files, tmp_path):
     def take_snapshot():
-        job = fork_snapshot_job(files, grown())
+        job = fork_snapshot_job(files, populated_machine())
         job.send_input(chain(142))
         return await_snapshot(job)
 
     first = take_snapshot()
     (file,) = tmp_path.iterdir()
     original = file.read_bytes()
-    spoil(file, len(original) // 2)
+    flip_bit(file, len(original) // 2)
     assert take_snapshot() == first
     assert list(tmp_path.iterdir()) == [file]
     assert file.read_bytes() == original
@@ -281,13 +281,13 @@ def test_finished_job_leaks_nothing_in_parent(files):
 
 def test_kv_server_cleans_up_after_killed_child(tmp_path):
     # Virtual time must not run out while a real process works.
-    node = SteppedKv(tmp_path, TINY, begin=ForkedJob, snapshot_max_ms=10**9)
-    node.hear(local.LoadSnapshot(0, 0))
+    node = SteppedKv(tmp_path, SMALL_LIMITS, start_job=ForkedJob, snapshot_max_ms=10**9)
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 20))
-    node.advance(TINY.snapshot_backoff_max_ms)
-    assert node.take(local.GetChain) == [local.GetChain(20)]
+    node.advance(SMALL_LIMITS.snapshot_backoff_max_ms)
+    assert node.pop_sent(local.GetChain) == [local.GetChain(20)]
     assert node.kv.report(node.now)["snapshot_pid"] > 0
-    node.hear(local.Chain(20, 1, chain(20)))
+    node.receive_from_consensus(local.Chain(20, 1, chain(20)))
 
     def await_done():
         def is_finished():
@@ -295,12 +295,12 @@ def test_kv_server_cleans_up_after_killed_child(tmp_path):
             return not node.kv.snapshots.is_busy
 
         until(is_finished)
-        return node.take(local.SnapshotDone)
+        return node.pop_sent(local.SnapshotDone)
 
     assert [message.index for message in await_done()] == [20]
     node.commit(*puts(21, 80))
-    node.advance(2 * TINY.snapshot_backoff_max_ms)
-    assert node.take(local.GetChain) == [local.GetChain(80)]
+    node.advance(2 * SMALL_LIMITS.snapshot_backoff_max_ms)
+    assert node.pop_sent(local.GetChain) == [local.GetChain(80)]
     (tmp_path / f"{1:020d}-{80:020d}.snap.tmp").write_bytes(b"half")
     os.kill(node.kv.report(node.now)["snapshot_pid"], signal.SIGKILL)
     assert await_done() == []
@@ -311,8 +311,8 @@ def test_kv_server_cleans_up_after_killed_child(tmp_path):
 
 
 def test_digest_captures_state_at_fork():
-    machine = grown()
-    expected_digest = hashlib.sha256(whole(machine)).digest()
+    machine = populated_machine()
+    expected_digest = hashlib.sha256(encode_snapshot(machine)).digest()
     job = ForkedJob(DIGEST_CHILD, partial(hash_state, machine))
     assert job.pid > 0
     machine.history.records.clear()
@@ -323,7 +323,7 @@ def test_digest_captures_state_at_fork():
 
 def test_digest_child_is_named_and_can_be_killed(monkeypatch):
     monkeypatch.setattr(forked_job, "encode", lambda _: iter(lambda: b"more", b""))
-    job = ForkedJob(DIGEST_CHILD, partial(hash_state, grown()))
+    job = ForkedJob(DIGEST_CHILD, partial(hash_state, populated_machine()))
     job.send_input(b"go")
     child = psutil.Process(job.pid)
     until(lambda: child.name() == "dr-digest")

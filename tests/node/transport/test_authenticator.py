@@ -60,7 +60,7 @@ class GuardedPort:
         if routing_id:
             client.routing_id = routing_id
         if keys is not None:
-            keys.prove(client, secret)
+            keys.authenticate(client, secret)
         client.connect(f"tcp://{self.address}")
         client.send(b"request")
         return client

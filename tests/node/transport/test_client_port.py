@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 import zmq
-from fake_names import FakeNames, has_ipv6
+from fake_resolver import FakeResolver, has_ipv6
 from ports import free_ports
 from real_node import WAIT_S, until
 from skip_policy import NO_IPV6
@@ -54,7 +54,7 @@ def assert_round_trip(port, loopback):
 
 def test_loopback_client_works_while_dns_is_down(monkeypatch):
     """Otherwise all nodes would report that they are not ready at the same time."""
-    names = FakeNames(monkeypatch)
+    names = FakeResolver(monkeypatch)
     names.addresses["host1"] = ["127.0.0.1"]
     listen_address = f"host1:{free_ports(1)[0]}"
     with client_port(listen_address) as port, closing(LoopbackClient(listen_address)) as loopback:
@@ -66,7 +66,7 @@ def test_loopback_client_works_while_dns_is_down(monkeypatch):
 def test_port_listens_on_ipv6_only_host_name(monkeypatch):
     if not has_ipv6():
         pytest.skip(NO_IPV6)
-    FakeNames(monkeypatch).addresses["host1"] = ["::1"]
+    FakeResolver(monkeypatch).addresses["host1"] = ["::1"]
     port_number = free_ports(1)[0]
     with client_port(f"host1:{port_number}"), socket.create_connection(("::1", port_number), WAIT_S):
         pass

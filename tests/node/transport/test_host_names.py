@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from fake_names import FakeNames, has_ipv6
+from fake_resolver import FakeResolver, has_ipv6
 from ports import free_ports
 from real_node import until
 from skip_policy import NO_IPV6
@@ -27,7 +27,7 @@ REQUEST = peer.GetNodeInfo(1)
 
 @pytest.fixture
 def names(monkeypatch):
-    return FakeNames(monkeypatch)
+    return FakeResolver(monkeypatch)
 
 
 @pytest.fixture

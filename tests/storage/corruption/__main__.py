@@ -14,10 +14,10 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import corrupt_damage
-import corrupt_origin
-from corrupt_origin import AGES, CONFIG, YOUNG
-from corrupt_trial import BAD, LOST, Trial, fork, result_of
+import corruption_baseline
+import corruptions
+from corruption_baseline import AGES, CONFIG, YOUNG
+from corruption_trial import SILENT_LOSS, VIOLATIONS, Trial, collect_result, fork_trial
 from stepped_cluster import ClusterNode
 
 PROGRESS_S = 10
@@ -32,12 +32,13 @@ def main():
 def _stepped(scratch, given):
     """Run each trial in its own process, with node 1 on a real disk, stepped manually, and the others in memory."""
     _make_origin(scratch)
-    origin = corrupt_origin.load(scratch)
+    origin = corruption_baseline.load_baseline(scratch)
     trials = _plan(origin, given)
     if not trials:
-        return _nothing(f"{age} {kind}" for age in AGES for kind in corrupt_damage.kinds(origin.of(age)[0]))
+        return _nothing(f"{age} {kind}" for age in AGES for kind in corruptions.paths_by_kind(origin.at_age(age)[0]))
     others = [
-        ClusterNode(number, CONFIG, origin.truth.now, disk) for number, disk in zip((2, 3), origin.disks, strict=True)
+        ClusterNode(number, CONFIG, origin.expected.now, disk)
+        for number, disk in zip((2, 3), origin.disks, strict=True)
     ]
     return _tell_all(_run(trials, origin, others, scratch, given.jobs))
 
@@ -45,7 +46,7 @@ def _stepped(scratch, given):
 def _real(scratch, given):
     """Run the trials sequentially on three real nodes under load."""
     # Imported late, because a process with threads must not fork.
-    from corrupt_cluster import REAL, RealTrials
+    from corruption_cluster import REAL, RealTrials
 
     outcomes = {}
     with RealTrials(scratch, given.seed) as real:
@@ -54,13 +55,13 @@ def _real(scratch, given):
             return _nothing((REAL,))
         for kind, name in planned[:: given.every]:
             trial = Trial(REAL, kind, name, f"{given.seed} {REAL} {kind} {name}")
-            result = real.attempt(trial)
+            result = real.run_trial(trial)
             _note(outcomes, trial, result)
             print(f"{kind}, {name}: {result.outcome}", flush=True)
         wrong = real.check()
         if wrong:
-            outcomes.setdefault(("real, all of them", "any"), Counter())[LOST] += 1
-            print(f"{LOST}: {wrong}", flush=True)
+            outcomes.setdefault(("real, all of them", "any"), Counter())[SILENT_LOSS] += 1
+            print(f"{SILENT_LOSS}: {wrong}", flush=True)
     return _tell_all(outcomes)
 
 
@@ -71,15 +72,15 @@ def _nothing(kinds):
 
 def _tell_all(outcomes):
     print(_table(outcomes), flush=True)
-    bad = Counter({name: sum(found[name] for found in outcomes.values()) for name in BAD})
+    bad = Counter({name: sum(found[name] for found in outcomes.values()) for name in VIOLATIONS})
     trials = sum(found.total() for found in outcomes.values())
-    print(f"{trials} trials; " + ", ".join(f"{bad[name]} {name}" for name in BAD))
+    print(f"{trials} trials; " + ", ".join(f"{bad[name]} {name}" for name in VIOLATIONS))
     return 1 if bad.total() else 0
 
 
 def _note(outcomes, trial, result):
     outcomes.setdefault((f"{trial.age} {trial.kind}", trial.damage), Counter())[result.outcome] += 1
-    if result.outcome in BAD:
+    if result.outcome in VIOLATIONS:
         _tell(trial, result)
 
 
@@ -115,7 +116,7 @@ def _make_origin(scratch):
     if pid == 0:
         code = 1
         try:
-            corrupt_origin.make(scratch)
+            corruption_baseline.build_baseline(scratch)
             code = 0
         finally:
             sys.stderr.flush()
@@ -129,10 +130,10 @@ def _plan(origin, given):
     found = [
         (age, kind, name)
         for age in AGES
-        for kind, paths in corrupt_damage.kinds(origin.of(age)[0]).items()
-        for name in corrupt_damage.names(kind, paths, origin.of(age)[0], origin.old)
+        for kind, paths in corruptions.paths_by_kind(origin.of(age)[0]).items()
+        for name in corruptions.corruption_names(kind, paths, origin.of(age)[0], origin.old)
         # A new node has no history.
-        if (age, name) != (YOUNG, corrupt_damage.OLD_COPY)
+        if (age, name) != (YOUNG, corruptions.OLD_COPY)
         if given.kind.lower() in f"{age} {kind}".lower() and given.damage.lower() in name.lower()
     ]
     return [
@@ -150,10 +151,10 @@ def _run(trials, origin, others, scratch, jobs):
         while waiting and len(running) < jobs:
             trial = waiting.pop()
             own = scratch / f"trial-{len(waiting)}"
-            running[fork(trial, origin, others, own)] = (trial, own)
+            running[fork_trial(trial, origin, others, own)] = (trial, own)
         pid, status = os.waitpid(-1, 0)
         trial, own = running.pop(pid)
-        _note(outcomes, trial, result_of(own, status))
+        _note(outcomes, trial, collect_result(own, status))
         done += 1
         if time.monotonic() - said_at >= PROGRESS_S:
             said_at = time.monotonic()
@@ -170,7 +171,9 @@ def _tell(trial, result):
 
 
 def _table(outcomes):
-    columns = sorted({name for found in outcomes.values() for name in found}, key=lambda name: (name in BAD, name))
+    columns = sorted(
+        {name for found in outcomes.values() for name in found}, key=lambda name: (name in VIOLATIONS, name)
+    )
     width = max(len(kind) for kind, _ in outcomes) + 2
     wide = max(len(name) for _, name in outcomes) + 2
     lines = [f"{'file':{width}}{'damage':{wide}}" + "".join(f"{name:>{len(name) + 2}}" for name in columns)]

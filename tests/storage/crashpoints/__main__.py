@@ -10,8 +10,8 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from crash_image import TAILS
-from crash_trial import WHEN, Crash, build_shim, judge, run
+from crash_image import CRASH_MODES
+from crash_trial import CRASH_TIMINGS, Crash, build_shim, check_crash_states, run_workload
 
 JOBS = 2
 
@@ -31,17 +31,17 @@ def main():
         if shim is None:
             sys.stderr.write("error: no C compiler (cc) found; it is needed to build the library that counts calls\n")
             return 2
-        _, calls = run(shim, Path(scratch) / "whole", None)
+        _, calls = run_workload(shim, Path(scratch) / "whole", None)
         numbers = [given.call] if given.call else list(range(1, calls + 1, given.every))
-        crashes = [Crash(number, when) for number in numbers for when in WHEN]
+        crashes = [Crash(number, when) for number in numbers for when in CRASH_TIMINGS]
         with ThreadPoolExecutor(JOBS) as pool:
             found = list(pool.map(lambda crash: _try(shim, Path(scratch), crash), crashes))
     problems = [problem for each in found for problem in each]
     for problem in problems:
         print(problem)
     print(
-        f"{calls} durable calls; {len(crashes)} crashes, each with {len(TAILS)} outcomes: "
-        f"{len(crashes) * len(TAILS)} starts, {len(problems)} failed"
+        f"{calls} durable calls; {len(crashes)} crashes, each with {len(CRASH_MODES)} outcomes: "
+        f"{len(crashes) * len(CRASH_MODES)} starts, {len(problems)} failed"
     )
     return 1 if problems else 0
 
@@ -49,8 +49,8 @@ def main():
 def _try(shim, scratch, crash):
     with tempfile.TemporaryDirectory(dir=scratch) as own:
         work = Path(own) / "work"
-        promised, _ = run(shim, work, crash)
-        return judge(work, crash, promised)
+        promised, _ = run_workload(shim, work, crash)
+        return check_crash_states(work, crash, promised)
 
 
 if __name__ == "__main__":

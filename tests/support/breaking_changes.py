@@ -24,32 +24,36 @@ RECORDED_BY_MISTAKE = {
 """The fixtures of 0.2.0 and 0.3.0 list these names, but `atexit` was an attribute of each object's private finalizer."""
 
 
-def breaks(release, promised, now):
+def find_breaking_changes(release, released, current):
     """One sentence for each guarantee of this release that is violated."""
-    return [said for group, items in promised.items() for said in _broken(release, items, now.get(group, {}))]
+    return [
+        message
+        for group, items in released.items()
+        for message in _changes_in_group(release, items, current.get(group, {}))
+    ]
 
 
-def _broken(release, promised, now):
-    moved = set()
-    for name, facts in promised.items():
+def _changes_in_group(release, released, current):
+    shifted_owners = set()
+    for name, properties in released.items():
         owner = _owner(name)
-        if name not in now:
-            if name not in RECORDED_BY_MISTAKE and (owner == name or owner not in promised or owner in now):
+        if name not in current:
+            if name not in RECORDED_BY_MISTAKE and (owner == name or owner not in released or owner in current):
                 yield f"`{name}` worked in {release}, and is gone"
             continue
-        if now[name].get("required") and not facts.get("required"):
+        if current[name].get("required") and not properties.get("required"):
             yield f"`{name}` could be left out in {release}, and is required now"
-        for fact, was in facts.items():
-            found = now[name].get(fact)
-            if fact == "required" or _holds(fact, was, found):
+        for property_name, old_value in properties.items():
+            new_value = current[name].get(property_name)
+            if property_name == "required" or _is_compatible(property_name, old_value, new_value):
                 continue
             # One new leading argument shifts all later arguments.
-            if fact != "place" or owner not in moved:
-                yield f"`{name}` had the {fact} {_text(was)} in {release}, and has {_text(found)} now"
-            if fact == "place":
-                moved.add(owner)
-    for name, facts in now.items():
-        if name not in promised and facts.get("required") and _owner(name) in promised:
+            if property_name != "place" or owner not in shifted_owners:
+                yield f"`{name}` had the {property_name} {_text(old_value)} in {release}, and has {_text(new_value)} now"
+            if property_name == "place":
+                shifted_owners.add(owner)
+    for name, properties in current.items():
+        if name not in released and properties.get("required") and _owner(name) in released:
             yield f"`{_owner(name)}` worked without `{name}` in {release}, and requires it now"
 
 
@@ -58,12 +62,12 @@ def _owner(name):
     return re.sub(r"[ .(][^ .(]*$", "", name)
 
 
-def _holds(fact, was, found):
-    if was == found:
+def _is_compatible(property_name, old_value, new_value):
+    if old_value == new_value:
         return True
-    if fact in _BOUNDS:
-        return found is None or (was is not None and (found - was) * _BOUNDS[fact] > 0)
-    return isinstance(was, list) and isinstance(found, list) and set(was) <= set(found)
+    if property_name in _BOUNDS:
+        return new_value is None or (old_value is not None and (new_value - old_value) * _BOUNDS[property_name] > 0)
+    return isinstance(old_value, list) and isinstance(new_value, list) and set(old_value) <= set(new_value)
 
 
 def _text(value):

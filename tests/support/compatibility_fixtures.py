@@ -5,7 +5,7 @@
     surface.json    every name, option, setting, route, metric and operation (`surface.py`)
 
 Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
-changes, and `released.sha256` has the checksum of each of its files. A folder without checksums belongs to an upcoming
+changes, and `released_versions.sha256` has the checksum of each of its files. A folder without checksums belongs to an upcoming
 release.
 """
 
@@ -19,62 +19,62 @@ from pathlib import Path
 
 import zmq
 from real_node import RealNode, until
-from surface import surface, text
+from surface import format_surface, surface
 from wire_samples import HEADER, PEER, REQUEST_ID, REQUESTS
 
 from danube_raft.wire import client, peer
 from danube_raft.wire.declarations import INTERNAL
 
-RECORDINGS = Path(__file__).parent.parent / "data"
+FIXTURES_DIR = Path(__file__).parent.parent / "data"
 CHECKSUMS = "released.sha256"
 """In `sha256sum` format."""
 
 VALUES = {f"/recorded/{number}": {"value": number} for number in range(20)}
 """The contents of every fixture's data directory."""
-LEASED = "/recorded/19"
+LEASED_KEY = "/recorded/19"
 IDS = 7
 """The number of IDs allocated from the counter `recorded`."""
 
 LEASE_MS = 1 << 40
 REPLY_MS = 20_000
-UNUSED = ("LOG*", "LOCK", "OPTIONS-*", "lock", "run")
+RECREATED_FILES = ("LOG*", "LOCK", "OPTIONS-*", "lock", "run")
 """Files that every start recreates. Some of them contain the machine's name."""
 
 
-def recordings():
-    found = [path for path in RECORDINGS.iterdir() if path.is_dir()]
-    return sorted(found, key=lambda path: [int(number) for number in path.name.split(".")])
+def fixture_dirs():
+    directories = [path for path in FIXTURES_DIR.iterdir() if path.is_dir()]
+    return sorted(directories, key=lambda path: [int(number) for number in path.name.split(".")])
 
 
-CURRENT = recordings()[-1]
+CURRENT_FIXTURE = fixture_dirs()[-1]
 """The newest fixture has the messages of the current version."""
 
 
-def checksums(data=RECORDINGS):
+def checksums(data=FIXTURES_DIR):
     """The checksum of each file of a release, by its path below `tests/data/`."""
     lines = [line.split(maxsplit=1) for line in (data / CHECKSUMS).read_text().splitlines()]
     return {path: checksum for checksum, path in lines}
 
 
-def released(data=RECORDINGS):
+def released_versions(data=FIXTURES_DIR):
     """The releases whose fixtures are frozen."""
     return sorted({path.partition("/")[0] for path in checksums(data)})
 
 
-def changes(data=RECORDINGS):
+def find_modified_fixtures(data=FIXTURES_DIR):
     """One message for each file of a released fixture that was added, changed or removed."""
-    wanted = checksums(data)
-    files = [path for release in released(data) for path in (data / release).rglob("*") if path.is_file()]
-    found = {str(path.relative_to(data)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+    expected = checksums(data)
+    files = [path for release in released_versions(data) for path in (data / release).rglob("*") if path.is_file()]
+    actual = {str(path.relative_to(data)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
     return [
-        f"tests/data/{path} {'was added' if path not in wanted else 'has changed' if path in found else 'is gone'}, but "
+        f"tests/data/{path} {'was added' if path not in expected else 'has changed' if path in actual else 'is gone'}, but "
         f"{path.partition('/')[0]} is released: undo that, and record a new format with `scripts/record` and the number of the next release"
-        for path in sorted(wanted.keys() | found.keys())
-        if wanted.get(path) != found.get(path)
+        for path in sorted(expected.keys() | actual.keys())
+        if expected.get(path) != actual.get(path)
     ]
 
 
-def packed():
+def pack_samples():
     """The messages of `wire_samples.py` as this version packs them, by kind (peer, request or reply) and name."""
     frames = {("peer", type(message).__name__): peer.pack(HEADER, message) for message in PEER}
     for op, (arguments, _) in REQUESTS.items():
@@ -82,8 +82,8 @@ def packed():
     return frames
 
 
-def read(recording):
-    lines = [line.split() for line in (recording / "frames.txt").read_text().splitlines()]
+def read_frames(fixture_dir):
+    lines = [line.split() for line in (fixture_dir / "frames.txt").read_text().splitlines()]
     return {(kind, name): bytes.fromhex(frame) for kind, name, frame in lines}
 
 
@@ -93,8 +93,8 @@ def _reply(endpoint, op, frames):
         dealer.linger = 0
         dealer.rcvtimeo = REPLY_MS
         dealer.connect(f"tcp://{endpoint}")
-        for each in ("watch", op) if op in ("watch_progress", "watch_cancel") else (op,):
-            dealer.send_multipart([b"", frames["request", each]])
+        for request_op in ("watch", op) if op in ("watch_progress", "watch_cancel") else (op,):
+            dealer.send_multipart([b"", frames["request", request_op]])
             _, reply = dealer.recv_multipart()
         return reply
 
@@ -104,7 +104,7 @@ def _fill(store):
         store.put(key, "replaced below")
         store.put(key, value)
     until(lambda: store.status()["purged_index"], "a snapshot, and the log before it to be purged")
-    store.put_with_ttl(LEASED, VALUES[LEASED], LEASE_MS)
+    store.put_with_ttl(LEASED_KEY, VALUES[LEASED_KEY], LEASE_MS)
     store.put("/recorded/deleted", 0)
     store.delete("/recorded/deleted")
     store.allocate_monotonic_id("recorded", IDS)
@@ -120,15 +120,15 @@ def _next_release():
     release = parser.parse_args().release
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", release):
         parser.error(f"{release!r} is not a version number such as 0.4.0")
-    if release in released():
+    if release in released_versions():
         parser.error(f"{release} is released, so its fixture must not change: specify the next release")
-    return RECORDINGS / str(release)
+    return FIXTURES_DIR / str(release)
 
 
 def main():
     """Write or replace the fixture of the next release."""
     folder = _next_release()
-    frames = packed()
+    frames = pack_samples()
     settings = {
         "snapshot_log_bytes": 2_000,
         "snapshot_backoff_max_ms": 10,
@@ -144,10 +144,10 @@ def main():
                     frames["reply", op] = _reply(node.endpoint, op, frames)
             node.kill_all()
         shutil.rmtree(folder, ignore_errors=True)
-        shutil.copytree(node.data_dir, folder / "node", ignore=shutil.ignore_patterns(*UNUSED))
+        shutil.copytree(node.data_dir, folder / "node", ignore=shutil.ignore_patterns(*RECREATED_FILES))
     lines = [f"{kind} {name} {frame.hex()}\n" for (kind, name), frame in frames.items()]
     (folder / "frames.txt").write_text("".join(lines))
-    (folder / "surface.json").write_text(text(surface()))
+    (folder / "surface.json").write_text(format_surface(surface()))
     sys.stdout.write(f"recorded {folder}\n")
 
 

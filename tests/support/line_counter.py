@@ -6,7 +6,7 @@ from pathlib import Path
 TESTS = str(Path(__file__).parent.parent)
 
 
-def lines_run(action):
+def count_executed_lines(action):
     """Call `action`, and return how many lines it has run outside of the tests.
 
     Each iteration of a loop or comprehension counts.
@@ -20,10 +20,10 @@ def lines_run(action):
         count += event == "line"
         return trace
 
-    before = sys.gettrace()
+    previous_tracer = sys.gettrace()
     sys.settrace(trace)
     try:
         action()
     finally:
-        sys.settrace(before)
+        sys.settrace(previous_tracer)
     return count

@@ -1,7 +1,7 @@
 """Runs a test in its own namespaces, where it can write /etc/hosts and can reach only loopback.
 
-Creating the namespaces requires root. `run_inside` reruns the test's file as a script inside them, and the script calls
-`enter` first. No process in the namespaces outlives the test.
+Creating the namespaces requires root. `run_in_namespaces` reruns the test's file as a script inside them, and the script calls
+`set_up_namespaces` first. No process in the namespaces outlives the test.
 """
 
 import os
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from skip_policy import NO_NAMESPACES
 
-SILENT_DNS = "127.0.0.53"
+NAME_SERVER = "127.0.0.53"
 """The only name server. A test that binds port 53 there controls how lookups fail."""
 
 needs_namespaces = pytest.mark.skipif(
@@ -22,11 +22,11 @@ needs_namespaces = pytest.mark.skipif(
 )
 
 
-def run_inside(file, directory, wait_s):
+def run_in_namespaces(file, directory, wait_s):
     """Run the script and return its output. If the script fails, so does the test."""
     namespaces = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parent), "DANUBE_RAFT_HEALTH_LISTEN": ""}
-    done = subprocess.run(
+    completed = subprocess.run(
         ["unshare", *namespaces, sys.executable, file, str(directory)],
         env=environment,
         capture_output=True,
@@ -34,10 +34,14 @@ def run_inside(file, directory, wait_s):
         timeout=wait_s,
         check=False,
     )
-    if done.returncode and "Operation not permitted" in done.stderr and "PermissionError" not in done.stderr:
+    if (
+        completed.returncode
+        and "Operation not permitted" in completed.stderr
+        and "PermissionError" not in completed.stderr
+    ):
         pytest.skip(NO_NAMESPACES)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    return completed.stdout
 
 
 class Hosts:
@@ -53,10 +57,10 @@ class Hosts:
         self._path.write_text("".join(["127.0.0.1 localhost\n", *lines]))
 
 
-def enter(directory):
+def set_up_namespaces(directory):
     """Resolve names in this namespace from the files in `directory`."""
     hosts, resolver = Hosts(directory / "hosts"), directory / "resolv.conf"
-    resolver.write_text(f"nameserver {SILENT_DNS}\n")
+    resolver.write_text(f"nameserver {NAME_SERVER}\n")
     for command in (
         ("ip", "link", "set", "lo", "up"),
         ("mount", "--bind", str(directory / "hosts"), "/etc/hosts"),

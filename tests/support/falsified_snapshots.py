@@ -1,7 +1,7 @@
 """Snapshots that are well-formed and match the entry in their name, but contain a state that no log produced."""
 
-RIGHT = b'"right"'
-WRONG = b'"wrong"'
+TRUE_VALUE = b'"right"'
+FALSE_VALUE = b'"wrong"'
 """The same length as RIGHT, so that no size in a snapshot changes."""
 
 
@@ -10,10 +10,10 @@ def falsify(store):
     changed = 0
     for meta in store.newest().candidates:
         payload = b"".join(store.read(meta))
-        if RIGHT not in payload:
+        if TRUE_VALUE not in payload:
             continue
         writer = store.writer(meta.index, meta.term, meta.chain)
-        writer.write(payload.replace(RIGHT, WRONG))
+        writer.write(payload.replace(TRUE_VALUE, FALSE_VALUE))
         assert writer.commit().sha256 != meta.sha256
         changed += 1
     return changed

@@ -3,25 +3,25 @@
 import socket
 
 
-class FakeNames:
+class FakeResolver:
     """The addresses of each name. Other names do not resolve, and literal addresses work as usual."""
 
     def __init__(self, monkeypatch):
         self.addresses = {}
-        self.silent = {}
-        """Names whose lookup blocks until this `threading.Event` is set, or for `silent_s`."""
-        self.silent_s = 30.0
+        self.blocked = {}
+        """Names whose lookup blocks until this `threading.Event` is set, or for `block_s`."""
+        self.block_s = 30.0
         self.lookups = []
-        self._real = socket.getaddrinfo
+        self._real_getaddrinfo = socket.getaddrinfo
         monkeypatch.setattr(socket, "getaddrinfo", self._lookup)
 
     def _lookup(self, host, port, family=0, type=0, **_):  # noqa: A002
         self.lookups.append(host)
-        if host in self.silent:
-            self.silent[host].wait(self.silent_s)
-        found = self.addresses.get(host, [host])
+        if host in self.blocked:
+            self.blocked[host].wait(self.block_s)
+        addresses = self.addresses.get(host, [host])
         flags = socket.AI_NUMERICHOST
-        return [each for address in found for each in self._real(address, port, family, type, 0, flags)]
+        return [info for address in addresses for info in self._real_getaddrinfo(address, port, family, type, 0, flags)]
 
 
 def has_ipv6():

@@ -7,11 +7,11 @@ recording.
 import json
 
 import pytest
-from promises import breaks
-from recording import RECORDINGS, released
-from surface import surface, text
+from breaking_changes import find_breaking_changes
+from compatibility_fixtures import FIXTURES_DIR, released_versions
+from surface import format_surface, surface
 
-PROMISED = {
+RELEASED_SURFACE = {
     "Lock": {},
     "danube-raft put": {},
     "danube-raft put KEY": {"place": 1, "required": True, "type": "text"},
@@ -27,21 +27,21 @@ PROMISED = {
 
 
 @pytest.fixture(scope="module")
-def today():
-    return json.loads(text(surface()))
+def current_surface():
+    return json.loads(format_surface(surface()))
 
 
-@pytest.mark.parametrize("release", released())
-def test_everything_that_a_release_offered_is_still_there(release, today):
-    promised = json.loads((RECORDINGS / release / "surface.json").read_text())
-    broken = breaks(release, promised, today)
-    if broken:
-        pytest.fail("\n".join(broken), pytrace=False)
+@pytest.mark.parametrize("release", released_versions())
+def test_public_surface_of_each_release_is_preserved(release, current_surface):
+    released_surface = json.loads((FIXTURES_DIR / release / "surface.json").read_text())
+    breaking_changes = find_breaking_changes(release, released_surface, current_surface)
+    if breaking_changes:
+        pytest.fail("\n".join(breaking_changes), pytrace=False)
 
 
-def test_the_list_has_something_of_every_kind(today):
+def test_recorded_surface_covers_every_kind_of_item(current_surface):
     """What the list lacks could go without notice."""
-    assert {name for items in today.values() for name in items} >= {
+    assert {name for items in current_surface.values() for name in items} >= {
         "MetadataStore.put(lease)", "AsyncMetadataStore(endpoints)", "Record.value", "Outcome.results", "Mirror.__getitem__",
         "errors.NoLeader", "danube_store", "danube_cluster.kill(*)", "when().then(*)",
         "danube-raft put --ttl", "danube-raft node start --data-dir", "danube-raft get -o", "exit code 3",
@@ -52,7 +52,7 @@ def test_the_list_has_something_of_every_kind(today):
 
 
 @pytest.mark.parametrize(
-    ("gone", "other", "said"),
+    ("removed_prefix", "replacements", "message"),
     [
         ("danube-raft put --ttl", {"danube-raft put --time": {}}, "`danube-raft put --ttl` worked in 0.1.0, and is gone"),
         ("danube-raft", {}, "`danube-raft put` worked in 0.1.0, and is gone"),
@@ -94,14 +94,18 @@ def test_the_list_has_something_of_every_kind(today):
         ("", {"metric keys": {"type": "gauge", "labels": ["b"]}}, "`metric keys` had the labels a, b in 0.1.0, and has b now"),
     ],
 )  # fmt: skip
-def test_each_break_has_its_sentence(gone, other, said):
-    kept = {name: facts for name, facts in PROMISED.items() if not gone or not name.startswith(gone)}
-    assert breaks("0.1.0", {"all": PROMISED}, {"all": kept | other}) == [said]
+def test_each_breaking_change_is_reported_once(removed_prefix, replacements, message):
+    remaining = {
+        name: properties
+        for name, properties in RELEASED_SURFACE.items()
+        if not removed_prefix or not name.startswith(removed_prefix)
+    }
+    assert find_breaking_changes("0.1.0", {"all": RELEASED_SURFACE}, {"all": remaining | replacements}) == [message]
 
 
-def test_additions_and_wider_limits_break_nothing():
-    now = {
-        **PROMISED,
+def test_additions_and_wider_limits_are_compatible():
+    extended = {
+        **RELEASED_SURFACE,
         "danube-raft put --lease": {"default": None},
         "danube-raft put KEY": {"place": 1, "type": "text"},
         "Store.get": {},
@@ -109,4 +113,4 @@ def test_additions_and_wider_limits_break_nothing():
         "setting wait_ms": {"default": 500, "lowest value": 1, "highest value": None, "unit": "ms"},
         "metric keys": {"type": "gauge", "labels": ["a", "b", "c"]},
     }
-    assert breaks("0.1.0", {"all": PROMISED}, {"all": now, "new": {}}) == []
+    assert find_breaking_changes("0.1.0", {"all": RELEASED_SURFACE}, {"all": extended, "new": {}}) == []

@@ -39,7 +39,7 @@ from tests.simulator.memory_log import MemoryLog
 NODE_ID = 1
 CLUSTER_ID = 77
 ENVELOPE = (b"test", b"")
-QUIET_LIMIT = 10_000
+MAX_STEPS_UNTIL_IDLE = 10_000
 
 
 class MemoryDisk(NamedTuple):
@@ -54,24 +54,24 @@ class MemoryDisk(NamedTuple):
 class SteppedNode:
     """A single-voter node or, with `founding`, one of the founding members. `left` is an earlier node's disk."""
 
-    def __init__(self, config=None, seed=1, *, node_id=NODE_ID, founding=None, now=1_000, left=None):
+    def __init__(self, config=None, seed=1, *, node_id=NODE_ID, founding=None, now=1_000, memory_disk=None):
         self.config = config or Config()
         self.node_id = node_id
         self.founding = founding
         self.replaces = ()
         """Earlier ids of this node."""
-        self._left = left or MemoryDisk(MemoryLog(), MemoryMark(), MemoryFolder(), 0)
-        self.boot_epoch = self._left.boot_epoch
+        self._memory_disk = memory_disk or MemoryDisk(MemoryLog(), MemoryMark(), MemoryFolder(), 0)
+        self.boot_epoch = self._memory_disk.boot_epoch
         self.now = now
         self.wall_ms = 1_700_000_000_000
         self.read_only = False
         self.replies = {}
-        self.peer_answers = []
+        self.peer_replies = []
         self.to_peers = []
-        self.questions = []
+        self.queries = []
         self.open = False
         self.paused = set()
-        self.full = set()
+        self.full_connections = set()
         """The identities of connections that currently accept no responses."""
         self._dropped = set()
         self.sent = Counter()
@@ -99,13 +99,13 @@ class SteppedNode:
         return self.boot_epoch + 1
 
     def _open_disks(self):
-        self.disk = self._left.log
-        self.mark = self._left.mark
-        self.snapshots = MemorySnapshots(self._left.folder, CLUSTER_ID)
+        self.disk = self._memory_disk.log
+        self.mark = self._memory_disk.mark
+        self.snapshots = MemorySnapshots(self._memory_disk.folder, CLUSTER_ID)
 
-    def left(self):
+    def surviving_disk(self):
         """The disk of this closed node, for use by a later node."""
-        return self._left._replace(boot_epoch=self.boot_epoch)
+        return self._memory_disk._replace(boot_epoch=self.boot_epoch)
 
     def close(self):
         for handler in self.handlers.values():
@@ -134,16 +134,16 @@ class SteppedNode:
         for edge, message in queue:
             handler.receive(edge, message, self.now)
         handler.tick(self.now)
-        out, handler.outbox[:] = list(handler.outbox), []
-        for edge, message in out:
+        outgoing, handler.outbox[:] = list(handler.outbox), []
+        for edge, message in outgoing:
             self._route(name, edge, message)
         for identity in self._dropped:
             self.kv.receive(CLIENTS, ClientQueueFull(identity), self.now)
         self._dropped.clear()
-        return busy or bool(out)
+        return busy or bool(outgoing)
 
     def settle(self):
-        for _ in range(QUIET_LIMIT):
+        for _ in range(MAX_STEPS_UNTIL_IDLE):
             busy = [self.step(name) for name in self.handlers if name not in self.paused]
             if not any(busy):
                 self._check_timers()
@@ -158,10 +158,10 @@ class SteppedNode:
 
     def advance(self, ms):
         end = self.now + ms
-        for _ in range(QUIET_LIMIT):
+        for _ in range(MAX_STEPS_UNTIL_IDLE):
             timers = [handler.next_timer() for name, handler in self.handlers.items() if name not in self.paused]
-            due = min(end, *timers)
-            self.now = min(max(due, self.now + 1), end)
+            next_timer = min(end, *timers)
+            self.now = min(max(next_timer, self.now + 1), end)
             self.settle()
             if self.now >= end:
                 return
@@ -171,7 +171,7 @@ class SteppedNode:
         if edge == SUPERVISOR:
             return
         if edge == PROBES:
-            self.questions.append(message)
+            self.queries.append(message)
         elif edge == LINKS:
             if isinstance(message, ToPeer):
                 self.to_peers.append(message)
@@ -180,50 +180,50 @@ class SteppedNode:
                 self.open = True
             else:
                 envelope, body = message
-                if envelope[0] in self.full:
+                if envelope[0] in self.full_connections:
                     self._dropped.add(envelope[0])
                     return
                 self.replies.setdefault(envelope, []).extend(unpack_replies(body))
         elif edge == PEERS:
-            self.peer_answers.append(message)
+            self.peer_replies.append(message)
         else:
             self.sent[type(message)] += 1
-            self._queues[edge].extend((sender, again) for again in local.unpack(local.pack(1, [message]))[1])
+            self._queues[edge].extend((sender, decoded) for decoded in local.unpack(local.pack(1, [message]))[1])
 
     # ---------------------------------------------------------------- a client
 
     def send(self, op, *args, envelope=ENVELOPE, **header):
         """Queue a request for the kv-server, and return its request ID."""
-        number = self._next_request
+        request_id = self._next_request
         self._next_request += 1
-        self._queues[KV].append((CLIENTS, FromClient(envelope, pack_request(op, number, *args, **header))))
-        return number
+        self._queues[KV].append((CLIENTS, FromClient(envelope, pack_request(op, request_id, *args, **header))))
+        return request_id
 
-    def peer_message(self, item):
+    def queue_peer_message(self, item):
         """Queue a peer's message, or a message that a link rejected, for consensus."""
         self._queues[CONSENSUS].append((PEERS if isinstance(item, FromPeer) else LINKS, item))
 
-    def answer(self, item):
+    def queue_query_reply(self, item):
         """Queue the reply to a query for consensus."""
         self._queues[CONSENSUS].append((PROBES, item))
 
-    def take(self, number, envelope=ENVELOPE):
+    def pop_replies(self, request_id, envelope=ENVELOPE):
         """Remove and return the replies to one request so far."""
-        waiting = self.replies.get(envelope, [])
-        mine = [reply for reply in waiting if reply[1] == number]
-        self.replies[envelope] = [reply for reply in waiting if reply[1] != number]
-        return mine
+        received = self.replies.get(envelope, [])
+        matching = [reply for reply in received if reply[1] == request_id]
+        self.replies[envelope] = [reply for reply in received if reply[1] != request_id]
+        return matching
 
-    def ask(self, op, *args, **header):
+    def call(self, op, *args, **header):
         """Send a request, run until idle, and return its only reply: (status, revision, result…)."""
-        number = self.send(op, *args, **header)
+        request_id = self.send(op, *args, **header)
         self.settle()
-        (reply,) = self.take(number)
+        (reply,) = self.pop_replies(request_id)
         return (reply[2], *reply[6:])
 
-    def events(self, number):
+    def events(self, request_id):
         """(kind, key, mod_revision) of the events that a stream has delivered since the last call."""
-        for reply in self.take(number):
+        for reply in self.pop_replies(request_id):
             if reply[7] == 0:
                 for kind, record, _ in reply[8]:
                     yield kind, record[0], record[3]

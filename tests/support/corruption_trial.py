@@ -28,9 +28,9 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from corrupt_damage import damage
-from corrupt_origin import CONFIG, VICTIM
-from stepped_cluster import SEEDED, DiskNode, SteppedCluster
+from corruption_baseline import CONFIG, VICTIM
+from corruptions import corrupt_file
+from stepped_cluster import CONFIG_WITH_SEEDS, DiskNode, SteppedCluster
 
 from danube_raft.errors import DiskFailed, Fatal, RaftStateLost
 from danube_raft.node.handler import CONSENSUS, LOG
@@ -40,18 +40,29 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import local
 from tests.simulator.digest import digest
 
-LIMIT_S = 30
+TIMEOUT_S = 30
 """The time limit of one trial. A trial that hangs is reported with its stack."""
 CATCH_UP_MS = 20_000
-CLEAN, OLDER, RENEWED, REFUSED = "normal start", "older snapshot", "new id, caught up", "refused"
+NORMAL_START, USED_OLDER_SNAPSHOT, REJOINED, START_FAILED = (
+    "normal start",
+    "older snapshot",
+    "new id, caught up",
+    "refused",
+)
 """The acceptable outcomes. A refusal is followed by its exit code."""
-WRONG, LOST = "WRONG READ", "SILENT LOSS"
+WRONG_READ, SILENT_LOSS = "WRONG READ", "SILENT LOSS"
 """The violations that the sweep primarily looks for."""
-MUTE, UNSEEN, STUCK, DIED, BUG = "NO REMEDY", "MISSED BY VERIFY", "NEVER CAUGHT UP", "DIED", "BUG"
+NO_REMEDY, MISSED_BY_VERIFY, NEVER_CAUGHT_UP, DIED, BUG = (
+    "NO REMEDY",
+    "MISSED BY VERIFY",
+    "NEVER CAUGHT UP",
+    "DIED",
+    "BUG",
+)
 """Other violations: a refusal without a working remedy, corruption that `node verify` misses, a node that never catches
 up, and a process that is killed or exits without a user-facing error.
 """
-BAD = (WRONG, LOST, MUTE, UNSEEN, STUCK, DIED, BUG)
+VIOLATIONS = (WRONG_READ, SILENT_LOSS, NO_REMEDY, MISSED_BY_VERIFY, NEVER_CAUGHT_UP, DIED, BUG)
 
 
 class Trial(NamedTuple):
@@ -59,85 +70,85 @@ class Trial(NamedTuple):
 
     age: str
     kind: str
-    damage: str
+    corruption: str
     seed: str
 
 
 class Result(NamedTuple):
-    """`outcome` is one of the constants above, `said` the node's or check's message, and `done` the corruption."""
+    """`outcome` is one of the constants above, `message` the node's or check's message, and `description` the corruption."""
 
     outcome: str
-    said: str
-    done: str
+    message: str
+    description: str
 
 
-class _Wrong(Exception):
+class _ViolationError(Exception):
     """A check failed. The arguments are (outcome, text)."""
 
 
-def attempt(trial, origin, others, scratch):
+def run_trial(trial, baseline, others, scratch):
     """Run the trial in this process, in the empty directory `scratch`."""
     path = scratch / "data"
-    source, truth = origin.of(trial.age)
+    source, expected = baseline.of(trial.age)
     shutil.copytree(source, path)
-    done = damage(trial.kind, trial.damage, path, origin.old, Random(trial.seed))
-    verified = _verified(path)
+    description = corrupt_file(trial.kind, trial.damage, path, baseline.old, Random(trial.seed))
+    verify_findings = _run_verify(path)
     try:
         try:
-            outcome, said = _healed(path, truth, others)
+            outcome, message = _start_with_rejoin(path, expected, others)
         except Fatal as error:
-            outcome, said = _refused(error, path, source, truth, others)
-        if outcome != CLEAN and not verified:
-            outcome, said = UNSEEN, f"{outcome}, {said}"
-    except _Wrong as wrong:
-        outcome, said = wrong.args
+            outcome, message = _apply_remedy(error, path, source, expected, others)
+        if outcome != NORMAL_START and not verify_findings:
+            outcome, message = MISSED_BY_VERIFY, f"{outcome}, {message}"
+    except _ViolationError as violation:
+        outcome, message = violation.args
     except Exception:  # noqa: BLE001 -- whatever it is, it is the outcome of the trial
-        outcome, said = BUG, traceback.format_exc()
-    return Result(outcome, said, done)
+        outcome, message = BUG, traceback.format_exc()
+    return Result(outcome, message, description)
 
 
-def _verified(path):
+def _run_verify(path):
     """The findings of `node verify`, or "" if the directory is intact."""
     try:
-        return "; ".join(each.detail for each in verify.verify_data_dir(path) if each.error is not None)
+        return "; ".join(finding.detail for finding in verify.verify_data_dir(path) if finding.error is not None)
     except Fatal as error:
         return error.message
 
 
-def _healed(path, truth, others):
+def _start_with_rejoin(path, expected, others):
     """Start the node as the supervisor does, with a new ID whenever its disk has lost acknowledged data."""
     while True:
         try:
-            return _started(path, truth, others)
+            return _start_and_check(path, expected, others)
         except RaftStateLost as error:
             data_dir = DataDir(path)
             data_dir.acquire()
-            assign_new_id(SEEDED, data_dir, error.message)
+            assign_new_id(CONFIG_WITH_SEEDS, data_dir, error.message)
             data_dir.release()
 
 
-def _started(path, truth, others):
+def _start_and_check(path, expected, others):
     node = None
-    with _warnings() as warned:
+    with _capture_warnings() as warnings:
         try:
             # The other nodes may have advanced further, in the trial of a node that stopped later.
-            now = max([truth.now, *(other.now for other in others)])
+            now = max([expected.now, *(other.now for other in others)])
             node = _boot(path, now)
-            _check_recovered(node, truth)
-            _check_log(node, truth)
-            _check_state(node, truth)
+            _check_recovered(node, expected)
+            _check_log(node, expected)
+            _check_state(node, expected)
             cluster = SteppedCluster([node, *others], now)
             _catch_up(cluster, node)
-            _check_together(cluster, node, truth)
-            _check_without(cluster, node, truth)
+            _check_with_all_nodes(cluster, node, expected)
+            _check_with_one_node_down(cluster, node, expected)
         finally:
             if node is not None:
                 with contextlib.suppress(Fatal):
                     node.close()
     if node.replaces:
-        return RENEWED, f"it was {node.replaces}"
-    older = [said for said in warned if "cannot be used" in said or "is corrupt" in said]
-    return (OLDER, older[0]) if older else (CLEAN, "")
+        return REJOINED, f"it was {node.replaces}"
+    older = [warning for warning in warnings if "cannot be used" in warning or "is corrupt" in warning]
+    return (USED_OLDER_SNAPSHOT, older[0]) if older else (NORMAL_START, "")
 
 
 def _boot(path, now):
@@ -148,35 +159,35 @@ def _boot(path, now):
         return DiskNode(VICTIM, CONFIG, now, path)
 
 
-def _refused(error, path, source, truth, others):
-    said = f"{type(error).__name__}: {error.message}"
+def _apply_remedy(error, path, source, expected, others):
+    message = f"{type(error).__name__}: {error.message}"
     file = re.match(r"(\S+\.json) .*; restore the file from a copy", error.message)
     if file is None:
-        return MUTE, said
+        return NO_REMEDY, message
     shutil.copy(source / Path(file[1]).name, path)
     try:
-        found, why = _healed(path, truth, others)
-    except Fatal as again:
-        found, why = f"{type(again).__name__}", again.message
-    if found != CLEAN:
-        return MUTE, f"{said}; after that: {found} {why}"
-    return f"{REFUSED} {error.exit_code}", said
+        outcome, detail = _start_with_rejoin(path, expected, others)
+    except Fatal as second_error:
+        outcome, detail = f"{type(second_error).__name__}", second_error.message
+    if outcome != NORMAL_START:
+        return NO_REMEDY, f"{message}; after that: {outcome} {detail}"
+    return f"{START_FAILED} {error.exit_code}", message
 
 
 @contextlib.contextmanager
-def _warnings():
-    found = []
+def _capture_warnings():
+    messages = []
 
-    class Keep(logging.Handler):
+    class Collector(logging.Handler):
         def emit(self, record):
-            found.append(record.getMessage())
+            messages.append(record.getMessage())
 
-    handler = Keep(logging.WARNING)
+    handler = Collector(logging.WARNING)
     logger = logging.getLogger("danube_raft")
     logger.addHandler(handler)
     logger.propagate = False
     try:
-        yield found
+        yield messages
     finally:
         logger.removeHandler(handler)
 
@@ -184,24 +195,28 @@ def _warnings():
 # ---------------------------------------------------------------- alone
 
 
-def _check_recovered(node, truth):
+def _check_recovered(node, expected):
     """The node still has its votes and acknowledged entries, or has a new ID."""
-    said = node.said
-    assert said is not None, "the log-writer speaks first"
+    recovered = node.said
+    assert recovered is not None, "the log-writer speaks first"
     if node.replaces:
         return
-    last = max(truth.entries, default=0)
-    if said.last_index < last:
-        raise _Wrong(LOST, f"the log ends with entry {said.last_index} of {last}, and the node keeps its id")
-    if _older(said.hard_state, truth.hard_state):
-        raise _Wrong(LOST, f"term and vote are {said.hard_state}, they were {truth.hard_state}")
+    last = max(expected.entries, default=0)
+    if recovered.last_index < last:
+        raise _ViolationError(
+            SILENT_LOSS, f"the log ends with entry {recovered.last_index} of {last}, and the node keeps its id"
+        )
+    if _has_regressed(recovered.hard_state, expected.hard_state):
+        raise _ViolationError(SILENT_LOSS, f"term and vote are {recovered.hard_state}, they were {expected.hard_state}")
 
 
-def _older(found, promised):
-    return found.term < promised.term or (found.term == promised.term and found.vote != promised.vote)
+def _has_regressed(recovered, acknowledged):
+    return recovered.term < acknowledged.term or (
+        recovered.term == acknowledged.term and recovered.vote != acknowledged.vote
+    )
 
 
-def _check_log(node, truth):
+def _check_log(node, expected):
     """Every entry in the node's log equals the entry that was written."""
     index, last = node.said.purged_index + 1, node.said.last_index
     while index <= last:
@@ -211,32 +226,32 @@ def _check_log(node, truth):
         node.log.outbox.clear()
         for entry in chunks[0].entries:
             # Later entries were written after this start.
-            if entry.index in truth.entries and entry != truth.entries[entry.index]:
-                raise _Wrong(WRONG, f"entry {entry.index} differs from the entry that was written")
+            if entry.index in expected.entries and entry != expected.entries[entry.index]:
+                raise _ViolationError(WRONG_READ, f"entry {entry.index} differs from the entry that was written")
             index = entry.index + 1
 
 
-def _check_state(node, truth):
+def _check_state(node, expected):
     """The state machine matches the expected state at its applied index, where that is known."""
     machine = node.machine
-    known = truth.states.get(machine.applied_index)
-    if known is not None and digest(machine) != known:
-        raise _Wrong(WRONG, f"the state at entry {machine.applied_index} differs from the original")
+    expected_digest = expected.states.get(machine.applied_index)
+    if expected_digest is not None and digest(machine) != expected_digest:
+        raise _ViolationError(WRONG_READ, f"the state at entry {machine.applied_index} differs from the original")
 
 
 # ---------------------------------------------------------------- with the others
 
 
 def _catch_up(cluster, node):
-    end = cluster.now + CATCH_UP_MS
-    while not _is_whole(cluster, node):
-        if cluster.now >= end:
-            raise _Wrong(STUCK, f"{node.status()}")
+    deadline = cluster.now + CATCH_UP_MS
+    while not _has_caught_up(cluster, node):
+        if cluster.now >= deadline:
+            raise _ViolationError(NEVER_CAUGHT_UP, f"{node.status()}")
         cluster.advance(200)
-        _check_state_is_shared(cluster)
+        _check_replicas_agree(cluster)
 
 
-def _is_whole(cluster, node):
+def _has_caught_up(cluster, node):
     leader = cluster.leader()
     if leader is None or not node.open:
         return False
@@ -245,46 +260,46 @@ def _is_whole(cluster, node):
     return bool(node.machine.applied_index == leader.status()["commit_index"])
 
 
-def _check_state_is_shared(cluster):
-    found = {}
+def _check_replicas_agree(cluster):
+    digests = {}
     for node in cluster.up():
         state = digest(node.machine)
-        if found.setdefault(node.machine.applied_index, state) != state:
-            raise _Wrong(WRONG, f"two nodes differ at entry {node.machine.applied_index}")
+        if digests.setdefault(node.machine.applied_index, state) != state:
+            raise _ViolationError(WRONG_READ, f"two nodes differ at entry {node.machine.applied_index}")
 
 
-def _check_together(cluster, node, truth):
+def _check_with_all_nodes(cluster, node, expected):
     """Every acknowledged write is readable from the node, and new writes reach it."""
-    _check_reads(cluster, node, truth)
-    for asked in (cluster.await_leader(), node):
+    _check_reads(cluster, node, expected)
+    for receiver in (cluster.await_leader(), node):
         for number in range(3):
-            status, *found = cluster.ask(asked, "put", f"/new/{asked.node_id}", b"%d" % number)
+            status, *result = cluster.ask(receiver, "put", f"/new/{receiver.node_id}", b"%d" % number)
             if status:
-                raise _Wrong(STUCK, f"a write through node {asked.node_id} got {status} {found}")
+                raise _ViolationError(NEVER_CAUGHT_UP, f"a write through node {receiver.node_id} got {status} {result}")
     _catch_up(cluster, node)
-    _check_state_is_shared(cluster)
+    _check_replicas_agree(cluster)
 
 
-def _check_without(cluster, node, truth):
+def _check_with_one_node_down(cluster, node, expected):
     """The node and one other node form a quorum that has all data, whichever of them leads."""
     cluster.down = {2}
     cluster.await_leader(other_than=2)
     _catch_up(cluster, node)
-    _check_reads(cluster, node, truth)
-    _check_state_is_shared(cluster)
+    _check_reads(cluster, node, expected)
+    _check_replicas_agree(cluster)
 
 
-def _check_reads(cluster, node, truth):
-    for key, value in truth.held.items():
-        status, _, *found = cluster.ask(node, "get", key, consistency="linearizable")
-        if status or found[0] is None or found[0][1] != value:
-            raise _Wrong(WRONG, f"{key} is read as {status} {found}, and {value!r} was acknowledged")
+def _check_reads(cluster, node, expected):
+    for key, value in expected.held.items():
+        status, _, *result = cluster.ask(node, "get", key, consistency="linearizable")
+        if status or result[0] is None or result[0][1] != value:
+            raise _ViolationError(WRONG_READ, f"{key} is read as {status} {result}, and {value!r} was acknowledged")
 
 
 # ---------------------------------------------------------------- a process of its own
 
 
-def fork(trial, origin, others, scratch):
+def fork_trial(trial, baseline, others, scratch):
     """Start the trial in a child that writes its result to `scratch`, and return its PID. The caller must have no
     threads.
     """
@@ -294,30 +309,30 @@ def fork(trial, origin, others, scratch):
         return pid
     code = 1
     try:
-        signal.alarm(LIMIT_S)
+        signal.alarm(TIMEOUT_S)
         with (scratch / "output").open("wb") as output:
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
-        faulthandler.dump_traceback_later(LIMIT_S - 5)
-        result = attempt(trial, origin, others, scratch)
+        faulthandler.dump_traceback_later(TIMEOUT_S - 5)
+        result = run_trial(trial, baseline, others, scratch)
         (scratch / "result").write_text(json.dumps(result))
         code = 0
     finally:
         os._exit(code)
 
 
-def result_of(scratch, status):
+def collect_result(scratch, status):
     """The result of the child that exited with this `waitpid` status."""
     file = scratch / "result"
     if os.waitstatus_to_exitcode(status) == 0:
         result = Result(*json.loads(file.read_text()))
     else:
         code = os.waitstatus_to_exitcode(status)
-        ended = signal.Signals(-code).name if code < 0 else f"exit code {code}"
+        cause = signal.Signals(-code).name if code < 0 else f"exit code {code}"
         output = (scratch / "output").read_text(errors="replace")
-        result = Result(DIED, f"ended by {ended}: {output[-1_500:]}", "")
+        result = Result(DIED, f"ended by {cause}: {output[-1_500:]}", "")
     shutil.rmtree(scratch)
     return result
 
 
-__all__ = ["BAD", "LOG", "Result", "Trial", "fork", "result_of"]
+__all__ = ["LOG", "VIOLATIONS", "Result", "Trial", "collect_result", "fork_trial"]

@@ -3,7 +3,7 @@ proposals.
 """
 
 from payloads import payload
-from stepped_kv import NEVER_DUE, SteppedKv, batch
+from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.wire import local
@@ -14,18 +14,18 @@ KEYS = NodeKeys((ClusterKey(b"c" * 32, b"a" * 32),), b"n" * 32)
 """The admin's public key, which every node accepts."""
 
 
-class KeyedKv(SteppedKv):
+class AuthenticatedKv(SteppedKv):
     """Serves from the start. Entry 1 is a no-op of the leader."""
 
     def __init__(self, directory, **settings):
-        super().__init__(directory, NEVER_DUE, keys=KEYS, **settings)
+        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, keys=KEYS, **settings)
         self.serve()
 
     def write(self, op, *args):
         """Commit an admin's write that another node received."""
         self.commit(batch(self.machine.applied_index + 1, payload(op, *args)))
 
-    def add(self, user, read=(), write=(), admin=False):
+    def add_user(self, user, read=(), write=(), admin=False):
         """Add a user with an access key. Returns the public key."""
         key = user.ljust(40, "x")
         self.write("user_set", user, read, write, admin)
@@ -34,13 +34,13 @@ class KeyedKv(SteppedKv):
 
     def settle(self):
         """Commit what this node has proposed, until it proposes nothing more."""
-        while proposals := self.take(local.Propose):
-            for each in proposals:
-                origin = (1, 1, each.seq)
-                self.commit(batch(self.machine.applied_index + 1, each.payload, origin))
+        while proposals := self.pop_sent(local.Propose):
+            for proposal in proposals:
+                origin = (1, 1, proposal.seq)
+                self.commit(batch(self.machine.applied_index + 1, proposal.payload, origin))
 
     def bodies(self):
         """Remove and return all that was sent to clients."""
-        found = [item[1] for edge, item in self.sent if edge == CLIENTS and not isinstance(item, OpenPort)]
+        sent_bodies = [item[1] for edge, item in self.sent if edge == CLIENTS and not isinstance(item, OpenPort)]
         self.sent = [(edge, item) for edge, item in self.sent if edge != CLIENTS]
-        return found
+        return sent_bodies

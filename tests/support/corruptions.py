@@ -21,10 +21,10 @@ WAL_HEADER_BYTES = 7
 WAL_BLOCK_BYTES = 32 << 10
 
 WAL, SST, MANIFEST = "log: WAL", "log: SST", "log: MANIFEST"
-MARK, NEWEST, OLDER = "mark", "newest snapshot", "older snapshot"
+MARK, NEWEST_SNAPSHOT, OLDER_SNAPSHOT = "mark", "newest snapshot", "older snapshot"
 LOG_DIR, SNAPSHOTS_DIR, LOG_AND_MARK = "log/, all of it", "snapshots/, all of it", "log/ and mark"
 
-_IN_LOG = {
+_LOG_FILE_KINDS = {
     "CURRENT": "log: CURRENT",
     "IDENTITY": "log: IDENTITY",
     "LOCK": "log: LOCK",
@@ -32,23 +32,23 @@ _IN_LOG = {
     "rocksdict-config.json": "log: rocksdict-config.json",
 }
 
-WHOLE = (LOG_DIR, SNAPSHOTS_DIR, LOG_AND_MARK)
+DIRECTORY_KINDS = (LOG_DIR, SNAPSHOTS_DIR, LOG_AND_MARK)
 DELETED, OLD_COPY = "deleted", "old copy"
 
 
-def kinds(data_dir):
+def paths_by_kind(data_dir):
     """The relative paths that can be corrupted, by kind. A trial picks one path of a kind at random."""
-    found = {}
+    paths_of_kind = {}
     for path in sorted(path.relative_to(data_dir) for path in data_dir.rglob("*") if path.is_file()):
-        found.setdefault(_kind(path), []).append(path)
-    snapshots = sorted(found.pop("snapshots", []))
-    found |= {NEWEST: snapshots[-1:], OLDER: snapshots[-2:-1]} if snapshots else {}
-    found |= {
+        paths_of_kind.setdefault(_kind(path), []).append(path)
+    snapshots = sorted(paths_of_kind.pop("snapshots", []))
+    paths_of_kind |= {NEWEST_SNAPSHOT: snapshots[-1:], OLDER_SNAPSHOT: snapshots[-2:-1]} if snapshots else {}
+    paths_of_kind |= {
         LOG_DIR: [Path("log")],
         SNAPSHOTS_DIR: [Path("snapshots")],
         LOG_AND_MARK: [Path("log"), Path(MARK)],
     }
-    return found
+    return paths_of_kind
 
 
 def _kind(path):
@@ -57,31 +57,31 @@ def _kind(path):
         return "snapshots"
     if path.parent != Path("log"):
         return name
-    if name in _IN_LOG:
-        return _IN_LOG[name]
+    if name in _LOG_FILE_KINDS:
+        return _LOG_FILE_KINDS[name]
     if name.startswith("LOG.old"):
-        return _IN_LOG["LOG"]
+        return _LOG_FILE_KINDS["LOG"]
     return {".log": WAL, ".sst": SST}.get(path.suffix) or f"log: {name.split('-')[0]}"
 
 
 # ---------------------------------------------------------------- places
 
 
-def places(kind, data):
+def find_regions(kind, data):
     """The non-empty regions of such a file, by name."""
     size = len(data)
-    found = {}
+    regions = {}
     if kind in (WAL, MANIFEST):
-        found = _records(data)
+        regions = _log_record_regions(data)
     elif kind == SST:
         meta = max(size - SST_FOOTER_BYTES - SST_META_BYTES, 0)
-        found = {
+        regions = {
             "data": range(meta),
             "index": range(meta, size - SST_FOOTER_BYTES),
             "footer": range(size - SST_FOOTER_BYTES, size),
         }
-    elif kind in (NEWEST, OLDER):
-        found = {
+    elif kind in (NEWEST_SNAPSHOT, OLDER_SNAPSHOT):
+        regions = {
             "header": range(HEADER_BYTES),
             "frame head": range(HEADER_BYTES, HEADER_BYTES + 8),
             "payload": range(HEADER_BYTES + 8, size - FOOTER_BYTES),
@@ -90,136 +90,138 @@ def places(kind, data):
         }
     elif kind == MARK:
         first, second = SLOT_PLACES
-        found = {
+        regions = {
             "first slot": range(first, first + SLOT_BYTES),
             "second slot": range(second, second + SLOT_BYTES),
             "gap": range(first + SLOT_BYTES, second),
         }
     else:
-        found = {"anywhere": range(size)}
-    return {name: place for name, place in found.items() if len(place) > 0}
+        regions = {"anywhere": range(size)}
+    return {name: region for name, region in regions.items() if len(region) > 0}
 
 
-def _records(data):
+def _log_record_regions(data):
     """The regions of a RocksDB log: the parts of one record in the middle, and the last record.
 
     The format is CRC 4 | length 2 | type 1 | payload, in blocks of 32 KiB.
     """
-    starts, at = [], 0
-    while at + WAL_HEADER_BYTES <= len(data):
-        if WAL_BLOCK_BYTES - at % WAL_BLOCK_BYTES < WAL_HEADER_BYTES:
-            at += WAL_BLOCK_BYTES - at % WAL_BLOCK_BYTES
+    starts, offset = [], 0
+    while offset + WAL_HEADER_BYTES <= len(data):
+        if WAL_BLOCK_BYTES - offset % WAL_BLOCK_BYTES < WAL_HEADER_BYTES:
+            offset += WAL_BLOCK_BYTES - offset % WAL_BLOCK_BYTES
             continue
-        length = int.from_bytes(data[at + 4 : at + 6], "little")
-        if data[at + 6] == 0:
+        length = int.from_bytes(data[offset + 4 : offset + 6], "little")
+        if data[offset + 6] == 0:
             break
-        starts.append(at)
-        at += WAL_HEADER_BYTES + length
+        starts.append(offset)
+        offset += WAL_HEADER_BYTES + length
     if not starts:
         return {"anywhere": range(len(data))}
     middle, last = starts[len(starts) // 2], starts[-1]
-    after = [*starts, at][len(starts) // 2 + 1]
+    next_record = [*starts, offset][len(starts) // 2 + 1]
     return {
-        "first record": range(starts[0], [*starts, at][1]),
+        "first record": range(starts[0], [*starts, offset][1]),
         "record's CRC": range(middle, middle + 4),
         "record's length": range(middle + 4, middle + 6),
         "record's type": range(middle + 6, middle + 7),
-        "record's payload": range(middle + 7, after),
-        "last record": range(last, at),
-        "anywhere": range(at),
+        "record's payload": range(middle + 7, next_record),
+        "last record": range(last, offset),
+        "anywhere": range(offset),
     }
 
 
 # ---------------------------------------------------------------- damages
 
 
-class Damage(NamedTuple):
-    """One kind of corruption. `do(data, random)` returns the new content and a description."""
+class Corruption(NamedTuple):
+    """One kind of corruption. `apply(data, random)` returns the new content and a description."""
 
     name: str
-    do: Callable
+    apply: Callable
 
 
-def damages(kind, data):
+def possible_corruptions(kind, data):
     """Every way to corrupt a file of this kind whose content is `data`."""
-    found = [Damage(f"bit flip: {name}", _flipping(place)) for name, place in places(kind, data).items()]
+    corruptions = [
+        Corruption(f"bit flip: {name}", _bit_flipper(region)) for name, region in find_regions(kind, data).items()
+    ]
     if data:
-        found += [
-            Damage("cut to 0", lambda _data, _random: (b"", "cut to 0 bytes")),
-            Damage("cut in half", _cut_in_half),
-            Damage("cut by a few", _cut_by_a_few),
+        corruptions += [
+            Corruption("cut to 0", lambda _data, _random: (b"", "cut to 0 bytes")),
+            Corruption("cut in half", _truncate_to_half),
+            Corruption("cut by a few", _truncate_few_bytes),
         ]
     if any(data):
-        found += [Damage("page zeroed", _zeroed)]
-    found += [Damage("garbage appended", _appended)]
-    return found
+        corruptions += [Corruption("page zeroed", _zero_page)]
+    corruptions += [Corruption("garbage appended", _append_garbage)]
+    return corruptions
 
 
-def _flipping(place):
+def _bit_flipper(region):
     def flip(data, random):
-        at, bit = random.choice(place), random.randrange(8)
+        offset, bit = random.choice(region), random.randrange(8)
         changed = bytearray(data)
-        changed[at] ^= 1 << bit
-        return bytes(changed), f"bit {bit} of byte {at} flipped"
+        changed[offset] ^= 1 << bit
+        return bytes(changed), f"bit {bit} of byte {offset} flipped"
 
     return flip
 
 
-def _cut_in_half(data, _random):
+def _truncate_to_half(data, _random):
     return data[: len(data) // 2], f"cut to {len(data) // 2} of {len(data)} bytes"
 
 
-def _cut_by_a_few(data, random):
+def _truncate_few_bytes(data, random):
     length = max(len(data) - random.randint(1, 16), 0)
     return data[:length], f"cut to {length} of {len(data)} bytes"
 
 
-def _zeroed(data, random):
-    pages = [at for at in range(0, len(data), PAGE_BYTES) if any(data[at : at + PAGE_BYTES])]
-    at = random.choice(pages)
-    page = bytes(len(data[at : at + PAGE_BYTES]))
-    return data[:at] + page + data[at + PAGE_BYTES :], f"page at byte {at} zeroed"
+def _zero_page(data, random):
+    pages = [offset for offset in range(0, len(data), PAGE_BYTES) if any(data[offset : offset + PAGE_BYTES])]
+    offset = random.choice(pages)
+    page = bytes(len(data[offset : offset + PAGE_BYTES]))
+    return data[:offset] + page + data[offset + PAGE_BYTES :], f"page at byte {offset} zeroed"
 
 
-def _appended(data, random):
+def _append_garbage(data, random):
     garbage = random.randbytes(random.choice((1, 7, 64, PAGE_BYTES)))
     return data + garbage, f"{len(garbage)} bytes appended to {len(data)}"
 
 
-def names(kind, paths, data_dir, old):
-    """The names of the corruptions for a kind of file. `old` is an earlier copy of the directory."""
-    found = {DELETED: None}
-    if kind in WHOLE:
+def corruption_names(kind, paths, data_dir, old_copy):
+    """The names of the corruptions for a kind of file. `old_copy` is an earlier copy of the directory."""
+    unique_names = {DELETED: None}
+    if kind in DIRECTORY_KINDS:
         # A rollback of the whole disk cannot be detected from the disk alone.
-        if kind != LOG_AND_MARK and (old / paths[0]).exists():
-            found[OLD_COPY] = None
-        return list(found)
+        if kind != LOG_AND_MARK and (old_copy / paths[0]).exists():
+            unique_names[OLD_COPY] = None
+        return list(unique_names)
     for path in paths:
         data = (data_dir / path).read_bytes()
-        found |= dict.fromkeys(each.name for each in damages(kind, data))
-        if (old / path).exists() and (old / path).read_bytes() != data:
-            found[OLD_COPY] = None
-    return list(found)
+        unique_names |= dict.fromkeys(corruption.name for corruption in possible_corruptions(kind, data))
+        if (old_copy / path).exists() and (old_copy / path).read_bytes() != data:
+            unique_names[OLD_COPY] = None
+    return list(unique_names)
 
 
-def damage(kind, name, data_dir, old, random):
+def corrupt_file(kind, name, data_dir, old_copy, random):
     """Corrupt one file of this kind under `data_dir`, and return a description."""
-    paths = kinds(data_dir)[kind]
-    if kind not in WHOLE:
-        paths = [random.choice([path for path in paths if name in names(kind, [path], data_dir, old)])]
+    paths = paths_by_kind(data_dir)[kind]
+    if kind not in DIRECTORY_KINDS:
+        paths = [random.choice([path for path in paths if name in corruption_names(kind, [path], data_dir, old_copy)])]
     if name in (DELETED, OLD_COPY):
         for path in paths:
             _remove(data_dir / path)
             if name == OLD_COPY:
-                _copy(old / path, data_dir / path)
+                _copy(old_copy / path, data_dir / path)
         return f"{' and '.join(map(str, paths))}: {name}"
     (path,) = paths
     data = (data_dir / path).read_bytes()
-    (chosen,) = [each for each in damages(kind, data) if each.name == name]
-    changed, said = chosen.do(data, random)
+    (selected,) = [corruption for corruption in possible_corruptions(kind, data) if corruption.name == name]
+    changed, description = selected.apply(data, random)
     assert changed != data, f"{name} changed nothing in {path}"
     (data_dir / path).write_bytes(changed)
-    return f"{path}: {said}"
+    return f"{path}: {description}"
 
 
 def _copy(source, target):
