@@ -14,7 +14,7 @@ from pathlib import Path
 
 CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
 GENERATED_MODULES = {
-    "requests": "Request dispatch for the synchronous client: endpoint and cluster discovery, pagination, and opening watches.",
+    "requests": "Request dispatch for the synchronous client: discovery, pagination, and opening watches.",
     "administration": "Administrative methods of the synchronous client.",
     "bulk": "Bulk methods of the synchronous client.",
     "store": "The synchronous client, `MetadataStore`.",

@@ -13,6 +13,8 @@ pytest_plugins = ["skip_policy"]
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
+# A shell starts a background job with SIGINT ignored.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # A developer may have an access key in ~/.config/danube-raft, but most tests run without authentication.
 os.environ.pop("DANUBE_RAFT_KEY", None)

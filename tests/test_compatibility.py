@@ -1,7 +1,7 @@
 """What worked in a release still works: names, arguments, options, settings, routes, metrics and both protocols.
 
-If a test here fails, give back what is gone, beside the new way. The list of a release is `surface.json` in its
-recording.
+If a test here fails, restore the old name or behavior alongside the new one. The surface of a release is `surface.json`
+in its compatibility fixture.
 """
 
 import json
@@ -40,21 +40,26 @@ def test_public_surface_of_each_release_is_preserved(release, current_surface):
 
 
 def test_recorded_surface_covers_every_kind_of_item(current_surface):
-    """What the list lacks could go without notice."""
+    """An item that the surface omits could be removed unnoticed."""
     assert {name for items in current_surface.values() for name in items} >= {
-        "MetadataStore.put(lease)", "AsyncMetadataStore(endpoints)", "Record.value", "Outcome.results", "Mirror.__getitem__",
-        "errors.NoLeader", "danube_store", "danube_cluster.kill(*)", "when().then(*)",
+        "MetadataStore.put(lease)", "AsyncMetadataStore(endpoints)", "Record.value", "Outcome.results",
+        "Mirror.__getitem__", "errors.NoLeader", "danube_store", "danube_cluster.kill(*)", "when().then(*)",
         "danube-raft put --ttl", "danube-raft node start --data-dir", "danube-raft get -o", "exit code 3",
-        "setting data_dir", "variable DANUBE_RAFT_DATA_DIR", "variable DANUBE_RAFT_ENDPOINTS", "variable DANUBE_RAFT_KEY",
-        "variable DANUBE_RAFT_CONFIG", "GET /ready", "metric danube_raft_term", "metric danube_raft_restarts_total",
-        "request put(lease)", "step delete(key)", "condition on version", "message AppendEntries(prev_index)",
+        "setting data_dir", "variable DANUBE_RAFT_DATA_DIR", "variable DANUBE_RAFT_ENDPOINTS",
+        "variable DANUBE_RAFT_KEY", "variable DANUBE_RAFT_CONFIG", "GET /ready", "metric danube_raft_term",
+        "metric danube_raft_restarts_total", "request put(lease)", "step delete(key)", "condition on version",
+        "message AppendEntries(prev_index)",
     }  # fmt: skip
 
 
 @pytest.mark.parametrize(
     ("removed_prefix", "replacements", "message"),
     [
-        ("danube-raft put --ttl", {"danube-raft put --time": {}}, "`danube-raft put --ttl` worked in 0.1.0, and is gone"),
+        (
+            "danube-raft put --ttl",
+            {"danube-raft put --time": {}},
+            "`danube-raft put --ttl` worked in 0.1.0, and is gone",
+        ),
         ("danube-raft", {}, "`danube-raft put` worked in 0.1.0, and is gone"),
         ("Lock", {}, "`Lock` worked in 0.1.0, and is gone"),
         ("Store.put", {}, "`Store.put` worked in 0.1.0, and is gone"),
@@ -79,7 +84,11 @@ def test_recorded_surface_covers_every_kind_of_item(current_surface):
             {"Store.put(lease)": {"place": 4, "required": True}},
             "`Store.put` worked without `Store.put(lease)` in 0.1.0, and requires it now",
         ),
-        ("", {"setting wait_ms": {"default": 9, "lowest value": 5}}, "`setting wait_ms` had the default 500 in 0.1.0, and has 9 now"),
+        (
+            "",
+            {"setting wait_ms": {"default": 9, "lowest value": 5}},
+            "`setting wait_ms` had the default 500 in 0.1.0, and has 9 now",
+        ),
         (
             "",
             {"setting wait_ms": {"default": 500, "lowest value": 20}},
@@ -90,10 +99,18 @@ def test_recorded_surface_covers_every_kind_of_item(current_surface):
             {"setting wait_ms": {"default": 500, "highest value": 900}},
             "`setting wait_ms` had the highest value none in 0.1.0, and has 900 now",
         ),
-        ("", {"metric keys": {"type": "counter", "labels": ["a", "b"]}}, "`metric keys` had the type gauge in 0.1.0, and has counter now"),
-        ("", {"metric keys": {"type": "gauge", "labels": ["b"]}}, "`metric keys` had the labels a, b in 0.1.0, and has b now"),
+        (
+            "",
+            {"metric keys": {"type": "counter", "labels": ["a", "b"]}},
+            "`metric keys` had the type gauge in 0.1.0, and has counter now",
+        ),
+        (
+            "",
+            {"metric keys": {"type": "gauge", "labels": ["b"]}},
+            "`metric keys` had the labels a, b in 0.1.0, and has b now",
+        ),
     ],
-)  # fmt: skip
+)
 def test_each_breaking_change_is_reported_once(removed_prefix, replacements, message):
     remaining = {
         name: properties

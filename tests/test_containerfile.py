@@ -36,7 +36,8 @@ CONTAINERFILE = ROOT / "Containerfile"
 STEP_TIMEOUT_S = 60
 SHIMS = {
     "python": f'exec {sys.executable} "$@"',
-    "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" --no-deps --no-build-isolation --ignore-installed',
+    "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" '
+    "--no-deps --no-build-isolation --ignore-installed",
     "chown": "exit 0",
 }
 PID_NAMESPACE_COMMAND = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")

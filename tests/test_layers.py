@@ -1,7 +1,4 @@
-"""The shape of the tree, checked: who imports whom, how long files and functions are, and what may not be named.
-
-Without this the folders' one-way rule and the size limits would erode one exception at a time.
-"""
+"""Structural rules for the source tree: import layers, size limits, docstrings and banned constructs."""
 
 import ast
 import re
@@ -48,7 +45,7 @@ IMPURE_MODULES = {
     "pathlib", "tempfile", "logging", "asyncio", "psutil",
 }  # fmt: skip
 PROCESS_PACKAGES = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
-"""Of `node/`: they never import one another, but exchange the messages of `wire/local.py`."""
+"""These packages of `node/` never import each other. They exchange the messages of `wire/local.py`."""
 WIRING_MODULES = {"node/start.py", "node/wiring.py", "node/process.py"}
 CONTEXT_OWNERS = {
     "node/process.py",
@@ -56,7 +53,7 @@ CONTEXT_OWNERS = {
     "node/supervisor/supervisor.py",
     "node/embed/threads.py",
 }
-"""Beside `node/transport/` these may import zmq: they make a context, or pass it on."""
+"""These modules may import zmq, besides `node/transport/`, because they create or forward a context."""
 
 
 @cache
@@ -126,7 +123,7 @@ def test_process_packages_do_not_import_each_other(path):
 
 
 def _imported_modules(path):
-    """The modules of the project that this one needs, also those that it imports in a function or for the types alone."""
+    """The project's modules that this file imports, including imports in functions and for type checking."""
     names = {_module(source) for source in SOURCES}
     imported = set()
     for statement in ast.walk(parse_file(path)):
@@ -153,12 +150,10 @@ def test_client_packages_import_only_lower_ones(package, forbidden):
 
 
 def test_modules_have_no_import_cycles():
-    """Nobody could read such modules one after the other."""
     TopologicalSorter({_module(path): _imported_modules(path) for path in SOURCES}).prepare()
 
 
 def test_public_class_names_are_unique():
-    """A reader who meets a name knows what it stands for."""
     names = Counter(node.name for path in SOURCES for node in parse_file(path).body if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
 
@@ -168,8 +163,8 @@ def test_files_and_functions_respect_size_limits(path):
     text = path.read_text()
     is_test = path in TESTS
     limit = TEST_FILE_LINES_MAX if is_test else FILE_LINES_MAX
-    assert text.count("\n") <= limit, f"{path} has {text.count(chr(10))} lines: it wants to be two ideas"
-    assert path.stem not in BANNED_FILE_NAMES, f"{path}: name the noun"
+    assert text.count("\n") <= limit, f"{path} has {text.count(chr(10))} lines: split it"
+    assert path.stem not in BANNED_FILE_NAMES, f"{path}: name the file after its subject"
     for node in ast.walk(parse_file(path)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno is not None and not is_test:
             size = node.end_lineno - node.lineno + 1

@@ -57,11 +57,11 @@ try:
 except urllib.error.HTTPError as error:
     sys.exit(error.code != 503)
 """
-"""In place of `curl -s`, which not every machine has. 503 is an answer too: a busy machine may not be ready."""
+"""Replaces `curl -s`, which may not be installed. It accepts 503, because a node on a busy machine may not be ready."""
 
 
 class Block(NamedTuple):
-    """A block of code: where it stands, how it is to be run."""
+    """A code block, with its location and the directive that specifies how it runs."""
 
     location: str
     directive: str
@@ -70,7 +70,7 @@ class Block(NamedTuple):
 
 
 def code_blocks(path):
-    """Those of a page."""
+    """The code blocks of a page."""
     text = path.read_text()
     pattern = r"^(?: *<!-- (.*?) -->\n)?(?P<indent> *)```(\w+)(?: (.*?))?\n(?P<code>.*?)^(?P=indent)```$"
     page_blocks = []
@@ -82,7 +82,7 @@ def code_blocks(path):
 
 
 class Shell:
-    """Runs blocks in a directory, with what the text names replaced by what is there."""
+    """Runs blocks in a directory, after replacing the documented hosts and paths with those of the test."""
 
     def __init__(self, directory, replacements, environment):
         self.directory = directory
@@ -96,13 +96,13 @@ class Shell:
         self.environment = {**inherited, "PATH": f"{BIN}:{os.environ['PATH']}", **environment}
 
     def substitute(self, code):
-        """The code as it can be run here."""
+        """Apply the replacements to `code`."""
         for name, replacement in self._replacements.items():
             code = code.replace(name, replacement)
         return code
 
     def run(self, location, *command):
-        """To its end; what it prints."""
+        """Run a command that must succeed, and return its standard output."""
         completed = subprocess.run(
             command,
             capture_output=True,
@@ -118,12 +118,12 @@ class Shell:
         return completed.stdout
 
     def run_shell(self, block):
-        """Each command has to succeed."""
+        """Run a shell block. Every command in it must succeed."""
         self.run(block.location, "bash", "-euo", "pipefail", "-c", self.substitute(block.code))
 
     @contextmanager
     def run_in_background(self, block, guard):
-        """From its first line of output until Ctrl-C, which has to end it well."""
+        """Start a command, wait for its first output, and stop it with SIGINT afterwards. It must exit with code 0."""
         command = shlex.split(self.substitute(block.code), comments=True)
         process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
         guard.watch(process.pid)
@@ -137,7 +137,7 @@ class Shell:
 
 
 class HostNode(ClusterNode):
-    """The node of `host1`, `host2` or `host3`, started as the systemd unit does it."""
+    """The node of `host1`, `host2` or `host3`, started as in the systemd unit."""
 
     def __init__(self, number, directory, network, guard):
         self.address = f"{network}.{number}"
@@ -154,12 +154,12 @@ class HostNode(ClusterNode):
         self._command = shlex.split(line.replace("/etc/danube-raft.yaml", str(self.config_path)))
 
     def command(self, *arguments):
-        """What the unit says, and nothing else."""
+        """The unit's `ExecStart` command. `arguments` are ignored."""
         return self._command
 
     @contextmanager
     def stopped(self):
-        """Without its process."""
+        """Stop the node for the duration of the block."""
         assert self.stop()[0] == 0
         yield
         self.spawn()
@@ -168,7 +168,7 @@ class HostNode(ClusterNode):
 
 @contextmanager
 def start_hosts(directory):
-    """Three that serve."""
+    """Start three nodes, and yield them when they are ready."""
     network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
     with ExitStack() as stack:
         guard = Guard()
@@ -184,10 +184,10 @@ def start_hosts(directory):
 
 
 def run_page(page, shell, node):
-    """All that can be run of it, in order; its Python last."""
+    """Run the shell blocks of a page in order, then its Python blocks."""
     commands = [block for block in code_blocks(page) if block.language == "sh" and not is_skipped(block)]
-    # One stop is enough for neighbours.
-    for directive, group in itertools.groupby(commands, lambda block: block.mark):
+    # Adjacent blocks share one stop of the node.
+    for directive, group in itertools.groupby(commands, lambda block: block.directive):
         assert directive in ("", "stopped node"), directive
         with node.stopped() if directive else nullcontext():
             for block in group:
@@ -196,23 +196,23 @@ def run_page(page, shell, node):
 
 
 def run_python(page, shell):
-    """The blocks of Python on a page, as one program."""
+    """Run the Python blocks of a page as one program."""
     python = (block for block in code_blocks(page) if block.language == "python" and not is_skipped(block))
     program = "".join(block.code for block in python)
     if program:
-        output = shell.run(f"Python of {page.name}", sys.executable, "-c", shell.real(program))
+        output = shell.run(f"Python of {page.name}", sys.executable, "-c", shell.substitute(program))
         assert output.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE), page.name
 
 
 def is_skipped(block):
-    """Whether it cannot be run here."""
-    return block.mark.startswith("not run: ")
+    """Whether the block is marked as not runnable."""
+    return block.directive.startswith("not run: ")
 
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
 def test_guide_examples_run_and_print_documented_output(tmp_path):
-    """In one test, since all share one cluster."""
+    """All pages run in one test, because they share one cluster."""
     with start_hosts(tmp_path) as nodes:
         first = nodes[0]
         replacements = {f"host{node.number}:": f"{node.address}:" for node in nodes}
@@ -252,7 +252,7 @@ def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page):
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"})
     with closing(Guard()) as guard, ExitStack() as cluster:
         for block in code_blocks(page):
-            if block.mark == "stays":
+            if block.directive == "stays":
                 cluster.close()
                 cluster.enter_context(shell.run_in_background(block, guard))
             elif block.language == "sh" and not is_skipped(block):
@@ -284,7 +284,7 @@ def test_doc_links_and_anchors_resolve(page):
 
 
 def table_rows(page, header):
-    """The cells of all tables on a page whose header begins like this."""
+    """The cells of all tables on a page whose first column has this header."""
     text = (ROOT / "docs" / page).read_text()
     tables = re.findall(rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE)
     assert tables, f"{page} has no table {header!r}"
@@ -330,13 +330,13 @@ def test_protocol_error_table_lists_all_node_errors():
 
 def test_all_node_exit_codes_are_documented():
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
-    # What is not foreseen is 1.
+    # Unexpected errors exit with code 1, which the table omits.
     expected = codes - {errors.Fatal.exit_code}
     assert {int(code) for code, *_ in table_rows("guides/troubleshooting.md", "exit code")} == expected
 
 
 def test_documented_log_lines_exist_in_source():
-    """`…` stands for what differs from line to line."""
+    """`…` stands for the variable part of a line."""
     source = "".join(path.read_text() for path in ROOT.glob("danube_raft/**/*.py"))
     joined_source = re.sub(r'"\n\s*f?"', "", source)
     for line, _ in table_rows("guides/troubleshooting.md", "log line"):

@@ -185,7 +185,7 @@ class DeleteBenchmark:
                 restarts = store.status()["boot_epoch"] - self.start_count
             if restarts:
                 raise GuaranteeViolation(
-                    f"{node.name} has restarted its processes {restarts} times\n{self._cluster.told()}"
+                    f"{node.name} has restarted its processes {restarts} times\n{self._cluster.describe_nodes()}"
                 )
 
     def watcher_measurements(self) -> Iterator[Measurement]:

@@ -35,7 +35,7 @@ class DanubeCluster(System):
             until(lambda: store.status()["feature_level"] > 1, "the new cluster to raise its feature level")
 
     def _processes(self) -> list[psutil.Process]:
-        return [process for node in self.cluster.nodes for process in node.family()]
+        return [process for node in self.cluster.nodes for process in node.processes()]
 
     def await_leader(self) -> int:
         """See System."""

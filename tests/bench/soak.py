@@ -213,7 +213,7 @@ def _resources(cluster):
 
 def _processes(cluster):
     """The supervisors and their children, without the short-lived forks that write snapshots."""
-    return [process for node in cluster.nodes for process in (node.family()[0], *node.family()[0].children())]
+    return [process for node in cluster.nodes for process in (node.processes()[0], *node.processes()[0].children())]
 
 
 def _cpu_s(cluster):

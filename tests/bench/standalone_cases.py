@@ -80,7 +80,7 @@ def measure_idle_cpu(directory: Path, scale: Scale) -> Figures:
     """Measure the CPU usage of all processes of three nodes without clients."""
     with DanubeCluster(directory) as nodes:
         hold_for(SETTLE_S)
-        processes = [process for node in nodes.cluster.nodes for process in node.family()]
+        processes = [process for node in nodes.cluster.nodes for process in node.processes()]
 
         def cpu_s() -> float:
             return sum(sum(process.cpu_times()[:2]) for process in processes)

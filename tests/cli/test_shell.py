@@ -337,6 +337,6 @@ def test_closed_or_full_stdout_prints_one_line_error(node):
 def test_ctrl_c_interrupts_pending_request_with_code_130(node, arguments, op, spawn_cli):
     node.script += [DROP] * 999
     process = spawn_cli(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
-    node.until(lambda: node.of(op), op)
+    node.until(lambda: node.requests_for(op), op)
     process.send_signal(signal.SIGINT)
     assert (process.communicate(timeout=5), process.returncode) == (("", ""), 130)

@@ -133,8 +133,8 @@ def test_a_store_waits_for_the_endpoint_that_knows_it(keyed, make, broker):
         make([keyed.endpoint, wrong.endpoint], key_file=broker, timeout_ms=LIMIT_MS) as store,
     ):
         store.put("/a", 1)
-        keyed.down()
-        later = threading.Timer(0.3, keyed.up)
+        keyed.close_port()
+        later = threading.Timer(0.3, keyed.open_port)
         later.start()
         assert store.get("/a") is not None
         later.join()
@@ -194,14 +194,14 @@ def test_the_key_of_the_cluster_changes_without_a_failed_operation(keyed, make, 
         with store.watch("/") as watch:
             for times, secret in enumerate((OLD, NEW, OLD, NEW), 1):
                 if keyed.secrets != [secret]:
-                    keyed.down()
+                    keyed.close_port()
                     keyed.secrets = [secret]
-                    keyed.up()
-                puts = len(keyed.of("put"))
-                while len(keyed.of("watch")) < times:
+                    keyed.open_port()
+                puts = len(keyed.requests_for("put"))
+                while len(keyed.requests_for("watch")) < times:
                     watch.changes(20)
                 # No put lives through two changes.
-                keyed.until(lambda puts=puts: len({put[wire.ARGS] for put in keyed.of("put")[puts:]}) == 8)
+                keyed.until(lambda puts=puts: len({put[wire.ARGS] for put in keyed.requests_for("put")[puts:]}) == 8)
         stop.set()
         for each in writing:
             each.result(10)
@@ -214,30 +214,30 @@ def test_a_store_that_is_refused_reads_its_key_file_again(keyed, make, broker):
         store.put("/a", 1)
 
         def change(secrets, *lines):
-            keyed.down()
+            keyed.close_port()
             keyed.secrets = secrets
             broker.write_text("\n".join(lines))
-            keyed.up()
+            keyed.open_port()
 
         change([NEW], line(NEW, STRANGER), line(NEW))
         store.put("/a", 2)
-        keyed.known = {credentials.public_key(STRANGER)}
+        keyed.authorized_keys = {credentials.public_key(STRANGER)}
         change([NEW], line(NEW, STRANGER))
         # A write may have left over the old connection, and would be uncertain.
         with pytest.raises(errors.Unauthenticated, match="rejected the access key"):
             store.get("/a")
         broker.unlink()
-        keyed.down()
+        keyed.close_port()
         keyed.secrets = []
-        keyed.up()
+        keyed.open_port()
         with pytest.raises(errors.Unauthenticated, match="does not use access keys"):
             store.get("/a")
 
 
 def test_a_write_that_may_be_applied_is_uncertain_whatever_happens_to_the_key(keyed, make, broker):
     def applied(request):
-        keyed.known.clear()
-        keyed._down()
+        keyed.authorized_keys.clear()
+        keyed._close_port()
         keyed._open_port()
 
     keyed.script.append(applied)

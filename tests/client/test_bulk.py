@@ -77,14 +77,14 @@ def test_large_results_are_yielded_before_the_batch_ends(node, monkeypatch):
         store.put("/a", bytes(10_000))
         records = store.get_many(["/a"] * 500)
         next(records)
-        assert len(node.of("get")) <= pipeline.WINDOW_MIN + 15
+        assert len(node.requests_for("get")) <= pipeline.WINDOW_MIN + 15
         assert sum(1 for _ in records) == 499
 
 
 def test_the_window_is_limited_by_bytes(store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "WINDOW_BYTES", 5_000)
     store.put_many((f"/k/{number}", "x" * 1_000) for number in range(100))
-    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == 4
+    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 4
 
 
 @pytest.mark.parametrize("slow_ms", [0, 10_000])
@@ -94,7 +94,7 @@ def test_the_window_grows_only_while_responses_are_fast(make, node, monkeypatch,
     monkeypatch.setattr(pipeline, "SLOW_RESPONSE_MS", slow_ms)
     with make(node.endpoint, timeout_ms=60_000) as store:
         store.put_many(pairs(200))
-    assert 1 + max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == (32 if slow_ms else 4)
+    assert 1 + max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == (32 if slow_ms else 4)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -180,11 +180,11 @@ def test_puts_in_flight_fail_over_with_their_serials(make, node, other, threads)
     with make([node.endpoint, other.endpoint]) as store:
         node.script += [PROBE, *[DROP] * 99]
         running = threads.submit(store.put_many, pairs(50))
-        node.until(lambda: len(node.of("put")) >= 50)
-        node.down()
+        node.until(lambda: len(node.requests_for("put")) >= 50)
+        node.close_port()
         assert running.result(10) == 50
-    assert {put[wire.SERIAL] for put in other.of("put")} == set(range(1, 51))
-    node.up()
+    assert {put[wire.SERIAL] for put in other.requests_for("put")} == set(range(1, 51))
+    node.open_port()
 
 
 def test_the_window_waits_for_serials_behind_a_slow_put(make, node, monkeypatch):
@@ -192,7 +192,7 @@ def test_the_window_waits_for_serials_behind_a_slow_put(make, node, monkeypatch)
     with make(node.endpoint) as store:
         node.script += [PROBE, DROP]
         assert store.put_many(pairs(40)) == 40
-    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == 7
+    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 7
 
 
 def test_a_put_is_overloaded_if_other_writers_hold_all_serials(make, node, monkeypatch):
@@ -201,7 +201,7 @@ def test_a_put_is_overloaded_if_other_writers_hold_all_serials(make, node, monke
         assert store._pool.serial_permits.try_acquire()
         with pytest.raises(errors.Incomplete, match="too many writes"):
             store.put_many(pairs(3))
-    assert not node.of("put")
+    assert not node.requests_for("put")
 
 
 def test_transactions_have_one_outcome_each_and_compare_values_as_txn_does(make, danube_node, danube_store):
@@ -240,7 +240,7 @@ async def test_an_interrupted_call_releases_its_serials(node, how):
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script += [PROBE, *[HOLD] * pipeline.WINDOW_MIN]
         task = asyncio.create_task(store.put_many(pairs(1_000)))
-        await asyncio.to_thread(node.until, lambda: len(node.of("put")) >= pipeline.WINDOW_MIN)
+        await asyncio.to_thread(node.until, lambda: len(node.requests_for("put")) >= pipeline.WINDOW_MIN)
         if how == "cancel":
             task.cancel()
             with pytest.raises(asyncio.CancelledError):

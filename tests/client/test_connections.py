@@ -47,8 +47,8 @@ def test_a_store_goes_on_with_members_that_it_was_not_given(node, monkeypatch):
             lambda: ([{**MEMBER, "client_addr": each.endpoint} for each in (node, other)], True),
         )
         store.put("/a", 1)
-        until(lambda: store.put("/a", 2) and node.of("members"), "a look at the members")
-        node.do(node._down)
+        until(lambda: store.put("/a", 2) and node.requests_for("members"), "a look at the members")
+        node.run_on_thread(node._close_port)
         assert store.put("/b", 1).version == 1
         assert other.requests_for("put")
 
@@ -59,13 +59,13 @@ def test_a_found_endpoint_never_leads_to_another_cluster(node, monkeypatch):
     with FakeNode() as stranger, MetadataStore(node.endpoint, timeout_ms=500) as store:
         stranger.cluster_id = CLUSTER_ID + 1
         monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": stranger.endpoint}], True))
-        until(lambda: store.put("/a", 1) and node.of("members"), "a look at the members")
-        node.down()
+        until(lambda: store.put("/a", 1) and node.requests_for("members"), "a look at the members")
+        node.close_port()
         for request in (lambda: store.put("/a", 2), lambda: store.get("/a")):
             with pytest.raises(errors.DanubeRaftError):
                 request()
         assert stranger.records == {}
-        node.up()
+        node.open_port()
         assert store.put("/a", 3)
 
 
@@ -74,7 +74,7 @@ def test_a_mirror_of_a_store_that_reads_stale_records_never_lists_older_ones(nod
         MetadataStore(node.endpoint, consistency="stale") as store,
         store.mirror("/"),
     ):
-        assert [request[wire.CONSISTENCY] for request in node.of("range")] == ["session"]
+        assert [request[wire.CONSISTENCY] for request in node.requests_for("range")] == ["session"]
 
 
 @pytest.mark.parametrize("given", ['"a:1,b:1"', "'a:1, b:1'", "\"a:1\",'b:1',"])

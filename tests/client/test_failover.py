@@ -49,13 +49,13 @@ def test_what_is_in_flight_when_a_node_dies_succeeds_at_the_next(node, other, wr
     node.script += [DROP] * count
 
     def strike():
-        node.until(lambda: len(node.of("put")) == count)
-        node.down()
+        node.until(lambda: len(node.requests_for("put")) == count)
+        node.close_port()
 
     write([node.endpoint, other.endpoint], count, strike)
-    serials = sorted(put[wire.SERIAL] for put in other.of("put"))
-    assert serials == sorted(put[wire.SERIAL] for put in node.of("put")) == list(range(1, count + 1))
-    node.up()
+    serials = sorted(put[wire.SERIAL] for put in other.requests_for("put"))
+    assert serials == sorted(put[wire.SERIAL] for put in node.requests_for("put")) == list(range(1, count + 1))
+    node.open_port()
 
 
 def test_endpoints_that_refuse_are_passed_over(node, make):
@@ -72,8 +72,8 @@ def test_a_node_that_restarts_is_found_again(node, make):
         store.put("/a", 1)
         node.script.append(DISCONNECT)
         assert store.put("/a", 2).version == 2
-        node.down()
-        node.up()
+        node.close_port()
+        node.open_port()
         assert store.put("/a", 3).version == 3
 
 
@@ -117,5 +117,5 @@ def test_threads_that_take_turns_do_not_connect_again_for_each_request(node, oth
         for number in range(5):
             store.put("/a", number)
             run_claimed(put_beside_another_request, number)
-        assert len(other.of("put")) == 5
+        assert len(other.requests_for("put")) == 5
         assert len(node.connections) + len(other.connections) <= 4

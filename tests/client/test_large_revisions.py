@@ -78,7 +78,7 @@ async def test_a_watch_lets_others_have_their_turns(node, turns, one_by_one):
         assert await watch.changes(timeout_ms=20) == []
         await asyncio.to_thread(node.until, lambda: node.streams)
         events = [put_event(name, b"1", 2) for name in names()]
-        await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, events, 2, False)
+        await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, events, 2, False)
         async with turns.counting():
             if one_by_one:
                 found = [await anext(watch) for _ in events]
@@ -104,7 +104,7 @@ async def test_a_mirror_lets_others_have_their_turns_and_they_see_whole_revision
         await asyncio.to_thread(node.until, lambda: node.streams)
         events = [delete_event(name, 2) for name in names()]
         async with turns.counting(lambda: look(mirror)):
-            await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, events, 2, False)
+            await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, events, 2, False)
             await mirror.wait(2, LIMIT_MS)
         await mirror.aclose()
     assert seen == {(0, 0), (KEYS, KEYS)}

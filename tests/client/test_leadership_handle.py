@@ -72,13 +72,13 @@ def test_it_knows_and_is_told(node, handle):
         NODE_ID,
         1,
     )
-    node.until(lambda: node.of("leadership_poll")[-1][wire.ARGS :] == (1, NODE_ID, LONG_POLL_MS))
-    asked = len(node.of("leadership_poll"))
-    node.leads(7, 2)
+    node.until(lambda: node.requests_for("leadership_poll")[-1][wire.ARGS :] == (1, NODE_ID, LONG_POLL_MS))
+    asked = len(node.requests_for("leadership_poll"))
+    node.set_leader(7, 2)
     assert reached(handle, term=2) == Leadership(False, 7, NODE_ID, 2)
-    node.leads(0, 3)
+    node.set_leader(0, 3)
     assert reached(handle, term=3) == Leadership(False, None, NODE_ID, 3)
-    assert len(node.of("leadership_poll")) <= asked + 2, "pushed, not asked for again and again"
+    assert len(node.requests_for("leadership_poll")) <= asked + 2, "pushed, not asked for again and again"
 
 
 def test_changes_begin_with_what_is_and_end_with_the_handle(node, threads):
@@ -97,7 +97,7 @@ def test_changes_begin_with_what_is_and_end_with_the_handle(node, threads):
         following = threads.submit(follow)
         for leader, term in ((0, 2), (7, 2), (NODE_ID, 4)):
             assert news.acquire(timeout=LIMIT_MS / 1000)
-            node.leads(leader, term)
+            node.set_leader(leader, term)
         assert news.acquire(timeout=LIMIT_MS / 1000)
         handle.close()
         following.result(LIMIT_MS / 1000)
@@ -127,7 +127,7 @@ def patient(monkeypatch):
 @pytest.mark.usefixtures("patient")
 def test_the_end_waits_for_no_timer(node, handle):
     reached(handle, is_leader=True)
-    node.until(lambda: len(node.of("leadership_poll")) == 2)
+    node.until(lambda: len(node.requests_for("leadership_poll")) == 2)
     started = time.monotonic()
     handle.close()
     assert time.monotonic() - started < LIMIT_MS / 1000
@@ -143,10 +143,10 @@ def test_waiting_for_a_node_that_was_never_there_ends_with_the_handle(threads):
 @pytest.mark.usefixtures("patient")
 def test_a_node_that_goes_and_comes_back(node, handle):
     reached(handle, is_leader=True)
-    node.down()
+    node.close_port()
     assert reached(handle, is_leader=False) == Leadership(False, None, NODE_ID, 1)
     node.leader, node.term = NODE_ID, 5
-    node.up()
+    node.open_port()
     assert reached(handle, is_leader=True).term == 5
 
 
@@ -154,7 +154,7 @@ def test_a_node_that_falls_silent_leads_no_longer(node, handle, monkeypatch):
     polling(monkeypatch, 50, 150)
     reached(handle, is_leader=True)
     node.script += [DROP] * 10_000
-    node.leads(NODE_ID, 2)
+    node.set_leader(NODE_ID, 2)
     reached(handle, is_leader=False)
     node.script.clear()
     reached(handle, is_leader=True)
@@ -163,9 +163,9 @@ def test_a_node_that_falls_silent_leads_no_longer(node, handle, monkeypatch):
 def test_an_idle_handle_stays_sure_over_many_polls(node, handle, monkeypatch):
     polling(monkeypatch, 20, VALIDITY_MS)
     state = reached(handle, is_leader=True)
-    node.leads(NODE_ID, 2)
+    node.set_leader(NODE_ID, 2)
     state = reached(handle, term=2)
-    node.until(lambda: len(node.of("leadership_poll")) > 10)
+    node.until(lambda: len(node.requests_for("leadership_poll")) > 10)
     assert handle.state == state
 
 
@@ -173,7 +173,7 @@ def test_a_refusal_is_asked_again_and_leaves_the_question_open(node, store):
     node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.ProtocolVersion("unknown operation"))]
     with store.leadership() as handle:
         reached(handle, is_leader=True)
-        assert len(node.of("leadership_poll")) >= 3
+        assert len(node.requests_for("leadership_poll")) >= 3
 
 
 def test_rubbish_is_as_good_as_silence(node, store, monkeypatch):
@@ -187,7 +187,7 @@ def test_it_is_attached_to_one_endpoint(node, store):
     with FakeNode() as other, store.leadership(other.endpoint) as handle:
         other.set_leader(8, 3)
         reached(handle, current_leader=8)
-        assert not node.of("leadership_poll")
+        assert not node.requests_for("leadership_poll")
     for endpoint in ("nonsense", "a:1,b:2", 7750):
         with pytest.raises(errors.InvalidArgument):
             store.leadership(endpoint)  # that is what is tested

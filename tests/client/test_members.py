@@ -24,7 +24,9 @@ def test_the_request_is_repeated_until_the_change_is_done(store, node):
         ("fetches the log", 7, 700),
         ("fetches the log", 1, 100),
     ]
-    assert [request[ARGS:] for request in node.of("change_members")] == [("add", "h:1", False, "9", False)] * 3
+    assert [request[ARGS:] for request in node.requests_for("change_members")] == [
+        ("add", "h:1", False, "9", False)
+    ] * 3
 
 
 def test_every_change_names_the_node_by_address_or_id(store, node):
@@ -32,7 +34,7 @@ def test_every_change_names_the_node_by_address_or_id(store, node):
     store.demote_member("9", force=True)
     store.remove_member("h:1")
     store.transfer_leadership(9)
-    assert [request[ARGS : ARGS + 2] for request in node.of("change_members")] == [
+    assert [request[ARGS : ARGS + 2] for request in node.requests_for("change_members")] == [
         ("promote", "9"), ("demote", "9"), ("remove", "h:1"), ("transfer", "9"),
     ]  # fmt: skip
 
@@ -41,7 +43,7 @@ def test_a_transfer_stays_with_the_node_that_the_leader_has_chosen(store, node):
     """The new leader gets the next request. Without a name it would choose again, and hand over at once."""
     node.member_change_waits.append(("host3:7650 to win its election", None, None))
     store.transfer_leadership()
-    assert [request[ARGS + 1] for request in node.of("change_members")] == ["", "3"]
+    assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]
 
 
 def test_a_change_that_may_still_be_made_is_uncertain_with_the_last_reason(store, node):
@@ -61,7 +63,7 @@ def test_a_change_outlasts_the_loss_of_the_leader(node, make):
     node.script.extend([OK, DROP, DROP])
     with make(node.endpoint, timeout_ms=400) as store:
         assert store.add_member("h:1", timeout_ms=20_000)["done"]
-    assert len(node.of("change_members")) >= 4
+    assert len(node.requests_for("change_members")) >= 4
 
 
 def test_a_refusal_ends_the_wait(store, node):

@@ -24,8 +24,8 @@ def test_a_write_goes_past_a_node_with_a_full_disk_and_happens_once(node, other,
     monkeypatch.setattr(node, "_put", lambda *_: FULL)
     with make([node.endpoint, other.endpoint]) as store:
         assert [store.put("/a", number).version for number in range(3)] == [1, 2, 3]
-    assert len(node.of("put")) == 1, "later writes begin at the node that took the first one"
-    assert [put[wire.SERIAL] for put in other.of("put")] == [1, 2, 3]
+    assert len(node.requests_for("put")) == 1, "later writes begin at the node that took the first one"
+    assert [put[wire.SERIAL] for put in other.requests_for("put")] == [1, 2, 3]
 
 
 def test_if_every_disk_is_full_the_error_says_so(node, other, make, monkeypatch):
@@ -36,7 +36,7 @@ def test_if_every_disk_is_full_the_error_says_so(node, other, make, monkeypatch)
         pytest.raises(errors.NoSpace, match="make room"),
     ):
         store.put("/a", 1)
-    assert len(node.of("put")) == len(other.of("put")) == 1
+    assert len(node.requests_for("put")) == len(other.requests_for("put")) == 1
 
 
 def test_a_new_store_does_not_read_from_a_node_that_was_cut_off(node, other, make):
@@ -45,7 +45,7 @@ def test_a_new_store_does_not_read_from_a_node_that_was_cut_off(node, other, mak
     other._put("/new", b"1", prev=False)
     with make([node.endpoint, other.endpoint]) as store:
         assert store.get("/new").value == 1
-    assert not node.of("get")
+    assert not node.requests_for("get")
 
 
 def test_without_a_leader_a_new_store_reads_from_the_node_with_the_newest_data(node, other, make):
@@ -53,7 +53,7 @@ def test_without_a_leader_a_new_store_reads_from_the_node_with_the_newest_data(n
     other._put("/new", b"1", prev=False)
     with make([node.endpoint, other.endpoint]) as store:
         assert store.get("/new")
-    assert not node.of("get")
+    assert not node.requests_for("get")
 
 
 def test_the_first_read_shows_what_any_endpoint_has_already(node, other, make):
@@ -64,7 +64,7 @@ def test_the_first_read_shows_what_any_endpoint_has_already(node, other, make):
     other._put("/new", b"1", prev=False)
     with make([node.endpoint, other.endpoint]) as store:
         store.get("/new")
-    assert [get[wire.MIN_REVISION] for get in node.of("get")] == [(CLUSTER_ID, other.revision)]
+    assert [get[wire.MIN_REVISION] for get in node.requests_for("get")] == [(CLUSTER_ID, other.revision)]
 
 
 def test_a_store_in_use_leaves_a_node_that_was_cut_off(node, other, make, monkeypatch):
@@ -81,7 +81,7 @@ def test_a_mirror_outlasts_a_node_that_does_not_know_its_rights_yet(node, monkey
     denied = errors.PermissionDenied("user b1 may not read /m/")
     with MetadataStore(node.endpoint) as store, store.mirror("/m/") as mirror:
         node.until(lambda: len(node.streams) == 1, "the watch")
-        node.do(lambda: node._put("/m/a", b"1", prev=False))
+        node.run_on_thread(lambda: node._put("/m/a", b"1", prev=False))
         (first,) = node.streams
         node.fail_stream(denied)
         node.until(lambda: max(node.streams, default=0) > first, "the next watch")

@@ -42,9 +42,9 @@ def test_of_several_addresses_the_one_with_a_node_is_used(node, make, names, add
     with make(f"db:{port(node)}") as store:
         store.put("/a", 1)
         with store.watch("/a", from_revision=1) as watch:
-            while not node.of("watch"):
+            while not node.requests_for("watch"):
                 assert watch.changes(20) == []
-            node.frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 2),), 2, False)
+            node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 2),), 2, False)
             assert [event.key for event in watch.changes(LIMIT_MS)] == ["/a"]
 
 
@@ -63,7 +63,7 @@ def test_a_name_may_have_only_an_ipv6_address(node, make, names):
         node._socket.setsockopt(zmq.IPV6, 1)
         node._socket.bind(f"tcp://[::1]:{port(node)}")
 
-    node.do(listen)
+    node.run_on_thread(listen)
     names.addresses["db"] = ["::1"]
     with make(f"db:{port(node)}") as store:
         assert store.put("/a", 1).version == 1
@@ -79,7 +79,7 @@ def test_a_node_that_returns_with_another_address_is_found(node, make, names):
 
 
 def test_a_name_server_that_does_not_answer_delays_nobody(node, make, names, monkeypatch):
-    names.silent["lost"] = answers = threading.Event()
+    names.blocked["lost"] = answers = threading.Event()
     began = time.monotonic()
     with make(f"lost:1,{node.endpoint}") as store:
         assert store.put("/a", 1).version == 1
@@ -89,20 +89,20 @@ def test_a_name_server_that_does_not_answer_delays_nobody(node, make, names, mon
 
 def test_a_watch_connects_although_every_lookup_is_slow(node, make, names):
     """As over a VPN, and with a node on another continent."""
-    names.addresses["db"], names.silent["db"], names.block_s = ["127.0.0.1"], threading.Event(), 0.3
+    names.addresses["db"], names.blocked["db"], names.block_s = ["127.0.0.1"], threading.Event(), 0.3
     with make(f"db:{port(node)}") as store, store.watch("/a", from_revision=1) as watch:
         watch.changes(2_000)
-        assert node.of("watch")
+        assert node.requests_for("watch")
 
 
 def test_a_store_knows_its_cluster_and_keeps_its_connection_however_far_the_nodes_are(node, make, names, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 20)
     names.block_s = 0.05
     for name in ("far1", "far2", "far3"):
-        names.addresses[name], names.silent[name] = ["127.0.0.1"], threading.Event()
+        names.addresses[name], names.blocked[name] = ["127.0.0.1"], threading.Event()
     with make(",".join(f"{name}:{port(node)}" for name in names.addresses)) as store:
         store.put("/a", 1)
-        assert node.of("leadership_poll")
+        assert node.requests_for("leadership_poll")
         store.put("/a", 2)
         before = len(names.lookups)
         for _ in range(5):
@@ -120,7 +120,7 @@ def test_a_name_that_is_found_too_late_is_no_refusal(names):
 
 def test_attempts_that_end_before_the_name_is_known_leave_nothing_open(names):
     """A watch tries again several times a second while a name server is slow."""
-    names.silent["slow"] = answers = threading.Event()
+    names.blocked["slow"] = answers = threading.Event()
     context, process = open_context(), psutil.Process()
     Link(context, "127.0.0.1:1", Keyring(key_file="")).close()
     before = process.num_fds()

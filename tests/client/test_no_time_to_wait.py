@@ -26,7 +26,7 @@ def test_a_watch_that_is_polled_returns_what_has_arrived(node, make):
         assert watch.changes(timeout_ms=0) == []
         node.until(lambda: node.streams, "the watch")
         assert watch.changes(timeout_ms=0) == []
-        node.frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 2), put_event("/b", b"1", 2)), 2, False)
+        node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 2), put_event("/b", b"1", 2)), 2, False)
         assert [event.key for event in until(lambda: watch.changes(timeout_ms=0), "the events")] == [
             "/a",
             "/b",
@@ -83,7 +83,7 @@ def test_a_leadership_handle_that_is_polled_tells_the_news(node, make):
     with make(node.endpoint) as store, store.leadership() as leadership:
         known = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
         assert leadership.wait(0, known) is None
-        node.leads(8, 2)
+        node.set_leader(8, 2)
         assert until(lambda: leadership.wait(0, known), "the news").current_leader == 8
 
 

@@ -31,8 +31,8 @@ def store(node, other, make):
 
 def succeed(node, other):
     """The first cluster stops, and the second one has a leader."""
-    node.down()
-    other.leads(NODE_ID, 2)
+    node.close_port()
+    other.set_leader(NODE_ID, 2)
 
 
 def serve(node, watch):
@@ -44,7 +44,7 @@ def serve(node, watch):
 
 
 def test_if_two_clusters_have_leaders_every_request_names_the_endpoints_of_each(node, other, store):
-    other.leads(NODE_ID, 2)
+    other.set_leader(NODE_ID, 2)
     expected = f"cluster {CLUSTER_ID} at {node.endpoint}; cluster {OTHER} at {other.endpoint}"
     requests = [
         lambda: store.put("/k", 1),
@@ -59,7 +59,7 @@ def test_if_two_clusters_have_leaders_every_request_names_the_endpoints_of_each(
             request()
     assert {request[wire.OP] for request in node.requests + other.requests} == {"leadership_poll"}
     assert store.status(other.endpoint)["node_id"] == NODE_ID, "to look at one node is still possible"
-    other.leads(0, 3)
+    other.set_leader(0, 3)
     assert store.put("/k", 1)
 
 
@@ -68,19 +68,19 @@ def test_the_store_changes_to_another_cluster_when_its_own_has_no_leader(node, o
         store.put("/k", number)
     succeed(node, other)
     assert store.get("/k").value == "other"
-    assert other.of("get")[-1][wire.MIN_REVISION] == (OTHER, 2), "revisions of the old one mean nothing here"
+    assert other.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER, 2), "revisions of the old one mean nothing here"
     store.put("/k", "new")
     assert other.records["/k"][1] == b'"new"'
 
 
 def test_the_store_stays_with_its_cluster_while_no_other_has_a_leader(node, other, store):
     store.put("/k", "mine")
-    node.down()
+    node.close_port()
     for request in (lambda: store.get("/k"), lambda: store.put("/k", "lost")):
         with pytest.raises(errors.Rejected):
             request()
     assert other.records["/k"][1] == b'"other"'
-    node.up()
+    node.open_port()
     assert store.get("/k").value == "mine"
 
 
@@ -88,8 +88,8 @@ def test_a_write_in_flight_is_uncertain_and_not_made_in_the_other_cluster(node, 
     store.get("/k")
 
     def stop(_):
-        node._down()
-        other.leads(NODE_ID, 2)
+        node._close_port()
+        other.set_leader(NODE_ID, 2)
 
     node.script.append(stop)
     with pytest.raises(errors.Uncertain):
@@ -113,10 +113,10 @@ def test_a_watch_passes_over_the_nodes_of_another_cluster(node, other, make):
         store.watch("/") as watch,
     ):
         serve(node, watch)
-        node.down()
+        node.close_port()
         serve(second, watch)
-        assert other.of("watch"), "it came by this one"
-        second.frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 9),), 9, False)
+        assert other.requests_for("watch"), "it came by this one"
+        second.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 9),), 9, False)
         assert next(watch).key == "/a"
 
 
@@ -127,15 +127,15 @@ def test_a_listing_never_has_pages_of_two_clusters(node, other, store):
         other._put(f"/a/{number}", b'"other"', prev=False)
 
     def stop(_):
-        node._down()
-        other.leads(NODE_ID, 2)
+        node._close_port()
+        other.set_leader(NODE_ID, 2)
 
     node.script += [OK, stop]
     listing = store.list_and_watch("/a/")
     with listing.watch:
         assert [record.value for record in listing.records] == ["other"] * 5
-    other.script += [OK, lambda _: other._down()]
-    node.up()
+    other.script += [OK, lambda _: other._close_port()]
+    node.open_port()
     with pytest.raises(errors.ClusterIdMismatch, match="the client has switched to cluster"):
         store.get_prefix("/a/")
 
@@ -146,14 +146,14 @@ def test_a_change_of_the_members_never_continues_in_another_cluster(node, other,
     store.get("/k")
 
     def stop(_):
-        node._down()
-        other.leads(NODE_ID, 2)
+        node._close_port()
+        other.set_leader(NODE_ID, 2)
 
     node.member_change_waits.extend([("fetches the log", 7, 700)] * 2)
     node.script += [OK] * answers + [stop]
     with pytest.raises(errors.Uncertain):
         store.remove_member("host1:7650")
-    assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other.of("change_members"))
+    assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other.requests_for("change_members"))
 
 
 def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_answer_reads(node, other, monkeypatch):
@@ -166,6 +166,6 @@ def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_ans
     with MetadataStore([node.endpoint, other.endpoint]) as store, store.mirror("/") as mirror:
         assert mirror["/k"].value == "old"
         node.sends_initial_progress = False
-        node.leads(0, 2)
-        other.leads(NODE_ID, 2)
+        node.set_leader(0, 2)
+        other.set_leader(NODE_ID, 2)
         until(lambda: mirror["/k"].value == "other", "the records of the other cluster")

@@ -93,7 +93,7 @@ class Attackers:
     def send_next(self):
         number, self._number = self._number, self._number + 1
         node = number % len(self._plan.addresses)
-        made = self._inputs[node].make(number)
+        made = self._inputs[node].take_snapshot(number)
         self.last.append(_line(number, node, made))
         if made.port == BARE:
             self._send_bare(self._rng.choice(self._plan.addresses[node]), made.data)

@@ -24,16 +24,16 @@ APP = key_of_user("app")
 
 def add(store, name, *granted):
     """Create a user with a password, and a role of the same name with these (key, range end, access) permissions."""
-    store.do("user_create", name, HASH, SECRET)
-    store.do("role_add", name)
-    store.do("user_grant_role", name, name)
+    store.execute("user_create", name, HASH, SECRET)
+    store.execute("role_add", name)
+    store.execute("user_grant_role", name, name)
     for permission in granted:
-        store.do("role_grant", name, *permission)
+        store.execute("role_grant", name, *permission)
 
 
 def enable(store):
     add(store, "root")
-    store.do("auth_enable")
+    store.execute("auth_enable")
 
 
 def status(store, key, *command):
@@ -58,8 +58,8 @@ def test_accounts_are_no_keys_and_take_no_revision(store):
 
 def test_one_user_has_access_keys_paths_a_password_and_roles(store):
     add(store, "app", (b"/role", b"", "write"))
-    store.do("user_key_add", "app", "host", "k" * 40)
-    store.do("user_set", "app", (), ("/path",))
+    store.execute("user_key_add", "app", "host", "k" * 40)
+    store.execute("user_set", "app", (), ("/path",))
     login = login_key("app", store.machine.users.accounts.by_name["app"])
     for key in ("k" * 40, APP, login):
         assert [status(store, key, "put", each, b"") for each in ("/role", "/path", "/other")] == [
@@ -68,7 +68,7 @@ def test_one_user_has_access_keys_paths_a_password_and_roles(store):
             DENIED,
         ]
     assert HASH not in store.value("/danube-raft/users/app")
-    assert store.do("user_remove", "app") == (1,)
+    assert store.execute("user_remove", "app") == (1,)
     assert set(store.machine.users.by_key) == {ANONYMOUS}
 
 
@@ -85,7 +85,7 @@ def test_one_user_has_access_keys_paths_a_password_and_roles(store):
     ],
 )  # fmt: skip
 def test_a_rejected_command_changes_nothing(store, command, details):
-    store.do("user_set", "recorded", (), ())
+    store.execute("user_set", "recorded", (), ())
     enable(store)
     before = repr(dump(store.machine)["accounts"])
     assert store.result(*command)[::2] == (errors.InvalidArgument.code, (details,))
@@ -94,14 +94,14 @@ def test_a_rejected_command_changes_nothing(store, command, details):
 
 def test_enabling_needs_root_with_its_role_and_no_exposed_node(store):
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_USER,)
-    store.do("user_create", "root", HASH, SECRET)
+    store.execute("user_create", "root", HASH, SECRET)
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_ROLE,)
-    store.do("user_grant_role", "root", "root")
-    store.do("announce", "", True)
+    store.execute("user_grant_role", "root", "root")
+    store.execute("announce", "", True)
     with pytest.raises(errors.InvalidArgument, match="key new"):
-        store.do("auth_enable")
-    store.do("announce", "", False)
-    store.do("auth_enable")
+        store.execute("auth_enable")
+    store.execute("announce", "", False)
+    store.execute("auth_enable")
     assert status(store, key_of_user("root"), "compact", 1) == 0
 
 
@@ -109,7 +109,7 @@ def test_an_anonymous_write_is_rejected_from_the_entry_that_enables_authenticati
     assert status(store, ANONYMOUS, "put", "/a", b"") == 0
     enable(store)
     assert store.result_for(ANONYMOUS, "put", "/a", b"")[::2] == (UNKNOWN, (NO_CREDENTIALS,))
-    store.do("auth_disable")
+    store.execute("auth_disable")
     assert status(store, ANONYMOUS, "put", "/a", b"") == 0
 
 
@@ -117,9 +117,9 @@ def test_a_login_ends_with_its_password_and_with_nothing_else(store):
     add(store, "app", (b"/a", b"", "write"))
     login = login_key("app", store.machine.users.accounts.by_name["app"])
     enable(store)
-    store.do("role_grant", "app", b"/b", b"", "write")
+    store.execute("role_grant", "app", b"/b", b"", "write")
     assert status(store, login, "put", "/b", b"") == 0
-    store.do("user_password", "app", HASH, b"t" * 32)
+    store.execute("user_password", "app", HASH, b"t" * 32)
     assert store.result_for(login, "put", "/a", b"")[::2] == (UNKNOWN, (INVALID_TOKEN,))
 
 
@@ -130,7 +130,7 @@ def test_a_login_ends_with_its_password_and_with_nothing_else(store):
 def test_a_permission_ends_at_its_place_in_the_log(store, change):
     add(store, "app", (b"/a", b"", "write"))
     assert status(store, APP, "put", "/a", b"") == 0
-    store.do(*change)
+    store.execute(*change)
     assert status(store, APP, "put", "/a", b"") == DENIED
 
 
@@ -150,10 +150,10 @@ def test_a_user_who_may_only_write_learns_no_value(store, command):
 
 def test_a_range_may_span_adjacent_paths_only_from_level_3_on():
     store = Driver(level=2)
-    store.do("user_set", "app", (), ("a*", "b*"))
+    store.execute("user_set", "app", (), ("a*", "b*"))
     command = "txn", (), (("delete_range", "a", "c"),)
     assert status(store, APP, *command) == DENIED
-    store.do("raise_feature_level", 3)
+    store.execute("raise_feature_level", 3)
     assert status(store, APP, *command) == 0
 
 
@@ -182,12 +182,12 @@ def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
     add(store, "app", (b"/a/", b"/a0", "readwrite"))
     add(store, "reader", (b"/a/", b"/a0", "read"))
     reader = key_of_user("reader")
-    store.do("lease_grant", 10_000, 7)
+    store.execute("lease_grant", 10_000, 7)
     assert status(store, APP, "put", "/a/1", b"", False, 7) == status(store, reader, "lease_grant", 10_000) == 0
     assert status(store, reader, "lease_time_to_live", 7, True) == status(store, reader, "lease_list") == 0
     assert status(store, reader, "lease_keep_alive", (7,)) == status(store, reader, "lease_revoke", 7) == DENIED
     assert status(store, APP, "lease_keep_alive", (7,)) == 0
-    store.do("put", "/secret", b"", False, 7)
+    store.execute("put", "/secret", b"", False, 7)
     for command in (
         ("put", "/a/2", b"", False, 7), ("txn", (), (("put", "/a/2", b"", False, 7),)), ("lease_keep_alive", (1, 7)), ("lease_revoke", 7),
         ("lease_time_to_live", 7, True), ("lease_list",),
@@ -199,7 +199,7 @@ def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
 
 def test_filling_a_lease_checks_each_key_once(store, monkeypatch):
     add(store, "app", (b"/a/", b"/a0", "write"))
-    store.do("lease_grant", 10_000, 7)
+    store.execute("lease_grant", 10_000, 7)
     checked, covers = [], permissions._spans_cover
     monkeypatch.setattr(permissions, "_spans_cover", lambda *given: checked.append(1) or covers(*given))
     for number in range(100):
@@ -209,10 +209,10 @@ def test_filling_a_lease_checks_each_key_once(store, monkeypatch):
 
 def test_user_with_write_paths_keeps_own_leases_at_level_3():
     store = Driver(level=3)
-    store.do("user_set", "app", (), ("/a",))
+    store.execute("user_set", "app", (), ("/a",))
     (lease,) = store.result_for(APP, "lease_grant", 10_000)[2]
-    store.do("put", "/other", b"", False, lease)
-    store.do("put", "/other2", b"", False, store.do("lease_grant", 10_000)[0])
+    store.execute("put", "/other", b"", False, lease)
+    store.execute("put", "/other2", b"", False, store.execute("lease_grant", 10_000)[0])
     assert [row[0] for row in store.result_for(APP, "lease_list")[2][0]] == [lease]
     assert status(store, APP, "lease_revoke", lease) == 0
 
@@ -227,7 +227,7 @@ def test_accounts_need_feature_level_3(command):
 def test_a_retry_returns_the_record_of_a_binary_key_from_a_copied_session(store, copy):
     add(store, "app", (b"/a", b"/b", "readwrite"))
     enable(store)
-    store.do("put", b"/a\xff", b"old")
+    store.execute("put", b"/a\xff", b"old")
     retry = APP, "put", b"/a\xff", b"new", True
     first = store.result_for(*retry, client_id=5, serial=1)
     assert first[2][2][:2] == (b"/a\xff", b"old")

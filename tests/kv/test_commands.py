@@ -38,26 +38,26 @@ def test_an_empty_store_is_at_revision_1_and_the_first_change_takes_2(store):
 
 
 def test_version_grows_with_each_put_and_starts_again_after_a_delete(store):
-    assert [store.do("put", "/a", b"x")[1] for _ in range(3)] == [1, 2, 3]
-    store.do("delete", "/a")
-    assert store.do("put", "/a", b"x") == (6, 1, None)
+    assert [store.execute("put", "/a", b"x")[1] for _ in range(3)] == [1, 2, 3]
+    store.execute("delete", "/a")
+    assert store.execute("put", "/a", b"x") == (6, 1, None)
     assert store.read("get", "/a")[0][2] == 6
 
 
 def test_a_record_keeps_when_it_was_created(store):
-    store.do("put", "/a", b"1")
+    store.execute("put", "/a", b"1")
     created = WALL_MS + store.now
     store.now += 500
-    store.do("put", "/a", b"2")
+    store.execute("put", "/a", b"2")
     assert store.read("get", "/a") == (("/a", b"2", 2, 3, 2, 0, created),)
 
 
 def test_previous_records_are_returned_when_asked_for(store):
-    store.do("put", "/a", b"1")
+    store.execute("put", "/a", b"1")
     old = store.read("get", "/a")[0]
-    assert store.do("put", "/a", b"2", True) == (3, 2, old)
+    assert store.execute("put", "/a", b"2", True) == (3, 2, old)
     old = store.read("get", "/a")[0]
-    assert store.do("delete", "/a", True) == (1, old)
+    assert store.execute("delete", "/a", True) == (1, old)
 
 
 def test_delete_of_a_missing_key_is_no_error_no_revision_and_no_event(store):
@@ -69,7 +69,7 @@ def test_delete_of_a_missing_key_is_no_error_no_revision_and_no_event(store):
 
 def test_delete_prefix_removes_all_matches_in_one_revision(store):
     for key in ("/a/1", "/a/2", "/b", "/a"):
-        store.do("put", key, b"x")
+        store.execute("put", key, b"x")
     store.watch("w", "")
     assert store.result("delete_prefix", "/a/") == (0, 6, (2,))
     assert [(kind, record[0], record[1], record[3]) for kind, record, _ in store.events()["w"]] == [
@@ -80,52 +80,52 @@ def test_delete_prefix_removes_all_matches_in_one_revision(store):
 
 
 def test_compare_and_swap_takes_a_value_a_revision_or_absence(store):
-    assert store.do("compare_and_swap", "/a", None, b"1") == (True, 2, 1, None)
+    assert store.execute("compare_and_swap", "/a", None, b"1") == (True, 2, 1, None)
     current = store.read("get", "/a")[0]
-    assert store.do("compare_and_swap", "/a", None, b"2") == (False, 2, 1, current)
-    assert store.do("compare_and_swap", "/a", b"0", b"2") == (False, 2, 1, current)
-    assert store.do("compare_and_swap", "/a", 9, b"2") == (False, 2, 1, current)
+    assert store.execute("compare_and_swap", "/a", None, b"2") == (False, 2, 1, current)
+    assert store.execute("compare_and_swap", "/a", b"0", b"2") == (False, 2, 1, current)
+    assert store.execute("compare_and_swap", "/a", 9, b"2") == (False, 2, 1, current)
     assert store.machine.revision == 2
-    assert store.do("compare_and_swap", "/a", b"1", b"2") == (True, 3, 2, None)
-    assert store.do("compare_and_swap", "/a", 3, b"3") == (True, 4, 3, None)
+    assert store.execute("compare_and_swap", "/a", b"1", b"2") == (True, 3, 2, None)
+    assert store.execute("compare_and_swap", "/a", 3, b"3") == (True, 4, 3, None)
     current = store.read("get", "/a")[0]
-    assert store.do("compare_and_swap", "/a", 3, b"4") == (False, 4, 3, current), "what is there is newer"
-    assert store.do("compare_and_swap", "/none", b"", b"1") == (False, 0, 0, None)
-    assert store.do("compare_and_swap", "/none", 4, b"1") == (False, 0, 0, None)
+    assert store.execute("compare_and_swap", "/a", 3, b"4") == (False, 4, 3, current), "what is there is newer"
+    assert store.execute("compare_and_swap", "/none", b"", b"1") == (False, 0, 0, None)
+    assert store.execute("compare_and_swap", "/none", 4, b"1") == (False, 0, 0, None)
 
 
 def test_ids_are_unique_and_increasing_and_begin_at_1(store):
     """IDs are reserved through the log. A new leader would reissue IDs that its predecessor had reserved in memory."""
-    assert store.do("allocate_id", "topics") == (1,)
-    assert store.do("allocate_id", "topics", 10) == (2,)
-    assert store.do("allocate_id", "topics") == (12,)
-    assert store.do("allocate_id", "others") == (1,)
+    assert store.execute("allocate_id", "topics") == (1,)
+    assert store.execute("allocate_id", "topics", 10) == (2,)
+    assert store.execute("allocate_id", "topics") == (12,)
+    assert store.execute("allocate_id", "others") == (1,)
     assert store.value("/counters/topics") == b"12"
 
 
 def test_the_longest_name_of_a_counter_makes_a_key_that_can_be_read(store):
     """The limit includes the prefix below which counters are stored."""
     name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS_PREFIX)) // 2)
-    assert store.do("allocate_id", name) == (1,)
+    assert store.execute("allocate_id", name) == (1,)
     assert store.value(arguments.COUNTERS_PREFIX + name) == b"1"
     with pytest.raises(RequestTooLarge, match="counter is longer than 4086 bytes"):
-        store.do("allocate_id", name + "c")
+        store.execute("allocate_id", name + "c")
     with pytest.raises(KeyEmpty):
-        store.do("allocate_id", "")
+        store.execute("allocate_id", "")
 
 
 def test_a_counter_is_watched_and_listed_like_a_key(store):
     store.watch("w", "/counters/")
-    store.do("allocate_id", "c", 5)
+    store.execute("allocate_id", "c", 5)
     assert [(k, r[0], r[1]) for k, r, _ in store.events()["w"]] == [(0, "/counters/c", b"5")]
     assert store.read("get_children", "/counters")[0] == ["/counters/c"]
 
 
 @pytest.mark.parametrize("prefix", ["/", "/c", "/counters", "/counter"])
 def test_nothing_but_allocate_id_touches_a_counter(store, prefix):
-    store.do("allocate_id", "c")
-    store.do("put", "/counter", b"x")
-    store.do("delete_prefix", prefix)
+    store.execute("allocate_id", "c")
+    store.execute("put", "/counter", b"x")
+    store.execute("delete_prefix", prefix)
     assert store.value("/counters/c") == b"1"
     for op, *args in (
         ("put", "/counters/c", b"0"), ("put_with_ttl", "/counters/c", b"0", 5), ("delete", "/counters/c"),
@@ -133,24 +133,24 @@ def test_nothing_but_allocate_id_touches_a_counter(store, prefix):
     ):  # fmt: skip
         if op != "delete_prefix":
             with pytest.raises(InvalidArgument, match="the key is reserved"):
-                store.do(op, *args)
+                store.execute(op, *args)
         else:
-            assert store.do(op, *args) == (0,)
-    assert store.do("allocate_id", "c") == (2,)
+            assert store.execute(op, *args) == (0,)
+    assert store.execute("allocate_id", "c") == (2,)
 
 
 def test_a_counter_ends_before_its_ids_are_too_large_for_json(store):
-    store.do("allocate_id", "c")
+    store.execute("allocate_id", "c")
     for machine in (store.machine, store.twin):
         old = machine.history.records["/counters/c"]
         machine.history.put(old, (old[0], b"%d" % (MAX_INTEGER - 1), 2, 3, 2, 0, 0))
     assert store.result("allocate_id", "c", 2)[0] == code(InvalidArgument)
-    assert store.do("allocate_id", "c") == (MAX_INTEGER,)
+    assert store.execute("allocate_id", "c") == (MAX_INTEGER,)
 
 
 def test_compact_refuses_what_is_gone_and_what_is_to_come(store):
     for _ in range(5):
-        store.do("put", "/a", b"x")
+        store.execute("put", "/a", b"x")
     assert store.result("compact", 7) == (
         code(FutureRevision),
         6,
@@ -168,7 +168,7 @@ def test_a_bad_command_is_an_error_of_its_own_and_the_others_apply(store):
         good[:-1], (*good, 1), (*good[:4], 7, *good[5:]), ("get", *good[1:]), ("put", None, *good[2:]), (), 5, "put", b"a",
         (*command("expire", ())[:-1], (3,)),
     )  # fmt: skip
-    results = store.raw(codec.pack((good, *bad, good)))
+    results = store.apply_payload(codec.pack((good, *bad, good)))
     assert [status for status, _, _ in results] == [0, *[code(InvalidArgument)] * len(bad), 0]
     assert store.read("get", "/a")[0][4] == 2
 
@@ -178,11 +178,11 @@ def test_a_bad_command_is_an_error_of_its_own_and_the_others_apply(store):
     [b"", b"\xc1", b"\x93\x01", b"\xa5ab", b"\xdd\xff\xff\xff\xff", b"\x91" * 5000, b"\x05", b"\x90\x90"],
 )
 def test_garbage_is_one_error(store, garbage):
-    assert store.raw(garbage) == [(code(InvalidArgument), 1, (None,))]
+    assert store.apply_payload(garbage) == [(code(InvalidArgument), 1, (None,))]
 
 
 def test_a_deeply_nested_command_is_refused_and_not_a_recursion_error(store):
-    assert store.raw(b"\x91" * 1015 + b"\x01")[0][0] == code(InvalidArgument)
+    assert store.apply_payload(b"\x91" * 1015 + b"\x01")[0][0] == code(InvalidArgument)
 
 
 def test_a_copy_of_a_batch_changes_nothing(store):
@@ -209,7 +209,7 @@ def test_a_bug_in_apply_is_never_swallowed(store, monkeypatch):
     """A replica that skips an exception diverges from the others."""
     monkeypatch.setattr(store.machine.history, "records", None)
     with pytest.raises(AttributeError):
-        store.do("put", "/a", b"1")
+        store.execute("put", "/a", b"1")
 
 
 def test_a_configuration_is_remembered_for_the_snapshot(store):
@@ -238,22 +238,22 @@ def test_cluster_time_never_goes_back(store):
 
 
 def test_a_full_store_takes_what_makes_room_and_nothing_else(store, monkeypatch):
-    store.do("put", "/a", b"1")
-    store.do("put_with_ttl", "/t", b"1", 50)
-    store.do("put", "/x", b"1")
+    store.execute("put", "/a", b"1")
+    store.execute("put_with_ttl", "/t", b"1", 50)
+    store.execute("put", "/x", b"1")
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", store.machine.state_bytes)
     for op, *args in (
         ("put", "/a", b"2"), ("put_with_ttl", "/t", b"2", 5), ("compare_and_swap", "/a", b"1", b"2"),
         ("allocate_id", "c"),
     ):  # fmt: skip
         assert store.result(op, *args)[0] == code(NoSpace)
-    assert store.do("put_with_ttl", "/t", b"1", 70)[3] is True
-    assert store.do("delete", "/a") == (1, None)
-    assert store.do("delete_prefix", "/x") == (1,)
+    assert store.execute("put_with_ttl", "/t", b"1", 70)[3] is True
+    assert store.execute("delete", "/a") == (1, None)
+    assert store.execute("delete_prefix", "/x") == (1,)
     store.now += 100
     assert store.expire() == 1
     assert store.result("put", "/a", b"2")[0] == code(NoSpace)
-    store.do("compact", store.machine.revision)
+    store.execute("compact", store.machine.revision)
     assert store.machine.state_bytes == 0
     assert store.result("put", "/a", b"2")[0] == 0
     store.check_equal()

@@ -29,7 +29,7 @@ def fill(store, source, count):
     while len(keys) < count:
         keys.add("/p" + "".join(source.choices(alphabet, k=source.randrange(1, 12))))
     for key in source.sample(sorted(keys), len(keys)):
-        store.do("put", key, b"")
+        store.execute("put", key, b"")
     return sorted(key for key in keys if key.startswith("/p"))
 
 

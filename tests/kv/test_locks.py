@@ -22,8 +22,8 @@ def store():
 
 def test_all_keys_of_a_lease_go_at_one_revision(store):
     for name in ("/a", "/b", "/c"):
-        store.do("put", name, b"", False, 1)
-    store.do("put", "/b", b"")  # a put without a lease takes the key out of it
+        store.execute("put", name, b"", False, 1)
+    store.execute("put", "/b", b"")  # a put without a lease takes the key out of it
     store.watch("w", "/")
     revision = store.machine.revision
     store.tick(9_999)
@@ -37,42 +37,42 @@ def test_all_keys_of_a_lease_go_at_one_revision(store):
 
 def test_a_lease_that_is_kept_alive_lasts(store):
     store.tick(6_000)
-    assert store.do("lease_keep_alive", (1, 77, 3)) == ((10_000, 0, 10_000),)
-    assert store.do("lease_time_to_live", 2) == (10_000, 4_000, 0)
+    assert store.execute("lease_keep_alive", (1, 77, 3)) == ((10_000, 0, 10_000),)
+    assert store.execute("lease_time_to_live", 2) == (10_000, 4_000, 0)
     store.tick(4_000)
     assert store.expire() == 1
-    assert [row[0] for row in store.do("lease_list")[0]] == [1, 3]
+    assert [row[0] for row in store.execute("lease_list")[0]] == [1, 3]
     with pytest.raises(errors.LeaseNotFound):
-        store.do("lease_time_to_live", 2)
+        store.execute("lease_time_to_live", 2)
 
 
 def test_only_a_granted_lease_takes_keys(store):
-    store.do("put_with_ttl", "/ttl", b"", 1_000)
+    store.execute("put_with_ttl", "/ttl", b"", 1_000)
     for lease in (4, 5):
         with pytest.raises(errors.LeaseNotFound):
-            store.do("put", "/a", b"", False, lease)
+            store.execute("put", "/a", b"", False, lease)
         with pytest.raises(errors.LeaseNotFound):
-            store.do("lock", "/l", lease)
+            store.execute("lock", "/l", lease)
     assert store.value("/a") is None
 
 
 def test_leases_are_listed_in_pages(store, monkeypatch):
     monkeypatch.setattr(limits, "LEASE_PAGE_SIZE", 2)
-    assert [row[0] for row in store.do("lease_list")[0]] == [1, 2]
-    assert [row[0] for row in store.do("lease_list", 3)[0]] == [3]
-    assert store.do("lease_list", 4) == ((),)
+    assert [row[0] for row in store.execute("lease_list")[0]] == [1, 2]
+    assert [row[0] for row in store.execute("lease_list", 3)[0]] == [3]
+    assert store.execute("lease_list", 4) == ((),)
 
 
 def test_leases_count_towards_the_size_of_the_state(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", store.machine.state_bytes + 1)
-    store.do("lease_grant", 1_000)
+    store.execute("lease_grant", 1_000)
     with pytest.raises(errors.NoSpace):
-        store.do("lease_grant", 1_000)
+        store.execute("lease_grant", 1_000)
 
 
 def lock(store, name, lease, value=b""):
     """Request a lock. Returns the fencing token and the number of entries ahead in the queue."""
-    (token,) = store.do("lock", name, lease, 0, value)
+    (token,) = store.execute("lock", name, lease, 0, value)
     places = [record[KEY] for record in read_queue(store.machine.history, name)]
     return token, places.index(f"{name}/{lease}")
 
@@ -84,11 +84,11 @@ def test_a_lock_goes_to_the_one_who_asked_first(store):
     assert lock(store, "/locks/a", 3, b"x") == (token + 2, 2)
     assert lock(store, "/locks/a", 2) == (token, 0)
     assert store.machine.revision == token + 2  # who asks again changes nothing
-    store.do("delete", "/locks/a/2")
+    store.execute("delete", "/locks/a/2")
     assert lock(store, "/locks/a", 1) == (token + 1, 0)
     # A returning waiter joins the back of the queue.
     assert lock(store, "/locks/a", 2) == (token + 4, 2)
-    assert store.do("txn", (("create_revision", "/locks/a/2", token),), ()) == (False, ())
+    assert store.execute("txn", (("create_revision", "/locks/a/2", token),), ()) == (False, ())
     store.check_equal()
 
 
@@ -99,15 +99,15 @@ def test_another_value_keeps_the_place(store):
 
 
 def test_keys_that_are_no_places_do_not_count(store):
-    store.do("put", "/a/x", b"")
-    store.do("put", "/a/x/2", b"", False, 2)
+    store.execute("put", "/a/x", b"")
+    store.execute("put", "/a/x/2", b"", False, 2)
     assert lock(store, "/a", 3)[1] == 0
 
 
 def test_a_write_to_a_place_passes_nothing_on(store):
     """If the lock passed on when the key lost its lease, the first holder could regain it with its old token."""
     token, _ = lock(store, "/a", 1)
-    store.do("put", "/a/1", b"detached")
+    store.execute("put", "/a/1", b"detached")
     assert lock(store, "/a", 2)[1] == 1
     assert lock(store, "/a", 1) == (token, 0)
     assert store.machine.history.records["/a/1"][5] == 1
@@ -117,7 +117,7 @@ def test_a_write_to_a_place_passes_nothing_on(store):
 def test_nobody_makes_a_user_or_a_counter_by_a_lock(store, name):
     """The key of a queue entry is under the lock's name."""
     with pytest.raises(errors.InvalidArgument, match="the key is reserved"):
-        store.do("lock", name, 1, 0, b'{"admin": true}')
+        store.execute("lock", name, 1, 0, b'{"admin": true}')
 
 
 def test_a_queue_has_a_longest_length(store, monkeypatch):
@@ -128,7 +128,7 @@ def test_a_queue_has_a_longest_length(store, monkeypatch):
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
         lock(store, "/a", 3)
     assert lock(store, "/a", 2)[1] == 1
-    store.do("put", "/a/others", b"")
+    store.execute("put", "/a/others", b"")
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
         read_queue(store.machine.history, "/a")
 
@@ -137,24 +137,24 @@ def test_a_late_copy_never_brings_a_deleted_place_back(store):
     """The lease may stay alive for other keys, and its client would then hold the lock unknowingly."""
     first = store.machine.revision
     token, _ = lock(store, "/a", 1)
-    store.do("delete", "/a/1")
+    store.execute("delete", "/a/1")
     for seen in (first, token):
         with pytest.raises(errors.Timeout, match="retry the request"):
-            store.do("lock", "/a", 1, 0, b"", seen)
+            store.execute("lock", "/a", 1, 0, b"", seen)
     assert store.value("/a/1") is None
-    assert store.do("lock", "/a", 2, 0, b"", first) == (token + 2,)
-    assert store.do("lock", "/a", 1, 0, b"", token + 1) == (token + 3,), "it has seen the delete"
+    assert store.execute("lock", "/a", 2, 0, b"", first) == (token + 2,)
+    assert store.execute("lock", "/a", 1, 0, b"", token + 1) == (token + 3,), "it has seen the delete"
 
 
 def test_a_copy_from_before_a_compaction_takes_no_place(store):
     """The history no longer shows whether the queue entry was deleted since the request was sent."""
     first = store.machine.revision
     lock(store, "/a", 1)
-    store.do("delete", "/a/1")
-    store.do("compact", store.machine.revision)
+    store.execute("delete", "/a/1")
+    store.execute("compact", store.machine.revision)
     with pytest.raises(errors.Timeout):
-        store.do("lock", "/a", 1, 0, b"", first)
-    assert store.do("lock", "/a", 1, 0, b"", store.machine.revision) == (store.machine.revision,)
+        store.execute("lock", "/a", 1, 0, b"", first)
+    assert store.execute("lock", "/a", 1, 0, b"", store.machine.revision) == (store.machine.revision,)
 
 
 def test_a_user_looks_through_its_own_leases_only():
@@ -175,10 +175,10 @@ def test_a_user_looks_through_its_own_leases_only():
 def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
     """No command could name such a key, so other replicas would reject a delete chunk that its proposer applies."""
     name = "n" * (MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
-    store.do("lease_grant", 10_000, MAX_LEASE)
+    store.execute("lease_grant", 10_000, MAX_LEASE)
     with pytest.raises(errors.RequestTooLarge):
-        store.do("lock", name, MAX_LEASE)
-    store.do("lock", name[4:], MAX_LEASE)
+        store.execute("lock", name, MAX_LEASE)
+    store.execute("lock", name[4:], MAX_LEASE)
 
 
 def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monkeypatch):
@@ -187,5 +187,5 @@ def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monk
     monkeypatch.setattr(transaction, "MAX_READ_BYTES", 10)
     monkeypatch.setattr(machine, "key_size", lambda key: measured.append(key) or len(key))
     with pytest.raises(errors.RequestTooLarge):
-        store.do("lease_time_to_live", 1, True)
+        store.execute("lease_time_to_live", 1, True)
     assert len(set(measured)) == 3

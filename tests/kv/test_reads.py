@@ -15,7 +15,7 @@ def store():
 
 def _fill(store, *keys):
     for key in keys:
-        store.do("put", key, key.encode())
+        store.execute("put", key, key.encode())
 
 
 def _keys(answer):
@@ -90,15 +90,15 @@ def test_pages_show_one_revision_whatever_happens_meanwhile(store, limit, revers
         token = answer[1]
         if token is None:
             break
-        store.do("put", f"/k{turn}x", b"new")
-        store.do("put", "/k3", b"changed")
-        store.do("delete", f"/k{6 - turn}" if turn < 7 else "/none")
+        store.execute("put", f"/k{turn}x", b"new")
+        store.execute("put", "/k3", b"changed")
+        store.execute("delete", f"/k{6 - turn}" if turn < 7 else "/none")
     assert found == sorted(keys, reverse=reverse)
 
 
 def test_a_page_is_bounded_in_bytes_and_holds_one_record_at_least(store):
     for n in range(4):
-        store.do("put", f"/k{n}", b"x" * 1_000)
+        store.execute("put", f"/k{n}", b"x" * 1_000)
     bounds = reads.PageLimits(5_000, 2_200)
     token, sizes = None, []
     while True:
@@ -116,9 +116,9 @@ def test_a_page_that_was_compacted_away_is_refused_and_never_mixed(store):
     _fill(store, "/a", "/b", "/c")
     token = store.read("range", "/", 1)[1]
     _fill(store, "/d")
-    store.do("compact", 4)
+    store.execute("compact", 4)
     assert _keys(store.read("range", "/", 1, token)) == ["/b"]
-    store.do("compact", 5)
+    store.execute("compact", 5)
     with pytest.raises(Compacted) as caught:
         store.read("range", "/", 1, token)
     assert caught.value.details == 5
@@ -171,10 +171,10 @@ def test_bulk_gives_key_value_and_version(store):
 
 
 def test_the_past_is_read_as_it_was(store):
-    store.do("put", "/a", b"1")
-    store.do("put", "/b", b"1")
-    store.do("delete", "/a")
-    store.do("put", "/a", b"2")
+    store.execute("put", "/a", b"1")
+    store.execute("put", "/b", b"1")
+    store.execute("delete", "/a")
+    store.execute("put", "/a", b"2")
     assert [store.value("/a", revision) for revision in range(1, 6)] == [None, b"1", b"1", None, b"2"]
     assert [_keys(store.read("range", "/", None, None, r)) for r in range(1, 6)] == [
         [], ["/a"], ["/a", "/b"], ["/b"], ["/a", "/b"],
@@ -186,8 +186,8 @@ def test_the_past_is_read_as_it_was(store):
 
 def test_below_compaction_is_compacted_and_above_the_present_is_future(store):
     for _ in range(5):
-        store.do("put", "/a", b"x")
-    store.do("compact", 4)
+        store.execute("put", "/a", b"x")
+    store.execute("compact", 4)
     assert store.value("/a", 4) == b"x"
     for op in ("get", "range", "get_children", "get_bulk"):
         rest = () if op == "get" else (None, None)
@@ -202,7 +202,7 @@ def test_below_compaction_is_compacted_and_above_the_present_is_future(store):
 def test_a_count_comes_in_pages_with_a_limit_or_after_too_many_events(store, monkeypatch):
     monkeypatch.setattr("danube_raft.kv.counts.EVENTS_PER_KEY", 1)
     _fill(store, *[f"/k{n}" for n in range(5)])
-    store.do("delete_prefix", "/k")
+    store.execute("delete_prefix", "/k")
     bounds = reads.PageLimits(2, 1 << 20, max_count_keys=4)
     token, counts = None, []
     while True:
@@ -221,7 +221,7 @@ def test_a_count_comes_in_pages_with_a_limit_or_after_too_many_events(store, mon
 def test_the_present_never_walks_over_deleted_keys(store):
     """Otherwise a prefix whose keys come and go would get slower with every deleted key."""
     _fill(store, "/k/1", "/k/2", "/k/3")
-    store.do("delete", "/k/2")
+    store.execute("delete", "/k/2")
     store.machine.history._deleted_keys = None
     assert _keys(store.read("range", "/k")) == ["/k/1", "/k/3"]
     assert store.read("range", "/k", None, None, None, False, True)[3] == 2

@@ -24,12 +24,12 @@ def _full(store, monkeypatch):
 
 
 def _compacted(store, _):
-    store.do("put", "/a", b"1")
-    store.do("compact", 2)
+    store.execute("put", "/a", b"1")
+    store.execute("compact", 2)
 
 
 def _used_up(store, _):
-    store.do("allocate_id", "c")
+    store.execute("allocate_id", "c")
     for machine in (store.machine, store.twin):
         old = machine.history.records["/counters/c"]
         machine.history.put(old, (old[0], b"%d" % (MAX_INTEGER - 3), 2, 3, 2, 0, 0))
@@ -57,7 +57,7 @@ def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
     prepare(store, monkeypatch)
     for _ in range(2):
         with pytest.raises(error, match=said) as caught:
-            store.do(*command, client_id=CLIENT, serial=1)
+            store.execute(*command, client_id=CLIENT, serial=1)
         assert caught.value.details == details
     kept = store.machine.sessions.cached_result(CLIENT, 1)
     assert kept == (error.code, store.machine.revision, (details,))
@@ -65,17 +65,17 @@ def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
 
 def test_refusals_of_a_session_are_explained(monkeypatch):
     store = Driver()
-    store.do("put", "/a", b"", client_id=CLIENT, serial=7)
+    store.execute("put", "/a", b"", client_id=CLIENT, serial=7)
     with pytest.raises(StaleSerial, match="discarded the results below serial 7"):
-        store.do("put", "/a", b"", client_id=CLIENT, serial=6)
+        store.execute("put", "/a", b"", client_id=CLIENT, serial=6)
     with pytest.raises(Overloaded, match="since the write with serial 7: complete older writes first"):
-        store.do("put", "/a", b"", client_id=CLIENT, serial=7_000, low_water=7)
+        store.execute("put", "/a", b"", client_id=CLIENT, serial=7_000, low_water=7)
     monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
     with pytest.raises(
         Overloaded,
         match=r"^the session limit is reached because 1 clients have written .* reuse one open store",
     ):
-        store.do("put", "/a", b"", client_id=CLIENT + 1, serial=1)
+        store.execute("put", "/a", b"", client_id=CLIENT + 1, serial=1)
 
 
 def test_a_record_in_a_result_counts_for_as_much_as_in_the_history():

@@ -35,9 +35,9 @@ def _put(store, serial, low_water=None, client_id=1):
 )  # fmt: skip
 def test_a_retry_gets_the_first_result_and_changes_nothing(store, op, args):
     """The response was lost, and the client retried the write on another node."""
-    store.do("put", "/a", b"0")
+    store.execute("put", "/a", b"0")
     first = store.result(op, *args, client_id=5, serial=9, low_water=9)
-    store.do("put", "/b", b"0")
+    store.execute("put", "/b", b"0")
     revision = store.machine.revision
     assert store.result(op, *args, client_id=5, serial=9, low_water=9) == first
     assert store.machine.revision == revision
@@ -143,7 +143,7 @@ def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypa
 
 
 def test_a_large_result_is_kept_without_its_record(store):
-    store.do("put", "/a", b"x" * limits.MAX_CACHED_RESULT_BYTES)
+    store.execute("put", "/a", b"x" * limits.MAX_CACHED_RESULT_BYTES)
     first = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
     assert len(first[2][1][1]) == limits.MAX_CACHED_RESULT_BYTES
     again = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
@@ -160,7 +160,7 @@ def test_all_that_is_nested_in_a_result_counts(store, monkeypatch):
 
 
 def test_kept_results_count_for_the_size_of_the_state_until_they_are_forgotten(store):
-    store.do("put", "/a", b"x" * 1_000)
+    store.execute("put", "/a", b"x" * 1_000)
     for serial in (1, 2, 3):
         store.result("put", "/a", b"x" * 1_000, True, client_id=1, serial=serial, low_water=1)
     kept = store.machine.sessions.cached_bytes
@@ -176,7 +176,7 @@ def test_kept_results_count_for_the_size_of_the_state_until_they_are_forgotten(s
 
 
 def test_requests_without_a_session_apply_each_time(store):
-    assert [store.do("put", "/a", b"x")[1] for _ in range(2)] == [1, 2]
+    assert [store.execute("put", "/a", b"x")[1] for _ in range(2)] == [1, 2]
     assert len(store.machine.sessions) == 0
 
 

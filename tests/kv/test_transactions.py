@@ -54,16 +54,16 @@ def store():
     ],
 )
 def test_conditions(store, condition, holds):
-    assert store.do("txn", (condition,), ()) == (holds, ())
-    assert store.do("txn", (("exists", "/a", True), condition), ()) == (holds, ())
-    assert store.do("txn", (("exists", "/a", False), condition), ()) == (False, ())
+    assert store.execute("txn", (condition,), ()) == (holds, ())
+    assert store.execute("txn", (("exists", "/a", True), condition), ()) == (holds, ())
+    assert store.execute("txn", (("exists", "/a", False), condition), ()) == (False, ())
 
 
 def test_all_changes_have_one_revision_and_one_condition_decides(store):
     store.watch("w", "/")
     revision = store.machine.revision
     steps = (("delete", "/a"), ("put", "/new", b"n"), ("delete_prefix", "/b"), ("allocate_id", "ids", 5))
-    held, results = store.do("txn", (("version", "/a", 2),), steps, (("put", "/other", b""),))
+    held, results = store.execute("txn", (("version", "/a", 2),), steps, (("put", "/other", b""),))
     assert (held, results) == (True, ((1, None), (revision + 1, 1, None), (1,), (1,)))
     assert store.machine.revision == revision + 1
     events = store.events()["w"]
@@ -74,7 +74,7 @@ def test_all_changes_have_one_revision_and_one_condition_decides(store):
         (0, "/danube-raft/counters/ids", revision + 1),
         (0, "/counters/ids", revision + 1),
     ]
-    assert store.do("txn", (("version", "/a", 2),), steps, (("get", "/new"),))[0] is False
+    assert store.execute("txn", (("version", "/a", 2),), steps, (("get", "/new"),))[0] is False
     assert store.machine.revision == revision + 1
     store.check_equal()
 
@@ -91,7 +91,7 @@ def test_reads_see_the_earlier_steps_only(store):
         ("put", "/c", b"z"),
         ("get", "/b"),
     )
-    _, results = store.do("txn", (), steps)
+    _, results = store.execute("txn", (), steps)
     values = [results[place][0] and results[place][0][1] for place in (0, 2, 8)]
     assert values == [b"1", b"x", None]
     assert [record[:2] for record in results[5][0]] == [("/a", b"x"), ("/aa", b"y")]
@@ -116,17 +116,17 @@ def test_an_error_in_the_last_step_changes_nothing(store, last, error):
     store.twin.history.records["/counters/full"] = store.machine.history.records["/counters/full"]
     revision = store.machine.revision
     with pytest.raises(error):
-        store.do("txn", (), (("put", "/a", b"changed"), ("delete", "/b"), last))
+        store.execute("txn", (), (("put", "/a", b"changed"), ("delete", "/b"), last))
     assert (store.machine.revision, store.value("/a"), store.value("/b")) == (revision, b"1", b"2")
 
 
 @pytest.mark.parametrize(("level", "size"), [(2, 700_000), (3, 17 << 20)])
 def test_previous_records_count_towards_what_a_transaction_returns(level, size):
     store, large = Driver(level), b"x" * size
-    store.do("put", "/l1", large)
-    store.do("put", "/l2", large)
+    store.execute("put", "/l1", large)
+    store.execute("put", "/l2", large)
     with pytest.raises(errors.RequestTooLarge):
-        store.do("txn", (), (("put", "/l1", b"", True), ("delete", "/l2", True)))
+        store.execute("txn", (), (("put", "/l1", b"", True), ("delete", "/l2", True)))
     assert store.value("/l1") == large
 
 
@@ -177,10 +177,10 @@ def test_what_is_no_transaction_is_refused_at_once(arguments, error):
 
 
 def test_leases_of_keys_follow_the_transaction(store):
-    store.do("put_with_ttl", "/ttl", b"", 50)
-    store.do("txn", (), (("put", "/a", b"", False, 1), ("put", "/ttl", b"")))
+    store.execute("put_with_ttl", "/ttl", b"", 50)
+    store.execute("txn", (), (("put", "/a", b"", False, 1), ("put", "/ttl", b"")))
     assert len(store.machine.leases) == 1
-    assert store.do("lease_revoke", 1) == (2,)
+    assert store.execute("lease_revoke", 1) == (2,)
     assert (store.value("/a"), store.value("/b"), store.value("/ttl")) == (None, None, b"")
     store.check_equal()
 
@@ -188,8 +188,8 @@ def test_leases_of_keys_follow_the_transaction(store):
 def test_a_full_store_takes_what_frees_space(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 1)
     with pytest.raises(errors.NoSpace):
-        store.do("txn", (), (("put", "/a", b""),))
-    assert store.do("txn", (), (("delete", "/a"),), (("put", "/a", b""),)) == (True, ((1, None),))
+        store.execute("txn", (), (("put", "/a", b""),))
+    assert store.execute("txn", (), (("delete", "/a"),), (("put", "/a", b""),)) == (True, ((1, None),))
 
 
 def test_a_repeated_transaction_happens_once(store):
@@ -197,23 +197,23 @@ def test_a_repeated_transaction_happens_once(store):
     first = store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header)
     assert store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header) == first
     large = b"x" * (limits.MAX_CACHED_RESULT_BYTES + 1)
-    store.do("put", "/large", large)
+    store.execute("put", "/large", large)
     header["serial"] = 2
-    assert store.do("txn", (), (("get", "/large"),), **header)[1][0][0][1] == large
-    assert store.do("txn", (), (("get", "/large"),), **header) == (True, None)
+    assert store.execute("txn", (), (("get", "/large"),), **header)[1][0][0][1] == large
+    assert store.execute("txn", (), (("get", "/large"),), **header) == (True, None)
 
 
 def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
     """Otherwise each of 128 ranges would skip over all keys that the first step deleted, on every replica."""
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 5)
     for number in range(3):
-        store.do("put", f"/d/{number}", b"")
+        store.execute("put", f"/d/{number}", b"")
     ranges = (("range", "/d/"),)
-    assert store.do("txn", (), (("delete_prefix", "/d/"), *ranges)) == (True, ((3,), ((), False)))
+    assert store.execute("txn", (), (("delete_prefix", "/d/"), *ranges)) == (True, ((3,), ((), False)))
     for number in range(3):
-        store.do("put", f"/d/{number}", b"")
+        store.execute("put", f"/d/{number}", b"")
     with pytest.raises(errors.RequestTooLarge):
-        store.do("txn", (), (("delete_prefix", "/d/"), *ranges * 2))
+        store.execute("txn", (), (("delete_prefix", "/d/"), *ranges * 2))
     assert store.value("/d/0") == b""
 
 
@@ -221,14 +221,14 @@ def test_a_refused_transaction_never_walks_the_keys_that_it_would_delete(store, 
     """With 100,000 keys, each transaction would take 50 ms on every replica, and one entry can hold thousands."""
     monkeypatch.setattr(ReservedKeys, "unreserved_keys", lambda *_: pytest.fail("it did"))
     with pytest.raises(errors.LeaseNotFound):
-        store.do("txn", (), (("delete_prefix", "/a"), ("put", "/z", b"", False, 99)))
+        store.execute("txn", (), (("delete_prefix", "/a"), ("put", "/z", b"", False, 99)))
     assert store.value("/a") == b"1"
 
 
 def test_a_deleted_prefix_leaves_out_counters(store):
-    store.do("allocate_id", "ids")
+    store.execute("allocate_id", "ids")
     steps = (("delete_prefix", "/"), ("get", "/a"), ("get", "/counters/ids"), ("range", "/"))
-    _, (deleted, gone, counter, left) = store.do("txn", (), steps)
+    _, (deleted, gone, counter, left) = store.execute("txn", (), steps)
     assert (deleted, gone) == ((2,), (None,))
     assert left[0][0] == counter[0]
     store.check_equal()
@@ -236,35 +236,35 @@ def test_a_deleted_prefix_leaves_out_counters(store):
 
 def test_a_transaction_in_another_one_has_its_own_conditions(store):
     inner = ("txn", (("exists", "/new", True),), (("put", "/then", b""),), (("put", "/else", b""),))
-    held, results = store.do("txn", (), (("put", "/new", b""), inner))
+    held, results = store.execute("txn", (), (("put", "/new", b""), inner))
     assert (held, results[1][0]) == (True, False), "all conditions see the state before"
     assert (store.value("/then"), store.value("/else")) == (None, b"")
 
 
 def test_a_put_may_keep_the_value_or_the_lease(store):
-    store.do("txn", (), (("put", "/a", b"", False, 1, True), ("put", "/b", b"3", False, 0, False, True)))
+    store.execute("txn", (), (("put", "/a", b"", False, 1, True), ("put", "/b", b"3", False, 0, False, True)))
     assert (store.value("/a"), store.value("/b")) == (b"1", b"3")
-    assert store.do("lease_revoke", 1) == (2,)
+    assert store.execute("lease_revoke", 1) == (2,)
     with pytest.raises(errors.InvalidArgument, match="does not exist"):
-        store.do("txn", (), (("put", "/none", b"", False, 0, True),))
+        store.execute("txn", (), (("put", "/none", b"", False, 0, True),))
 
 
 def test_a_deleted_range_ends_before_its_end(store):
-    store.do("put", "/c", b"3")
-    _, ((count, old),) = store.do("txn", (), (("delete_range", "/a", "/c", True),))
+    store.execute("put", "/c", b"3")
+    _, ((count, old),) = store.execute("txn", (), (("delete_range", "/a", "/c", True),))
     assert (count, [record[0] for record in old]) == (2, ["/a", "/b"])
     assert (store.value("/a"), store.value("/b"), store.value("/c")) == (None, None, b"3")
 
 
 def test_a_deleted_range_leaves_out_users(store):
-    store.do("user_set", "broker", ("/a",), ())
-    assert store.do("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), "with the copy of its record"
+    store.execute("user_set", "broker", ("/a",), ())
+    assert store.execute("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), "with the copy of its record"
     assert store.value("/danube-raft/users/broker") is not None
 
 
 def test_keys_are_in_the_order_of_their_bytes(store):
     keys = [b"/n/\x80", "/n/\u00e9".encode(), b"/n/\xc3\xff", "/n/\u0394".encode(), b"/n/\xff"]
-    _, results = store.do("txn", (), (*(("put", key, b"") for key in reversed(keys)), ("range", "/n/")))
+    _, results = store.execute("txn", (), (*(("put", key, b"") for key in reversed(keys)), ("range", "/n/")))
     found = [record[0] for record in results[-1][0]]
     assert [key.encode() if isinstance(key, str) else key for key in found] == keys
 
@@ -276,7 +276,7 @@ def test_a_relation_that_is_no_string_is_refused(relation):
 
 
 def test_a_deleted_range_does_not_return_a_counter_that_an_earlier_step_begins(store):
-    _, (_, (removed, records)) = store.do("txn", (), (("allocate_id", "n"), ("delete_range", "", None, True)))
+    _, (_, (removed, records)) = store.execute("txn", (), (("allocate_id", "n"), ("delete_range", "", None, True)))
     assert (removed, [record[0] for record in records]) == (2, ["/a", "/b"])
     assert store.value("/counters/n") == b"1"
 
@@ -284,6 +284,6 @@ def test_a_deleted_range_does_not_return_a_counter_that_an_earlier_step_begins(s
 def test_deletes_do_not_walk_over_all_counters_again_and_again(store, monkeypatch):
     store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
     with pytest.raises(errors.RequestTooLarge):
-        store.do("txn", (), (("delete_range", "/c", None, True),))
+        store.execute("txn", (), (("delete_range", "/c", None, True),))
     monkeypatch.setattr(ReservedKeys, "covers", None)
-    assert store.do("txn", (), (("delete_range", "/c"),) * MAX_STEPS) == (True, ((0, None),) * MAX_STEPS)
+    assert store.execute("txn", (), (("delete_range", "/c"),) * MAX_STEPS) == (True, ((0, None),) * MAX_STEPS)

@@ -40,8 +40,8 @@ def store():
 
 def with_user(store, read=(), write=()):
     """Add the user u with an access key."""
-    store.do("user_set", "u", read, write)
-    store.do("user_key_add", "u", "h", KEY)
+    store.execute("user_set", "u", read, write)
+    store.execute("user_key_add", "u", "h", KEY)
 
 
 def denied(result):
@@ -97,37 +97,37 @@ def test_a_range_over_what_is_below_a_path_is_granted():
 
 
 def test_users_are_records_that_nothing_else_writes(store):
-    assert store.do("user_set", "u", ("/topics",), ("/cluster*",)) == (2,)
-    assert store.do("user_key_add", "u", "host7", KEY) == (3,)
+    assert store.execute("user_set", "u", ("/topics",), ("/cluster*",)) == (2,)
+    assert store.execute("user_key_add", "u", "host7", KEY) == (3,)
     value = store.value(USERS_PREFIX + "u")
     assert value == (
         b'{"admin": false, "keys": {"host7": "' + KEY.encode() + b'"}, "read": ["/topics"], "write": ["/cluster*"]}'
     )
-    store.do("delete", "/users/u")
+    store.execute("delete", "/users/u")
     for prefix in ("/", "/danube-raft", "/danube-raft/", "/d"):
-        assert store.do("delete_prefix", prefix) == (0,)
+        assert store.execute("delete_prefix", prefix) == (0,)
     assert store.value(USERS_PREFIX + "u") == value
     for command in (
         ("delete", USERS_PREFIX + "u"),
         ("txn", (), (("put", USERS_PREFIX + "u", b"{}"),)),
         ("lock", USERS_PREFIX + "u", 1),
     ):
-        store.do("lease_grant", 10_000, 1) if command[0] == "lock" else None
+        store.execute("lease_grant", 10_000, 1) if command[0] == "lock" else None
         with pytest.raises(InvalidArgument, match="the key is reserved"):
-            store.do(*command)
+            store.execute(*command)
 
 
 def test_new_rights_keep_the_keys_and_a_removed_key_writes_nothing(store):
     with_user(store, read=("/a",))
-    store.do("user_set", "u", (), ("/a",))
+    store.execute("user_set", "u", (), ("/a",))
     assert store.result_for(KEY, "put", "/a", b"1")[0] == 0
-    assert store.do("user_key_remove", "u", "h") == (1,)
-    assert store.do("user_key_remove", "u", "h") == (0,)
+    assert store.execute("user_key_remove", "u", "h") == (1,)
+    assert store.execute("user_key_remove", "u", "h") == (0,)
     assert store.result_for(KEY, "put", "/a", b"2")[0] == code(Unauthenticated)
-    store.do("user_key_add", "u", "h", KEY)
+    store.execute("user_key_add", "u", "h", KEY)
     assert store.result_for(KEY, "put", "/a", b"3")[0] == 0
-    assert store.do("user_remove", "u") == (1,)
-    assert store.do("user_remove", "u") == (0,)
+    assert store.execute("user_remove", "u") == (1,)
+    assert store.execute("user_remove", "u") == (0,)
     assert store.result_for(KEY, "put", "/a", b"4")[0] == code(Unauthenticated)
     assert store.value("/a") == b"3"
 
@@ -138,8 +138,8 @@ def test_a_write_happens_once_although_its_key_was_gone_meanwhile(store):
     """
     with_user(store, write=("/a",))
     first = store.result_for(KEY, "put", "/a", b"1", client_id=5, serial=1)
-    store.do("user_key_remove", "u", "h")
-    store.do("user_key_add", "u", "h", KEY)
+    store.execute("user_key_remove", "u", "h")
+    store.execute("user_key_add", "u", "h", KEY)
     assert store.result_for(KEY, "put", "/a", b"1", client_id=5, serial=1) == first
 
 
@@ -147,27 +147,27 @@ def test_users_and_keys_are_refused_for_a_reason(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_USERS", 2)
     monkeypatch.setattr(limits, "MAX_ACCESS_KEYS", 2)
     with pytest.raises(InvalidArgument, match="no such user"):
-        store.do("user_key_add", "u", "h", KEY)
+        store.execute("user_key_add", "u", "h", KEY)
     with_user(store)
     with pytest.raises(InvalidArgument, match="already has an access key"):
-        store.do("user_key_add", "u", "h", OTHER_KEY)
-    store.do("user_set", "v", (), ())
+        store.execute("user_key_add", "u", "h", OTHER_KEY)
+    store.execute("user_set", "v", (), ())
     with pytest.raises(InvalidArgument, match="already belongs to another key owner"):
-        store.do("user_key_add", "v", "h", KEY)
+        store.execute("user_key_add", "v", "h", KEY)
     with pytest.raises(InvalidArgument, match=r"the limit of \d+ users is reached"):
-        store.do("user_set", "w", (), ())
-    store.do("user_set", "v", ("/a",), ())
-    store.do("user_key_add", "u", "h2", OTHER_KEY)
+        store.execute("user_set", "w", (), ())
+    store.execute("user_set", "v", ("/a",), ())
+    store.execute("user_key_add", "u", "h2", OTHER_KEY)
     with pytest.raises(InvalidArgument, match=r"reached the limit of \d+ access keys"):
-        store.do("user_key_add", "u", "h3", "x" * 40)
+        store.execute("user_key_add", "u", "h3", "x" * 40)
 
 
 def test_rights_can_be_taken_away_in_a_full_store(store, monkeypatch):
     with_user(store, write=("*",))
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 0)
-    assert store.do("user_set", "u", (), ())
-    assert store.do("user_key_remove", "u", "h") == (1,)
-    assert store.do("user_remove", "u") == (1,)
+    assert store.execute("user_set", "u", (), ())
+    assert store.execute("user_key_remove", "u", "h") == (1,)
+    assert store.execute("user_remove", "u") == (1,)
 
 
 # ---------------------------------------------------------------- apply
@@ -183,14 +183,14 @@ def test_a_write_counts_with_the_rights_at_its_place_in_the_log(store):
         ("user_set", "u", (), ("*",)), ("digest",),
     ):  # fmt: skip
         assert denied(store.result_for(KEY, op, *args)), op
-    store.do("user_set", "u", (), ())
+    store.execute("user_set", "u", (), ())
     assert denied(store.result_for(KEY, "put", "/w/1", b"late"))
     assert store.value("/w/1") == b"v"
 
 
 def test_an_admin_among_the_users_may_do_what_people_do_and_not_what_nodes_do(store):
-    store.do("user_set", "root", (), (), True)
-    store.do("user_key_add", "root", "h", KEY)
+    store.execute("user_set", "root", (), (), True)
+    store.execute("user_key_add", "root", "h", KEY)
     assert store.result_for(KEY, "user_set", "u", (), ())[0] == 0
     assert denied(store.result_for(KEY, "expire", ()))
 
@@ -201,9 +201,9 @@ def test_a_repeated_write_gets_its_first_result_also_after_the_revocation(store)
     store.result_for(KEY, "put", "/a", b"1")
     first = store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)
     assert first[2][2][1] == b"1"
-    store.do("user_set", "u", ("/a",), ())
+    store.execute("user_set", "u", ("/a",), ())
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == first, "it may read it"
-    store.do("user_remove", "u")
+    store.execute("user_remove", "u")
     without = (first[0], first[1], (*first[2][:2], None))
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == without
     assert store.result_for(KEY, "put", "/a", b"3", client_id=5, serial=2)[0] == code(Unauthenticated)
@@ -214,13 +214,13 @@ def test_a_repeated_write_gets_no_old_record_by_naming_another_key(store):
     with_user(store, write=("/a", "/b"))
     store.result_for(KEY, "put", "/a", b"secret")
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)[2][2]
-    store.do("user_set", "u", (), ("/b",))
+    store.execute("user_set", "u", (), ("/b",))
     assert store.result_for(KEY, "put", "/b", b"2", True, client_id=5, serial=1)[2][2] is None
 
 
 def test_nobody_reads_or_uses_up_the_serials_of_another_key(store):
     with_user(store, write=("/a",))
-    assert store.do("put", "/a", b"admin", client_id=5, serial=1)
+    assert store.execute("put", "/a", b"admin", client_id=5, serial=1)
     theirs = store.result_for(KEY, "put", "/a", b"user", client_id=5, serial=1)
     assert theirs[2][:2] == (theirs[1], 2)
     assert store.value("/a") == b"user"
@@ -233,7 +233,7 @@ def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
         assert store.result_for(KEY, "put", "/a", b"v", client_id=client_id, serial=1)[0] == 0
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
     assert store.result_for(KEY, "put", "/a", b"v", client_id=2, serial=2)[0] == 0
-    store.do("put", "/a", b"v", client_id=3, serial=1)
+    store.execute("put", "/a", b"v", client_id=3, serial=1)
     store.machine = restore([encode_snapshot(store.machine)])
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
     store.tick(limits.SESSION_IDLE_MS)
@@ -278,8 +278,8 @@ def test_each_part_of_a_transaction_needs_its_right(store):
 def test_a_lease_is_there_for_the_one_who_granted_it(store):
     """Other users can neither see the lease nor attach keys, which would be deleted with it."""
     with_user(store, write=("/w",))
-    store.do("user_set", "v", (), ("/w",))
-    store.do("user_key_add", "v", "h", OTHER_KEY)
+    store.execute("user_set", "v", (), ("/w",))
+    store.execute("user_key_add", "v", "h", OTHER_KEY)
     assert store.result_for(KEY, "lease_grant", 1_000)[2] == (1,)
     for command in (
         ("put", "/w/a", b"", False, 1),
@@ -292,7 +292,7 @@ def test_a_lease_is_there_for_the_one_who_granted_it(store):
     assert store.result_for(OTHER_KEY, "lease_keep_alive", (1,))[2] == ((0,),)
     assert store.result_for(OTHER_KEY, "lease_list")[2] == ((),)
     assert store.result_for(KEY, "put", "/w/a", b"", False, 1)[0] == 0
-    assert store.do("lease_revoke", 1) == (1,)
+    assert store.execute("lease_revoke", 1) == (1,)
 
 
 def test_no_public_key_is_what_stands_for_a_user():

@@ -31,18 +31,18 @@ def _frames(store, max_bytes=1 << 20, **limits):
 
 def test_put_and_delete_are_seen_in_order_and_nothing_of_other_prefixes(store):
     store.watch("w", "/a/")
-    store.do("put", "/a/1", b"x")
-    store.do("put", "/ab", b"x")
-    store.do("delete", "/a/1")
-    store.do("put", "/b", b"x")
+    store.execute("put", "/a/1", b"x")
+    store.execute("put", "/ab", b"x")
+    store.execute("delete", "/a/1")
+    store.execute("put", "/b", b"x")
     assert {k: _short(v) for k, v in store.events().items()} == {"w": [(0, "/a/1", 2), (1, "/a/1", 4)]}
     assert store.watches.progress_revision("w") == 5
 
 
 def test_a_deleted_record_has_no_value_and_the_revision_of_the_delete(store):
-    store.do("put", "/a", b"x")
+    store.execute("put", "/a", b"x")
     store.watch("w", "/a", prev=True)
-    store.do("delete", "/a")
+    store.execute("delete", "/a")
     assert store.events()["w"] == [(1, ("/a", None, 0, 3, 0, 0, 0), ("/a", b"x", 2, 2, 1, 0, store_wall(store)))]
 
 
@@ -52,10 +52,10 @@ def store_wall(store):
 
 def test_a_watch_from_the_past_replays_and_goes_on(store):
     for n in range(3):
-        store.do("put", f"/a{n}", b"x")
+        store.execute("put", f"/a{n}", b"x")
     store.watch("w", "/a", 3)
     assert _short(store.events()["w"]) == [(0, "/a1", 3), (0, "/a2", 4)]
-    store.do("put", "/a9", b"x")
+    store.execute("put", "/a9", b"x")
     assert _short(store.events()["w"]) == [(0, "/a9", 5)]
 
 
@@ -64,27 +64,27 @@ def test_a_watch_from_the_future_waits_and_gets_nothing_older(store):
     store.watch("w", "", 5)
     assert store.watches.progress_revision("w") == 1
     for n in range(3):
-        store.do("put", f"/a{n}", b"x")
+        store.execute("put", f"/a{n}", b"x")
         assert store.events() == {}
     assert store.watches.progress_revision("w") == 4
-    store.do("put", "/five", b"x")
-    store.do("put", "/six", b"x")
+    store.execute("put", "/five", b"x")
+    store.execute("put", "/six", b"x")
     assert _short(store.events()["w"]) == [(0, "/five", 5), (0, "/six", 6)]
 
 
 def test_a_watch_begins_after_the_present_even_if_nothing_was_collected_yet(store):
     store.watch("old", "")
-    store.do("put", "/a", b"x")
+    store.execute("put", "/a", b"x")
     assert store.watch("new", "") == 3
     assert list(store.events()) == ["old"]
-    store.do("put", "/b", b"x")
+    store.execute("put", "/b", b"x")
     assert {k: len(v) for k, v in store.events().items()} == {"old": 1, "new": 1}
 
 
 def test_a_watch_below_compaction_is_told_so_at_once(store):
     for _ in range(5):
-        store.do("put", "/a", b"x")
-    store.do("compact", 4)
+        store.execute("put", "/a", b"x")
+    store.execute("compact", 4)
     for revision in (1, 4):
         with pytest.raises(Compacted) as caught:
             store.watch("w", "/none", revision)
@@ -96,7 +96,7 @@ def test_a_watch_below_compaction_is_told_so_at_once(store):
 
 def test_compaction_in_the_same_batch_takes_no_event_from_a_watch_that_keeps_up(store):
     """The watch takes the events before they are dropped."""
-    store.do("put", "/a", b"0")
+    store.execute("put", "/a", b"0")
     store.watch("w", "/a", prev=True)
     store.events()
     put = [request("put", "/a", b"%d" % n) for n in range(1, 4)]
@@ -110,10 +110,10 @@ def test_a_slow_watch_whose_events_are_gone_gets_compacted_and_is_removed(store)
     store.watches.add("idle", "/b", None, 0)
     store.events()
     for _ in range(4):
-        store.do("put", "/a", b"x")
+        store.execute("put", "/a", b"x")
         assert store.events() == {}
     assert (store.watches.progress_revision("slow"), store.watches.progress_revision("idle")) == (1, 5)
-    store.do("compact", 3)
+    store.execute("compact", 3)
     assert store.events() == {"slow": ["compacted"]}
     assert store.watches.progress_revision("slow") is None
     assert len(store.watches) == 1
@@ -123,7 +123,7 @@ def test_without_credit_nothing_is_sent_and_nothing_is_lost(store):
     store.watches.add("w", "/a", None, 1)
     store.events()
     for n in range(3):
-        store.do("put", f"/a{n}", b"x")
+        store.execute("put", f"/a{n}", b"x")
         found = store.events()
         assert _short(found.get("w", [])) == ([(0, "/a0", 2)] if n == 0 else [])
     assert store.watches.progress_revision("w") == 2
@@ -135,7 +135,7 @@ def test_without_credit_nothing_is_sent_and_nothing_is_lost(store):
 def test_credit_falls_by_what_was_sent_and_is_capped(store):
     store.watches.add("w", "", None, 100)
     store.events()
-    store.do("put", "/a", b"x" * 50)
+    store.execute("put", "/a", b"x" * 50)
     size = len(store.watches.collect(1 << 20).frames[0][1])
     assert store.watches._watches["w"].credit == 100 - size
     store.watches.add_credit("w", 10_000, 500)
@@ -156,7 +156,7 @@ def test_one_frame_is_packed_for_all_that_stand_together(store, monkeypatch):
         return kv_events.pack_frame(events, more)
 
     monkeypatch.setattr(kv_watches, "pack_frame", counted)
-    store.do("put", "/a/x", b"x")
+    store.execute("put", "/a/x", b"x")
     frames = store.watches.collect(1 << 20).frames
     assert [len(keys) for keys, _ in frames] == [1_001, 1]
     assert len(packed) == 2
@@ -182,11 +182,11 @@ def test_a_thousand_prefixes_do_not_cost_a_thousand_compares_per_event(store, mo
 
 def test_a_large_revision_goes_in_frames_that_say_more(store):
     for n in range(10):
-        store.do("put", f"/k{n}", b"x")
+        store.execute("put", f"/k{n}", b"x")
     store.watch("front", "/k")
     store.events()
-    store.do("delete_prefix", "/k")
-    store.do("put", "/k", b"x")
+    store.execute("delete_prefix", "/k")
+    store.execute("put", "/k", b"x")
     store.watch("past", "/k", 12)
     frames = {"front": [], "past": []}
     for _ in range(20):
@@ -204,10 +204,10 @@ def test_a_large_revision_goes_in_frames_that_say_more(store):
 def test_progress_never_claims_a_revision_that_is_half_delivered(store):
     """A client that resumed from such a mark would miss the other half (etcd#15220)."""
     for n in range(10):
-        store.do("put", f"/k{n}", b"x")
+        store.execute("put", f"/k{n}", b"x")
     store.watch("w", "/k")
     store.events()
-    store.do("delete_prefix", "/k")
+    store.execute("delete_prefix", "/k")
     collected = store.watches.collect(200)
     assert collected.more or store.watches.progress_revision("w") == 11
     assert store.watches.progress_revision("w") == 11
@@ -219,7 +219,7 @@ def test_progress_never_claims_a_revision_that_is_half_delivered(store):
 def test_an_event_larger_than_frame_and_credit_gets_through(store):
     store.watches.add("w", "", None, 10)
     store.events()
-    store.do("put", "/a", b"x" * 300_000)
+    store.execute("put", "/a", b"x" * 300_000)
     assert len(store.events(1_000)["w"]) == 1
 
 
@@ -233,9 +233,9 @@ def test_an_event_larger_than_frame_and_credit_gets_through(store):
 def test_options_choose_and_strip_events(store, options, expected):
     store.watch("front", "/a", **options)
     store.events()
-    store.do("put", "/a", b"1")
-    store.do("put", "/a", b"2")
-    store.do("delete", "/a")
+    store.execute("put", "/a", b"1")
+    store.execute("put", "/a", b"2")
+    store.execute("delete", "/a")
     store.watch("past", "/a", 2, **options)
     found = store.events()
     for key in ("front", "past"):
@@ -244,9 +244,9 @@ def test_options_choose_and_strip_events(store, options, expected):
 
 
 def test_keys_only_strips_the_previous_record_too(store):
-    store.do("put", "/a", b"1")
+    store.execute("put", "/a", b"1")
     store.watch("w", "/a", keys_only=True, prev=True)
-    store.do("put", "/a", b"2")
+    store.execute("put", "/a", b"2")
     ((_, record, previous),) = store.events()["w"]
     assert (record[1], previous[1], previous[3]) == (None, None, 2)
 
@@ -255,7 +255,7 @@ def test_a_removed_watch_gets_nothing_and_leaves_nothing(store):
     store.watch("w", ("/a", "/b"))
     store.watch("x", "/a")
     store.events()
-    store.do("put", "/a", b"1")
+    store.execute("put", "/a", b"1")
     assert store.watches.remove("w") is True
     assert store.watches.remove("w") is False
     assert list(store.events()) == ["x"]
@@ -274,11 +274,11 @@ def test_a_watch_id_is_used_once(store):
 def test_few_who_are_far_behind_do_not_hold_up_the_others(store):
     """One call scans a bounded number of past events, and every watch is eventually served."""
     for n in range(100):
-        store.do("put", f"/k{n:02d}", b"x")
+        store.execute("put", f"/k{n:02d}", b"x")
     for n in range(20):
         store.watch(f"past{n}", f"/k{n:02d}", 2)
     store.watch("now", "/k")
-    store.do("put", "/k", b"x")
+    store.execute("put", "/k", b"x")
     turns = 0
     seen = {}
     more = True
@@ -330,9 +330,9 @@ def test_an_installed_snapshot_that_lacks_events_says_compacted(store):
 
 def test_a_poll_returns_whole_revisions_and_where_to_go_on(store):
     for n in range(4):
-        store.do("put", f"/k{n}", b"x" * 100)
-    store.do("delete_prefix", "/k")
-    store.do("put", "/z", b"x")
+        store.execute("put", f"/k{n}", b"x" * 100)
+    store.execute("delete_prefix", "/k")
+    store.execute("put", "/z", b"x")
     after, seen = 1, []
     for _ in range(10):
         events, after, more = store.poll("/k", after, EventOptions(), 400)
@@ -347,8 +347,8 @@ def test_a_poll_returns_whole_revisions_and_where_to_go_on(store):
 
 def test_a_poll_below_compaction_says_so(store):
     for _ in range(4):
-        store.do("put", "/a", b"x")
-    store.do("compact", 3)
+        store.execute("put", "/a", b"x")
+    store.execute("compact", 3)
     assert [e[1][3] for e in store.poll("/a", 3)[0]] == [4, 5]
     with pytest.raises(Compacted):
         store.poll("/a", 2)
@@ -357,7 +357,7 @@ def test_a_poll_below_compaction_says_so(store):
 def test_a_poll_over_much_that_does_not_match_moves_on_in_steps(store, monkeypatch):
     monkeypatch.setattr(kv_events, "MAX_SCANNED_EVENTS", 3)
     for _ in range(5):
-        store.do("put", "/a", b"x")
+        store.execute("put", "/a", b"x")
     assert store.poll("/b", 1) == ([], 4, True)
     assert store.poll("/b", 4) == ([], 6, False)
 
@@ -372,9 +372,9 @@ def test_a_watch_with_no_history_at_all(store):
 def test_what_one_turn_may_look_at_never_ends_inside_a_revision(store, monkeypatch):
     """Otherwise a frame would mark a revision as complete although the rest follows in the next call."""
     for n in range(10):
-        store.do("put", f"/k{n}", b"x")
-    store.do("delete_prefix", "/k")
-    store.do("put", "/k", b"x")
+        store.execute("put", f"/k{n}", b"x")
+    store.execute("delete_prefix", "/k")
+    store.execute("put", "/k", b"x")
     store.watch("w", "/k", 12)
     monkeypatch.setattr(kv_events, "MAX_SCANNED_EVENTS", 3)
     for expected in ((10, 12, False), (1, 13, False)):
@@ -395,7 +395,7 @@ def test_progress_waits_for_events_that_were_dealt_out_but_not_sent(store):
 
 def test_a_watch_without_credit_moves_over_what_does_not_concern_it(store):
     for _ in range(3):
-        store.do("put", "/a", b"x")
+        store.execute("put", "/a", b"x")
     store.watches.add("poor", "/b", 2, 0)
     store.watches.add("rich", "/b", 2, 100)
     store.events()
@@ -406,8 +406,8 @@ def test_one_call_sends_so_much_and_the_next_ones_the_rest(store):
     """The same frame for a thousand watches at once would take a gigabyte."""
     for number in range(20):
         store.watches.add(number, "/", None, 1 << 20)
-    store.do("put", "/a", b"x" * 1_000)
-    store.do("put", "/b", b"x" * 1_000)
+    store.execute("put", "/a", b"x" * 1_000)
+    store.execute("put", "/b", b"x" * 1_000)
     seen = {}
     more, calls = True, 0
     while more:
@@ -426,10 +426,10 @@ def test_watches_that_keep_up_do_not_starve_those_behind(store):
     busy = "/" + "n" * 30
     for size in range(1, len(busy)):
         store.watch(size, busy[:size])
-    store.do("put", "/quiet", b"x")
+    store.execute("put", "/quiet", b"x")
     store.watch("behind", "/quiet", 1)
     for _ in range(10):
-        store.do("put", busy, b"x" * 1_000)
+        store.execute("put", busy, b"x" * 1_000)
         frames, _, _ = store.watches.collect(3_000, max_bytes=20_000)
         if any("behind" in keys for keys, _ in frames):
             return
@@ -439,17 +439,17 @@ def test_watches_that_keep_up_do_not_starve_those_behind(store):
 def test_a_huge_revision_is_distributed_in_several_calls_and_arrives_whole(store):
     """Otherwise all writes would be blocked during the distribution."""
     for n in range(10):
-        store.do("put", f"/k{n}", b"x")
+        store.execute("put", f"/k{n}", b"x")
     store.watch("front", "/k")
     store.watch("other", "/o")
     store.events()
-    store.do("put", "/k", b"x")
-    store.do("delete_prefix", "/k")
-    store.do("put", "/o", b"x")
+    store.execute("put", "/k", b"x")
+    store.execute("delete_prefix", "/k")
+    store.execute("put", "/o", b"x")
     assert store.watches.collect(1 << 20, max_events=4) == ([], [], True)
     assert (store.watches.progress_revision("front"), store.watches.progress_revision("other")) == (11, 12)
     store.watch("late", "/")
-    store.do("put", "/k", b"y")
+    store.execute("put", "/k", b"y")
     found = []
     more = True
     while more:
@@ -476,7 +476,7 @@ def test_keys_that_are_no_utf_8_are_looked_up_like_the_others(store, monkeypatch
     store.events()
     monkeypatch.setattr(Selection, "matches", None)
     for key in ("/é", b"/\xc3\xa9\xff", "/ÿ", b"/\xff"):
-        store.do("put", key, b"")
+        store.execute("put", key, b"")
     assert {prefix: [event[1][3] for event in events] for prefix, events in store.events().items()} == {
         b"/\xc3": [2, 3, 4],
         "/é": [2, 3],

@@ -3,8 +3,8 @@
 Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster. A round waits until the cluster is healthy, injects the
 fault, waits until writes are acknowledged again, removes the fault, and waits until every node accepts writes. By
 default, each `SMOKE_CASES` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
-`slow_fault_scenarios.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed right
-after it restarts eventually detects a crash loop (`node/supervisor/restarts.py`).
+`slow_fault_scenarios.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed
+right after it restarts eventually detects a crash loop (`node/supervisor/restarts.py`).
 
 The tests assert that each fault took effect, and check the whole history at the end (`history_checks.py`). Patient
 clients must see no error: their timeout of 60 s outlasts every fault, and retried writes are deduplicated. Hasty
@@ -183,11 +183,11 @@ def append_table_row(name, recovery_times, history, manual_starts):
     fields = [name, len(recovery_times)]
     for durations in zip(*recovery_times, strict=True):
         fields += [f"{statistics.median(durations):.2f}", f"{max(durations):.2f}"]
-    uncertain_count = sum(item.outcome == UNCERTAIN for item in history.given_up())
+    uncertain_count = sum(item.outcome == UNCERTAIN for item in history.timed_out_operations())
     counts = (
         len(history.operations()),
         len(history.errors()),
-        len(history.given_up()) - uncertain_count,
+        len(history.timed_out_operations()) - uncertain_count,
         uncertain_count,
         manual_starts,
     )

@@ -19,7 +19,7 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
         "from pathlib import Path\n"
         "from real_cluster import RealCluster\n"
         f"cluster = RealCluster(Path({str(tmp_path)!r}), nodes=1).__enter__()\n"
-        "family = cluster.nodes[0].family()\n"
+        "family = cluster.nodes[0].processes()\n"
         "family[1].suspend()\n"
         "print(*[process.pid for process in family], flush=True)\n"
         "sys.stdin.read()\n"

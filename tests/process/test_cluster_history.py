@@ -66,26 +66,26 @@ def test_checker_accepts_valid_history():
 @pytest.mark.parametrize(
     ("name", "change", "expected_error"),
     [
-        ("put", {"revision": 9}, "is there at"),
-        ("put", {"version": 2}, "not that version"),
-        ("put", {"wrote": value("c1", 9), "found": value("c1", 9)}, "nobody wrote"),
+        ("put", {"revision": 9}, "was applied at"),
+        ("put", {"version": 2}, "wrong version"),
+        ("put", {"wrote": value("c1", 9), "found": value("c1", 9)}, "no client wrote"),
         ("put", {"key": "/b"}, "went to"),
         ("put", {"outcome": REJECTED, "error": "Timeout"}, "was refused and is there"),
         ("swap", {"found": value("c1", 1), "revision": 10}, "lost its swap and is there"),
         ("vanished", {"outcome": OK, "error": "", "found": value("c2", 2), "revision": 12}, "lost"),
-        ("read", {"found": value("c2", 1)}, "never was"),
-        ("session", {"revision": 12}, "never was"),
+        ("read", {"found": value("c2", 1)}, "read a value that never existed"),
+        ("session", {"revision": 12}, "read a value that never existed"),
         ("read", {"begun": 6.5, "ended": 6.8}, "stale"),
         ("lost", {"found": value("c1", 1), "revision": 10, "begun": 6.5}, "stale"),
-        ("swap", {"begun": 0.1, "ended": 0.2}, "is there at 10"),
-        ("unanswered", {"begun": 16}, "is there at 14"),
+        ("swap", {"begun": 0.1, "ended": 0.2}, "was applied at 10"),
+        ("unanswered", {"begun": 16}, "was applied at 14"),
         ("none", {"key": "/b"}, "stale"),
         ("second id", {"id": 7}, "twice"),
         ("second id", {"id": 6}, "after id 7"),
-        ("second id", {"id": 9}, "id 9 of h was told, and allocated 0 times"),
+        ("second id", {"id": 9}, "id 9 of h was returned, and allocated 0 times"),
         ("second id", {"outcome": REJECTED, "error": "Timeout", "id": 0}, "h moved 2 times for 1 to 1 ids"),
-        ("session", {"found": value("c1", 1), "revision": 10}, "back in time"),
-        ("session", {"begun": 15.5, "ended": 15.6}, "back in time"),
+        ("session", {"found": value("c1", 1), "revision": 10}, "session read regressed"),
+        ("session", {"begun": 15.5, "ended": 15.6}, "session read regressed"),
         ("refused", {"error": ""}, "disagree"),
         ("refused", {"outcome": UNCERTAIN}, "disagree"),
         ("refused", {"error": "InvalidArgument: no"}, "should have been told"),
@@ -136,7 +136,7 @@ def test_checker_rejects_duplicated_id_allocation(repeated_id):
     uncertain_allocation = Operation("c1", ALLOCATE_ID, "h", 18, 20, UNCERTAIN, error="Uncertain")
     all_operations = [*operations().values(), uncertain_allocation]
     if repeated_id == 8:
-        with pytest.raises(AssertionError, match="id 8 of h was told, and allocated 2 times"):
+        with pytest.raises(AssertionError, match="id 8 of h was returned, and allocated 2 times"):
             check_all(all_operations, [watch_log], FIRST_REVISION, LAST_REVISION + 1)
     else:
         check_all(all_operations, [watch_log], FIRST_REVISION, LAST_REVISION + 1)
@@ -157,5 +157,5 @@ def test_register_check_rejects_non_linearizable_values(name, change):
     check_registers(list(operations().values()), applied)
     history = operations()
     history[name] = history[name]._replace(**change)
-    with pytest.raises(AssertionError, match="no order explains"):
+    with pytest.raises(AssertionError, match="no linearization exists for"):
         check_registers(list(history.values()), applied)

@@ -112,7 +112,7 @@ BY_NODES = {
     "instead of 3": lambda s: s.checks.tell(Delivered(1, (X,))),
     "not on its own disk": lambda s: (s.write(3, X, sync=False), s.checks.tell(Delivered(3, (entry(1, 1), X)))),
     "1 of 3 disks": lambda s: (s.write(1, Y), s.checks.tell(Delivered(1, (Y,)))),
-    "too few disks are left": lambda s: (s.write(3, X), s.write(2, cut=2), s.write(3, cut=2)),
+    "too few disks are left": lambda s: (s.write(3, X), s.write(2, truncate_from=2), s.write(3, truncate_from=2)),
     "by counting": lambda s: (s.write(1, Y), s.write(2, Y), s.elect(2, 2, entry(4, 2)), s.send(2, 3, 2, peer.Heartbeat(1, 3, 0))),
     "may serve a read at 1": lambda s: (s.checks.tell(facts.ReadAsked(3, 7)), s.checks.tell(facts.ReadAnswered(3, 7, 1))),
     "replaces .term, vote.": lambda s: s.write(2, state=HardState(1, 3)),

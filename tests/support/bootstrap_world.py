@@ -95,8 +95,8 @@ class Host:
             self._serve()
         elif self.node is node:
             timer_at, event_number = node.next_timer(), self._event_count
-            assert timer_at > self.world.now, "a node that never rests burns the processor"
-            self.world.at(timer_at, lambda: self._tick(event_number))
+            assert timer_at > self.world.now, "the node's timer is always due, so it would spin"
+            self.world.schedule(timer_at, lambda: self._tick(event_number))
 
     def receive(self, edge, message):
         if not self.up:
@@ -109,7 +109,7 @@ class Host:
         elif edge == PEERS:
             self._reply_as_member(message)
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _tick(self, event_number):
         # This timer is stale, because a later timer has been set.
@@ -134,7 +134,7 @@ class Host:
             founding = self.ledger.founding()
             if founding is None or founding.cluster_id != reply.cluster_id:
                 self.false_reservations.append(
-                    f"{self.address} says it promised {reply.cluster_id}, its disk says {founding}"
+                    f"{self.address} reported a reservation for {reply.cluster_id}, but its disk has {founding}"
                 )
 
     def _serve(self):
@@ -144,12 +144,12 @@ class Host:
         def write_first_entry():
             if self.up and boot == self.boots:
                 founding = self.ledger.founding()
-                if founding.initialiser == self.node_id or self.world.runs(self.cluster_id):
+                if founding.initialiser == self.node_id or self.world.is_cluster_running(self.cluster_id):
                     self.initialised = True
                 else:
-                    self.world.at(self.world.now + STARTUP_MS, write_first_entry)
+                    self.world.schedule(self.world.now + STARTUP_MS, write_first_entry)
 
-        self.world.at(self.world.now + STARTUP_MS, write_first_entry)
+        self.world.schedule(self.world.now + STARTUP_MS, write_first_entry)
 
     def _reply_as_member(self, item):
         identity = Identity(self.node_id, self.cluster_id, self.boots)

@@ -5,8 +5,8 @@
     surface.json    every name, option, setting, route, metric and operation (`surface.py`)
 
 Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
-changes, and `released_versions.sha256` has the checksum of each of its files. A folder without checksums belongs to an upcoming
-release.
+changes, and `released_versions.sha256` has the checksum of each of its files. A folder without checksums belongs to an
+upcoming release.
 """
 
 import argparse
@@ -67,8 +67,9 @@ def find_modified_fixtures(data=FIXTURES_DIR):
     files = [path for release in released_versions(data) for path in (data / release).rglob("*") if path.is_file()]
     actual = {str(path.relative_to(data)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
     return [
-        f"tests/data/{path} {'was added' if path not in expected else 'has changed' if path in actual else 'is gone'}, but "
-        f"{path.partition('/')[0]} is released: undo that, and record a new format with `scripts/record` and the number of the next release"
+        f"tests/data/{path} {'was added' if path not in expected else 'has changed' if path in actual else 'is gone'}, "
+        f"but {path.partition('/')[0]} is released: undo that, and record a new format with `scripts/record` and the "
+        "number of the next release"
         for path in sorted(expected.keys() | actual.keys())
         if expected.get(path) != actual.get(path)
     ]

@@ -197,7 +197,7 @@ class _BaselineRun:
         self._cluster.settle()
         self._cluster.down = {2, 3}
         hard_state = self._victim.writes[-1].hard_state
-        assert hard_state == HardState(term, CANDIDATE), f"{hard_state} in place of a vote"
+        assert hard_state == HardState(term, CANDIDATE), f"{hard_state} was written instead of a vote"
 
     def _log(self):
         """All entries that node 1 has written and not truncated."""
@@ -210,5 +210,5 @@ class _BaselineRun:
                 for index in truncated:
                     del entries[index]
             entries |= {entry.index: entry for entry in write.entries}
-        assert truncated_count, "some of it was cut off"
+        assert truncated_count, "the log was never truncated"
         return entries

@@ -115,12 +115,12 @@ class RealTrials:
         shutil.rmtree(backup, ignore_errors=True)
         _copy(node.data_dir, backup)
         paths = paths_by_kind(node.data_dir).get(trial.kind, [])
-        is_applicable = paths and trial.damage in corruption_names(
+        is_applicable = paths and trial.corruption in corruption_names(
             trial.kind, paths, node.data_dir, self._old_copy_path(node)
         )
         if is_applicable:
             description = corrupt_file(
-                trial.kind, trial.damage, node.data_dir, self._old_copy_path(node), Random(trial.seed)
+                trial.kind, trial.corruption, node.data_dir, self._old_copy_path(node), Random(trial.seed)
             )
             verify_output = _verify(node)
         if not is_applicable:
@@ -185,17 +185,17 @@ class RealTrials:
         )
 
     def _apply_remedy(self, node, start_outcome, backup):
-        file = re.search(r"(\S+\.json) .*; restore the file from a copy", start_outcome.said)
+        file = re.search(r"(\S+\.json) .*; restore the file from a copy", start_outcome.last_log_line)
         if file is not None:
             shutil.copy(backup / Path(file[1]).name, node.data_dir)
         else:
             self._repair(node, backup)
-            return NO_REMEDY, f"{start_outcome.code}: {start_outcome.said}"
+            return NO_REMEDY, f"{start_outcome.code}: {start_outcome.last_log_line}"
         retry_outcome = _start(node)
         if retry_outcome.code is not None:
             self._repair(node, backup)
-            return NO_REMEDY, f"{start_outcome.said}; after that: {retry_outcome.last_log_line}"
-        return f"{START_FAILED} {start_outcome.code}", start_outcome.said
+            return NO_REMEDY, f"{start_outcome.last_log_line}; after that: {retry_outcome.last_log_line}"
+        return f"{START_FAILED} {start_outcome.code}", start_outcome.last_log_line
 
     def _repair(self, node, backup):
         shutil.rmtree(node.data_dir)
@@ -224,7 +224,7 @@ def _has_printed_ready(process):
     poll = select.poll()
     poll.register(process.stdout, select.POLLIN)
     events = poll.poll(EXIT_WAIT_S * 1_000)
-    assert events, f"neither ready nor ended after {EXIT_WAIT_S} s"
+    assert events, f"the node neither became ready nor exited within {EXIT_WAIT_S} s"
     return bool(events[0][1] & select.POLLIN)
 
 

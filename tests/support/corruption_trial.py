@@ -1,4 +1,4 @@
-"""One trial of `scripts/corruption`: corrupt one place in a killed node's data directory, and start the node on it.
+"""One trial of `scripts/corruption`: corrupt one file in a killed node's data directory, and start the node on it.
 
 For every corruption, the following must hold:
 
@@ -89,9 +89,9 @@ class _ViolationError(Exception):
 def run_trial(trial, baseline, others, scratch):
     """Run the trial in this process, in the empty directory `scratch`."""
     path = scratch / "data"
-    source, expected = baseline.of(trial.age)
+    source, expected = baseline.at_age(trial.age)
     shutil.copytree(source, path)
-    description = corrupt_file(trial.kind, trial.damage, path, baseline.old, Random(trial.seed))
+    description = corrupt_file(trial.kind, trial.corruption, path, baseline.old_copy, Random(trial.seed))
     verify_findings = _run_verify(path)
     try:
         try:
@@ -197,8 +197,8 @@ def _capture_warnings():
 
 def _check_recovered(node, expected):
     """The node still has its votes and acknowledged entries, or has a new ID."""
-    recovered = node.said
-    assert recovered is not None, "the log-writer speaks first"
+    recovered = node.recovered
+    assert recovered is not None, "the log-writer did not report its recovered state"
     if node.replaces:
         return
     last = max(expected.entries, default=0)
@@ -218,7 +218,7 @@ def _has_regressed(recovered, acknowledged):
 
 def _check_log(node, expected):
     """Every entry in the node's log equals the entry that was written."""
-    index, last = node.said.purged_index + 1, node.said.last_index
+    index, last = node.recovered.purged_index + 1, node.recovered.last_index
     while index <= last:
         node.log.receive(CONSENSUS, local.ReadLog(index, last, 1 << 20), node.now)
         node.log.tick(node.now)
@@ -239,7 +239,7 @@ def _check_state(node, expected):
         raise _ViolationError(WRONG_READ, f"the state at entry {machine.applied_index} differs from the original")
 
 
-# ---------------------------------------------------------------- with the others
+# ---------------------------------------------------------------- with the other nodes
 
 
 def _catch_up(cluster, node):
@@ -262,7 +262,7 @@ def _has_caught_up(cluster, node):
 
 def _check_replicas_agree(cluster):
     digests = {}
-    for node in cluster.up():
+    for node in cluster.running_nodes():
         state = digest(node.machine)
         if digests.setdefault(node.machine.applied_index, state) != state:
             raise _ViolationError(WRONG_READ, f"two nodes differ at entry {node.machine.applied_index}")
@@ -273,7 +273,7 @@ def _check_with_all_nodes(cluster, node, expected):
     _check_reads(cluster, node, expected)
     for receiver in (cluster.await_leader(), node):
         for number in range(3):
-            status, *result = cluster.ask(receiver, "put", f"/new/{receiver.node_id}", b"%d" % number)
+            status, *result = cluster.call(receiver, "put", f"/new/{receiver.node_id}", b"%d" % number)
             if status:
                 raise _ViolationError(NEVER_CAUGHT_UP, f"a write through node {receiver.node_id} got {status} {result}")
     _catch_up(cluster, node)
@@ -290,13 +290,13 @@ def _check_with_one_node_down(cluster, node, expected):
 
 
 def _check_reads(cluster, node, expected):
-    for key, value in expected.held.items():
-        status, _, *result = cluster.ask(node, "get", key, consistency="linearizable")
+    for key, value in expected.values.items():
+        status, _, *result = cluster.call(node, "get", key, consistency="linearizable")
         if status or result[0] is None or result[0][1] != value:
             raise _ViolationError(WRONG_READ, f"{key} is read as {status} {result}, and {value!r} was acknowledged")
 
 
-# ---------------------------------------------------------------- a process of its own
+# ---------------------------------------------------------------- child process
 
 
 def fork_trial(trial, baseline, others, scratch):
@@ -330,7 +330,7 @@ def collect_result(scratch, status):
         code = os.waitstatus_to_exitcode(status)
         cause = signal.Signals(-code).name if code < 0 else f"exit code {code}"
         output = (scratch / "output").read_text(errors="replace")
-        result = Result(DIED, f"ended by {cause}: {output[-1_500:]}", "")
+        result = Result(DIED, f"terminated by {cause}: {output[-1_500:]}", "")
     shutil.rmtree(scratch)
     return result
 

@@ -1,7 +1,7 @@
 """The kinds of file in a data directory, and the ways to corrupt each.
 
 Each corruption is drawn from a random source and returns a description of what it did. Bit flips are targeted: a file
-has *places*, which are the regions that its reader interprets, and each place gets its own flips. A corruption that
+has *regions*, which are the parts that its reader interprets, and each region gets its own flips. A corruption that
 changes no byte is drawn again.
 """
 
@@ -64,7 +64,7 @@ def _kind(path):
     return {".log": WAL, ".sst": SST}.get(path.suffix) or f"log: {name.split('-')[0]}"
 
 
-# ---------------------------------------------------------------- places
+# ---------------------------------------------------------------- regions
 
 
 def find_regions(kind, data):
@@ -130,7 +130,7 @@ def _log_record_regions(data):
     }
 
 
-# ---------------------------------------------------------------- damages
+# ---------------------------------------------------------------- corruptions
 
 
 class Corruption(NamedTuple):

@@ -77,7 +77,7 @@ def build_crash_image(crash_mode, root, durable, target, seed):
             continue
         for path in sorted(directory.iterdir()):
             if path.is_file():
-                written, synced = path.read_bytes(), durable.of(path)
+                written, synced = path.read_bytes(), durable.synced_content(path)
                 (target_dir / path.name).write_bytes(_tear_content(crash_mode, written, synced, random))
 
 

@@ -92,14 +92,14 @@ def run_workload(shim, work_dir, crash):
         start_new_session=True,
     )
     expected_code = 0 if crash is None else -9
-    assert completed.returncode == expected_code, f"the workload ended with {completed.returncode}: {completed.stderr}"
+    assert completed.returncode == expected_code, f"the workload exited with {completed.returncode}: {completed.stderr}"
     acknowledged = max(map(int, completed.stdout.split()), default=0)
     calls = work_dir / "shadow" / "calls"
     return acknowledged, int(calls.read_text()) if calls.exists() else 0
 
 
 def check_crash_states(work_dir, crash, acknowledged):
-    """The problems in the state that a node recovers after `crash`, for each tail."""
+    """The problems in the state that a node recovers after `crash`, for each crash mode."""
     durable = DurableState(work_dir / "shadow")
     problems = []
     for crash_mode in CRASH_MODES:
@@ -109,7 +109,7 @@ def check_crash_states(work_dir, crash, acknowledged):
         problem = _find_violation(target, acknowledged)
         if problem:
             problems.append(
-                f"call {crash.call} {crash.when}, tail {crash_mode}, {acknowledged} steps acknowledged: {problem}"
+                f"call {crash.call} {crash.when}, mode {crash_mode}, {acknowledged} steps acknowledged: {problem}"
             )
     return problems
 
@@ -171,10 +171,10 @@ def recover_state(target):
 
 def _matches_state(recovered, state):
     """A purge may be lost, so the log may start earlier than expected."""
-    end = max(state.entries, default=state.purged)
+    end = max(state.entries, default=state.purged_index)
     return (
         recovered.hard_state == state.hard_state
-        and recovered.last == end
-        and recovered.purged <= state.purged
+        and recovered.last_index == end
+        and recovered.purged_index <= state.purged_index
         and all(recovered.entries.get(index) == entry for index, entry in state.entries.items())
     )

@@ -1,10 +1,15 @@
-"""A node of pretence: a thread with a ROUTER and a dict, which answers by the book unless a script says otherwise.
+"""A fake node: a thread with a ROUTER socket and a dict. It follows the protocol unless its script says otherwise.
 
-`script` holds what to do with the next requests, one step each: `DROP` (no answer), `reject_with(error)`, `HOLD` (the
-answer waits for `release`), `DISCONNECT` (no answer; the port is closed and opened again), `OK`. Every request is checked
-like a node does and kept in `requests`. Other threads reach in through `run_on_thread`, which runs a function on the thread.
+`script` has one step for each of the next requests:
 
-With secrets of a cluster it speaks with keys, and lets in those whose public key is in `known`.
+    OK                   respond normally
+    DROP                 send no response
+    HOLD                 withhold the response until `release` is called
+    DISCONNECT           send no response, and close and reopen the port
+    reject_with(error)   respond with this error
+
+Every request is validated as a real node would, and recorded in `requests`. Other threads access the node through
+`run_on_thread`. With cluster secrets, the node uses CURVE and accepts the public keys in `authorized_keys`.
 """
 
 import math
@@ -46,24 +51,24 @@ HANDSHAKE_MS = 100
 
 
 def reject_with(error):
-    """Step: answer with this error."""
+    """Return a script step that responds with this error."""
     return error
 
 
 class FakeNode:
-    """Serves on a loopback port while it is a context."""
+    """A context manager that serves on a loopback port."""
 
     def __init__(self, page_size=3, secrets=(), authorized_keys=(), full=False):
         self.secrets = secrets
-        """The cluster's; the port proves the first. A change counts from the next `open_port` on."""
+        """The cluster secrets. The port uses the first. A change takes effect at the next `open_port`."""
         self.authorized_keys = set(authorized_keys)
         self.rejected_connections = 0
-        """Connections that were refused."""
+        """The number of connections whose access key was rejected."""
         self.cluster_id = CLUSTER_ID
         self.revision = 1
         self.records = {}
         self.full = full
-        """Whether the port has as many connections as it may have. It closes them after `HANDSHAKE_MS`."""
+        """Whether the port is at its connection limit. It closes new connections after `HANDSHAKE_MS`."""
         self.counters = {}
         self.applied = {}
         self.requests = []
@@ -74,13 +79,13 @@ class FakeNode:
         self.leader = NODE_ID
         self.term = 1
         self.member_change_waits = deque()
-        """What changes of the members wait for, one answer each: reason, entries and bytes to go.
+        """The progress in each response to a membership change: (reason, remaining entries, remaining bytes).
 
-        Then they are done.
+        When none is left, the change is reported as done.
         """
-        self._polls = []  # until when, who asks, under which request id
+        self._polls = []  # (deadline, connection, request ID)
         self.page_size = page_size
-        self.sends_initial_progress = True  # a watch begins with a progress frame
+        self.sends_initial_progress = True  # a new watch starts with a progress frame
         self._held_replies = []
         self._jobs = queue.SimpleQueue()
         self._wake_read, self._wake_write = os.pipe()
@@ -106,7 +111,7 @@ class FakeNode:
             socket.setsockopt(zmq.ZAP_DOMAIN, b"clients")
         return socket
 
-    # ---------------------------------------------------------------- for the test
+    # ---------------------------------------------------------------- test interface
 
     def run_on_thread(self, job):
         outcome = queue.SimpleQueue()
@@ -115,7 +120,7 @@ class FakeNode:
         return outcome.get(timeout=TIMEOUT_S)
 
     def until(self, condition, description="a condition"):
-        """Wait for something that requests bring about."""
+        """Wait until `condition` holds. It is evaluated after each request."""
         deadline = time.monotonic() + TIMEOUT_S
         with self._request_arrived:
             while not (value := condition()):
@@ -146,11 +151,11 @@ class FakeNode:
             self._socket.send_multipart([*self.streams[request_id], body])
 
     def fail_stream(self, error):
-        """End the newest watch with an error."""
+        """Close the newest watch with an error."""
         self.run_on_thread(lambda: self._stream(None, [self._reply(0, error.code, error.message, error.details)[2:]]))
 
     def set_leader(self, leader, term):
-        """From now on; those who poll for it are told."""
+        """Report this leader and term from now on, and complete the pending polls."""
         self.run_on_thread(lambda: self._set_leader(leader, term))
 
     def _set_leader(self, leader, term):
@@ -165,7 +170,7 @@ class FakeNode:
                 self._socket.send_multipart([*connection, body])
 
     def close_port(self):
-        """Close the port; every connection is lost and every watch forgotten."""
+        """Close the port; all connections and watches are lost."""
         self.run_on_thread(self._close_port)
 
     def _close_port(self):
@@ -249,7 +254,7 @@ class FakeNode:
         self.connections.add(connection)
         for raw in codec.unpack_stream(body):
             request = wire.check(raw)
-            # A store with several endpoints asks which clusters they belong to. That is no step of a script.
+            # A store with several endpoints queries their cluster IDs. That query consumes no script step.
             is_cluster_query = (request[wire.OP], request[wire.ARGS :]) == ("leadership_poll", (0, 0, 0))
             is_cluster_query = is_cluster_query and request[wire.TIMEOUT_MS] <= cluster.POLL_TIMEOUT_MS
             step = self.script.popleft() if self.script and not is_cluster_query else OK
@@ -288,7 +293,7 @@ class FakeNode:
     def _reply(self, request_id, status, *result):
         return (wire.VERSION, request_id, status, self.cluster_id, NODE_ID, 1, self.revision, *result)
 
-    # ---------------------------------------------------------------- the dict
+    # ---------------------------------------------------------------- operations
 
     def _execute(self, connection, request):
         op, args, min_revision = request[wire.OP], request[wire.ARGS :], request[wire.MIN_REVISION]

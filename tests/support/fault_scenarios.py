@@ -1,7 +1,7 @@
 """Fault scenarios (`FaultScenario`) for a real cluster under load: kills, a paused node, partitions, lost disks and address
 changes.
 
-Cases that are slow or need special privileges are in `slow_fault_scenarios.py`.
+Scenarios that are slow or need special privileges are in `slow_fault_scenarios.py`.
 """
 
 import shutil
@@ -50,7 +50,7 @@ def kill_process(choose_node, role):
         node = choose_node(cluster)
         old_consensus = node.child("consensus")
         node.kill_child(role)
-        # The processes share their fate: whichever was killed, all three restart.
+        # Whichever process was killed, all three restart.
         return lambda: await_restart(cluster, node, old_consensus)
 
     return inject
@@ -58,12 +58,12 @@ def kill_process(choose_node, role):
 
 def await_restart(cluster, node, old_consensus):
     """Wait until the node's consensus process differs from `old_consensus`."""
-    cluster.until(lambda: node.child("consensus") not in {old_consensus, None}, f"{node.name} to start again")
+    cluster.until(lambda: node.child("consensus") not in {old_consensus, None}, f"{node.name} to restart")
 
 
 def pause_leader(cluster):
     leader = cluster.await_leader()
-    leader.stop_all()
+    leader.pause()
     return leader.resume
 
 
@@ -84,7 +84,7 @@ def black_hole_follower(cluster):
 
     def heal():
         leader_status, follower_status = cluster.status(leader), cluster.status(follower)
-        assert follower_status["applied_index"] < leader_status["commit_index"], "the follower was never cut off"
+        assert follower_status["applied_index"] < leader_status["commit_index"], "the follower was never partitioned"
         cluster.heal()
 
     return heal
@@ -113,7 +113,7 @@ def drop_one_direction(choose_node):
         proxy = cluster.proxies[target.name]
         cluster.drop_traffic(source, target)
         forwarded_bytes = proxy.forwarded_bytes(TO_TARGET, source.name)
-        assert forwarded_bytes > 0, f"{target.name} never heard of {source.name}: whose connections were they?"
+        assert forwarded_bytes > 0, f"{target.name} received no traffic that is attributed to {source.name}"
 
         def heal():
             assert proxy.forwarded_bytes(TO_TARGET, source.name) == forwarded_bytes
@@ -151,7 +151,7 @@ def change_addresses_in_turn(cluster):
             stop_and_change_address(node)
             cluster.restart(node)
             cluster.await_voters(cluster.nodes)
-        cluster.seed()
+        cluster.update_seeds()
 
     return move
 
@@ -160,7 +160,7 @@ def change_addresses_at_once(cluster):
     """Restart all nodes with new addresses, which appear only in their seed lists."""
     for node in cluster.nodes:
         stop_and_change_address(node)
-    cluster.seed()
+    cluster.update_seeds()
     cluster.restart(*cluster.nodes)
     return lambda: cluster.await_voters(cluster.nodes)
 
@@ -175,7 +175,7 @@ def transfer_leadership(cluster):
     old = cluster.await_leader()
     with old.store() as store:
         store.transfer_leadership()
-    assert cluster.await_leader() is not old, "the old leader leads on"
+    assert cluster.await_leader() is not old, "the leadership was not transferred"
     return no_repair
 
 

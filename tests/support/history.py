@@ -1,11 +1,11 @@
 """Clients of a real cluster that record their requests and responses.
 
 Each client is a thread with its own store and session, and prefers one node. It puts and swaps unique values on a few
-shared keys, allocates IDs from one counter, and reads at two consistency levels. Onlookers only read, at the third
-level, which has bounded staleness. Each `Operation` records the time before the request was sent and after the response
-arrived. One watcher per node collects all events. `history_checks.py` defines a valid history.
+shared keys, allocates IDs from one counter, and reads at two consistency levels. Each `Operation` records the time
+before the request was sent and after the response arrived. One watcher per node collects all events.
+`history_checks.py` defines a valid history.
 
-Most clients have a timeout longer than any fault, so they must see no error. Hasty clients time out before an election
+Most clients have a timeout longer than any fault, so they must see no error. The others time out before an election
 completes, and the checks must determine the outcome of their requests.
 
 Values are `[client, n]` with n = 1, 2, 3…, so each is written at most once and identifies its writer. A failed
@@ -34,7 +34,7 @@ SHORT_TIMEOUT_MS = 50
 PAUSE_S = 0.02
 """The pause between a client's operations, which leaves CPU time for elections and for other tests."""
 
-PUT, SWAP, ALLOCATE_ID, READ, SESSION_READ = "put", "swap", "take id", "read", "session read"
+PUT, SWAP, ALLOCATE_ID, READ, SESSION_READ = "put", "swap", "allocate id", "read", "session read"
 WRITES = (PUT, SWAP)
 OK, REJECTED, UNCERTAIN = "ok", "rejected", "uncertain"
 
@@ -42,8 +42,8 @@ OK, REJECTED, UNCERTAIN = "ok", "rejected", "uncertain"
 class Operation(NamedTuple):
     """One request.
 
-    `written` is the value to store. `observed` and `revision` are the key's value and mod_revision afterwards: from its own
-    write, or from the record that it read or lost to (None and 0 if absent). `expected` is the revision that a swap
+    `written` is the value to store. `observed` and `revision` are the key's value and mod_revision afterwards: from its
+    own write, or from the record that it read or lost to (None and 0 if absent). `expected` is the revision that a swap
     expects (0 for absent).
     """
 
@@ -114,7 +114,7 @@ class Recorder(threading.Thread):
         for operation in reversed(list(self.operations)):
             if operation.started_at <= moment:
                 break
-            ack_time = operation.ended if operation.changed else ack_time
+            ack_time = operation.ended_at if operation.is_acknowledged_write else ack_time
         return ack_time
 
     def _value(self):
@@ -198,9 +198,10 @@ class History:
     """The clients and watchers of one cluster, for the duration of a test.
 
     `endpoints` are the nodes' endpoints. Each node is the preferred endpoint of one client that can fail over
-    (`failover_clients`), and the only endpoint of another (`pinned_clients`), which keeps using it even during a partition. One more
-    client rotates through the nodes. Two clients are hasty: one can fail over, and the other has a single endpoint.
-    Only nodes that remain until the end may have dedicated clients. `permanent_endpoints` lists them, and defaults to all nodes.
+    (`failover_clients`), and the only endpoint of another (`pinned_clients`), which keeps using it even during a
+    partition. One more client rotates through the nodes. Two clients have a short timeout: one can fail over, and the
+    other has a single endpoint. Only nodes that remain until the end may have dedicated clients. `permanent_endpoints`
+    lists them, and defaults to all nodes.
     """
 
     def __init__(self, name, endpoints, long_timeout_ms=LONG_TIMEOUT_MS, permanent_endpoints=None):
@@ -213,17 +214,18 @@ class History:
         with self._open(endpoints) as store:
             self.first_revision = store.put(f"/{name}/begin", ["begin", 1]).revision + 1
         self.failover_clients = [
-            self._client(f"roamer {position}", [*endpoints[position:], *endpoints[:position]])
+            self._client(f"failover client {position}", [*endpoints[position:], *endpoints[:position]])
             for position in range(len(endpoints))
         ]
         self.pinned_clients = [
-            self._client(f"resident {position}", [endpoint]) for position, endpoint in enumerate(permanent_endpoints)
+            self._client(f"pinned client {position}", [endpoint])
+            for position, endpoint in enumerate(permanent_endpoints)
         ]
         self.short_timeout_clients = [
-            self._client("hasty roamer", endpoints, SHORT_TIMEOUT_MS),
-            self._client("hasty resident", permanent_endpoints[-1:], SHORT_TIMEOUT_MS),
+            self._client("short-timeout failover client", endpoints, SHORT_TIMEOUT_MS),
+            self._client("short-timeout pinned client", permanent_endpoints[-1:], SHORT_TIMEOUT_MS),
         ]
-        rotating_client = self._client("hopper", endpoints, hops=len(endpoints))
+        rotating_client = self._client("rotating client", endpoints, rotating_endpoints=len(endpoints))
         self.recorders = [*self.failover_clients, *self.pinned_clients, rotating_client, *self.short_timeout_clients]
         # Each watcher has only its own node's endpoint, so it must reconnect to that node.
         self.watchers = [
@@ -241,7 +243,7 @@ class History:
         return [operation for recorder in self.recorders for operation in recorder.operations]
 
     def errors(self):
-        """The errors that patient clients received."""
+        """The errors that clients with the long timeout received."""
         exempt_names = {client.name for client in self.short_timeout_clients}
         return [
             f"{operation.client} {operation.kind}: {operation.error}"
@@ -250,7 +252,7 @@ class History:
         ]
 
     def timed_out_operations(self):
-        """The requests of hasty clients that failed."""
+        """The failed requests of the clients with a short timeout."""
         return [
             operation
             for client in self.short_timeout_clients
@@ -274,14 +276,14 @@ class History:
         threads = [*self.recorders, *self.watchers]
         for thread in threads:
             if thread.failure is not None:
-                raise AssertionError(f"{thread.name} ended: {thread.failure!r}") from thread.failure
+                raise AssertionError(f"{thread.name} failed: {thread.failure!r}") from thread.failure
 
     def finish(self):
         """Stop the clients, and wait until the watchers have all events. The cluster must be serving."""
         self._stopping.set()
         for recorder in self.recorders:
             recorder.join(self._long_timeout_ms / 1000 + 5)
-            assert not recorder.is_alive(), f"{recorder.name} does not end"
+            assert not recorder.is_alive(), f"{recorder.name} did not stop"
         with self._open(self._endpoints) as store:
             self.end_revision = store.put(f"/{self._name}/end", ["end", 1]).revision
         until(

@@ -79,9 +79,9 @@ def check_events(watcher_changes, first, last, is_only_writer=True):
 
 def check_writes(operations, applied):
     """No write is duplicated, lost or invented, and a key's version counts its changes."""
-    requests = {operation.wrote: operation for operation in operations if operation.kind in WRITES}
+    requests = {operation.written: operation for operation in operations if operation.kind in WRITES}
     revision_of = {}
-    for key, changes in applied.of.items():
+    for key, changes in applied.by_key.items():
         versions = [version for _, version, _ in changes]
         assert versions == list(range(1, len(versions) + 1)), f"the versions of {key} do not count its changes"
         for revision, _, value in changes:
@@ -89,21 +89,21 @@ def check_writes(operations, applied):
             revision_of[value] = revision
             operation = requests.get(value)
             if operation is None:
-                assert value[0] in {"begin", "end"}, f"nobody wrote {value}, which is in {key} at {revision}"
+                assert value[0] in {"begin", "end"}, f"no client wrote {value}, which is in {key} at {revision}"
             else:
                 assert operation.key == key, f"{operation} went to {key}"
-                assert operation.outcome != REJECTED, f"{operation} was refused and is there at {revision}"
-                assert operation.outcome != OK or operation.changed, (
-                    f"{operation} lost its swap and is there at {revision}"
+                assert operation.outcome != REJECTED, f"{operation} was rejected but applied at {revision}"
+                assert operation.outcome != OK or operation.is_acknowledged_write, (
+                    f"{operation} failed its comparison but was applied at {revision}"
                 )
     for operation in operations:
-        if operation.changed:
-            assert operation.wrote in revision_of, f"lost: {operation}"
-            assert revision_of[operation.wrote] == operation.revision, (
-                f"{operation} is there at {revision_of[operation.wrote]}"
+        if operation.is_acknowledged_write:
+            assert operation.written in revision_of, f"lost: {operation}"
+            assert revision_of[operation.written] == operation.revision, (
+                f"{operation} was applied at {revision_of[operation.written]}"
             )
-            assert applied.of[operation.key][operation.version - 1][0] == operation.revision, (
-                f"not that version: {operation}"
+            assert applied.by_key[operation.key][operation.version - 1][0] == operation.revision, (
+                f"wrong version: {operation}"
             )
 
 
@@ -111,25 +111,25 @@ def check_real_time(operations, applied):
     """The history is linearizable across all keys. A failed swap returns the current record, so it counts as a read. A
     session read may be stale, but its value must have existed before it completed.
     """
-    revisions = {value: revision for changes in applied.of.values() for revision, _, value in changes}
+    revisions = {value: revision for changes in applied.by_key.values() for revision, _, value in changes}
     by_end = sorted(
-        (operation for operation in operations if operation.outcome == OK), key=lambda operation: operation.ended
+        (operation for operation in operations if operation.outcome == OK), key=lambda operation: operation.ended_at
     )
     newest = _running_maximum(by_end)
-    end_times = [operation.ended for operation in by_end]
+    end_times = [operation.ended_at for operation in by_end]
     for operation in operations:
         position = bisect_right(end_times, operation.started_at)
         if not position or operation.kind in {SESSION_READ, ALLOCATE_ID}:
             continue
         before = newest[position - 1]
-        if operation.changed or operation.outcome == UNCERTAIN:
+        if operation.is_acknowledged_write or operation.outcome == UNCERTAIN:
             # An operation without a response took effect after it was sent, or not at all.
-            revision = revisions.get(operation.wrote) if operation.wrote is not None else None
+            revision = revisions.get(operation.written) if operation.written is not None else None
             assert revision is None or revision > before.revision, (
-                f"{operation} is there at {revision}, {before} before"
+                f"{operation} was applied at {revision}, {before} before"
             )
         elif operation.outcome == OK:
-            at_least, _ = applied.at(operation.key, before.revision)
+            at_least, _ = applied.state_at(operation.key, before.revision)
             assert operation.revision >= at_least, f"stale: {operation} after {before}"
 
 
@@ -145,7 +145,7 @@ def check_registers(operations, applied, faults=()):
     """Each key is a linearizable register, judged by values alone and without revisions. The search takes quadratic
     time, so it covers only the start of the history and the period of each fault.
     """
-    values = {revision: value for changes in applied.of.values() for revision, _, value in changes}
+    values = {revision: value for changes in applied.by_key.values() for revision, _, value in changes}
     for key in sorted({operation.key for operation in operations if operation.kind in WRITES}):
         on_key = (operation for operation in operations if operation.key == key and operation.kind in {*WRITES, READ})
         selected = sorted(
@@ -154,7 +154,9 @@ def check_registers(operations, applied, faults=()):
         )
         for moment in (-inf, *(fault.started_at for fault in faults)):
             events, initial = _window(selected, values, _last_idle_time(selected, moment))
-            assert linearizability.is_linearizable(events, initial), f"no order explains {key} from {moment} on"
+            assert linearizability.is_linearizable(events, initial), (
+                f"no linearization exists for {key} from {moment} on"
+            )
 
 
 def _last_idle_time(selected, moment):
@@ -167,7 +169,7 @@ def _last_idle_time(selected, moment):
             break
         if operation.outcome == OK:
             idle_at = operation.started_at if operation.started_at > last_end else idle_at
-            last_end = max(last_end, operation.ended)
+            last_end = max(last_end, operation.ended_at)
     return moment if last_end < moment else idle_at
 
 
@@ -188,30 +190,32 @@ def _window(selected, values, idle_at):
     uncertain = (
         operation
         for operation in selected
-        if operation.outcome == UNCERTAIN and operation.started_at <= window_end and operation.wrote
+        if operation.outcome == UNCERTAIN and operation.started_at <= window_end and operation.written
     )
     window += [
-        operation for operation in uncertain if operation.wrote and revisions.get(operation.wrote, 0) > initial_revision
+        operation
+        for operation in uncertain
+        if operation.written and revisions.get(operation.written, 0) > initial_revision
     ]
     return [
-        _event(operation, values, operation.outcome == OK and operation.ended <= window_end) for operation in window
+        _event(operation, values, operation.outcome == OK and operation.ended_at <= window_end) for operation in window
     ], values.get(initial_revision)
 
 
 def _event(operation, values, is_outcome_known):
     kind: str
-    argument = operation.wrote
+    argument = operation.written
     result = None
     if operation.kind == PUT:
         kind = linearizability.PUT
     elif operation.kind == READ:
         kind, result = linearizability.GET, operation.observed
     else:
-        kind, argument = linearizability.CAS, (values.get(operation.expected), operation.wrote)
-        result = linearizability.SWAPPED if operation.changed else operation.observed
+        kind, argument = linearizability.CAS, (values.get(operation.expected), operation.written)
+        result = linearizability.SWAPPED if operation.is_acknowledged_write else operation.observed
     invoked, returned = (
         floor(operation.started_at * 1e6),
-        ceil(operation.ended * 1e6) if is_outcome_known else linearizability.FOREVER,
+        ceil(operation.ended_at * 1e6) if is_outcome_known else linearizability.FOREVER,
     )
     return linearizability.Event(invoked, returned, kind, argument, result, is_outcome_known)
 
@@ -220,14 +224,14 @@ def check_ids(operations):
     """Unique, and increasing in real time."""
     allocations = sorted(
         (operation for operation in operations if operation.kind == ALLOCATE_ID and operation.outcome == OK),
-        key=lambda operation: operation.ended,
+        key=lambda operation: operation.ended_at,
     )
     numbers = [operation.id for operation in allocations]
-    assert len(set(numbers)) == len(numbers), "an id was handed out twice"
+    assert len(set(numbers)) == len(numbers), "an id was allocated twice"
     highest = []
     for operation in allocations:
         highest.append(max(operation.id, highest[-1] if highest else 0))
-    end_times = [operation.ended for operation in allocations]
+    end_times = [operation.ended_at for operation in allocations]
     for operation in allocations:
         position = bisect_right(end_times, operation.started_at)
         assert not position or operation.id > highest[position - 1], f"{operation} after id {highest[position - 1]}"
@@ -246,7 +250,7 @@ def check_allocations(operations, applied):
         )
         for number in returned_ids:
             assert increments[number] == 1, (
-                f"id {number} of {counter} was told, and allocated {increments[number]} times"
+                f"id {number} of {counter} was returned, and allocated {increments[number]} times"
             )
 
 
@@ -254,8 +258,10 @@ def check_reads(operations, applied):
     """Every read, at any consistency level, returned the value at the revision that it reports."""
     for operation in operations:
         if operation.outcome == OK and operation.kind != ALLOCATE_ID:
-            stored = applied.at(operation.key, operation.revision)
-            assert stored == (operation.revision, operation.observed), f"never was: {operation}, but {stored}"
+            stored = applied.state_at(operation.key, operation.revision)
+            assert stored == (operation.revision, operation.observed), (
+                f"read a value that never existed: {operation}, but {stored}"
+            )
 
 
 def check_sessions(operations, applied):
@@ -268,8 +274,8 @@ def check_sessions(operations, applied):
         newest_seen = 0
         for operation in sorted(selected, key=lambda operation: operation.started_at):
             if operation.kind == SESSION_READ:
-                at_least, _ = applied.at(operation.key, newest_seen)
-                assert operation.revision >= at_least, f"back in time, from {at_least}: {operation}"
+                at_least, _ = applied.state_at(operation.key, newest_seen)
+                assert operation.revision >= at_least, f"session read regressed, from {at_least}: {operation}"
             newest_seen = max(newest_seen, operation.revision)
 
 
@@ -279,10 +285,10 @@ def check_errors(operations):
         assert (operation.outcome == OK) is (operation.error == ""), f"outcome and error disagree: {operation}"
         if operation.error:
             name = operation.error.partition(":")[0]
-            assert name in ERRORS, f"nobody should have been told that: {operation}"
+            assert name in ERRORS, f"unexpected error: {operation}"
             assert (name == "Uncertain") is (operation.outcome == UNCERTAIN), f"outcome and error disagree: {operation}"
             assert operation.outcome == REJECTED or operation.kind in {*WRITES, ALLOCATE_ID}, (
-                f"a read has no effect: {operation}"
+                f"a read cannot be uncertain: {operation}"
             )
 
 

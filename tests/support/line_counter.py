@@ -1,4 +1,4 @@
-"""Measures work as the number of Python lines that are run, which does not depend on the speed or the load of the machine."""
+"""Measures work as the number of executed Python lines, which is independent of the machine's speed and load."""
 
 import sys
 from pathlib import Path

@@ -104,13 +104,13 @@ class Proxy:
         """Bytes that went through in that direction since the start."""
         return sum(link.forwarded_bytes[direction] for link in self._links_of(source))
 
-    # ---------------------------------------------------------------- end
+    # ---------------------------------------------------------------- shutdown
 
     def close(self):
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(CALL_WAIT_S)
-            assert not self._thread.is_alive(), f"the {self._thread.name} does not end"
+            assert not self._thread.is_alive(), f"the {self._thread.name} did not stop"
 
     def __enter__(self):
         return self
@@ -118,7 +118,7 @@ class Proxy:
     def __exit__(self, kind, error, trace):
         self.close()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _run(self):
         asyncio.set_event_loop(self._loop)

@@ -103,7 +103,7 @@ class ClusterNode(RealNode):
         self.track(children)
         self.process.kill()
         self.process.wait(WAIT_S)
-        until(lambda: not any(map(is_running, children)), f"the children of {self.name} to end")
+        until(lambda: not any(map(is_running, children)), f"the children of {self.name} to exit")
 
     def signal(self, signal_number, role=None):
         """Signal all processes of the node, or only the child with that role."""
@@ -253,13 +253,13 @@ class RealCluster:
         """SIGKILL to every process of every node, as close together as possible."""
         process_trees = [node.processes() for node in self.nodes]
         for node, process_tree in zip(self.nodes, process_trees, strict=True):
-            node.saw(process_tree)
+            node.track(process_tree)
         for process in itertools.chain(*process_trees):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         for node in self.nodes:
             node.kill_all()
-        until(lambda: not any(map(is_running, itertools.chain(*process_trees))), "killed processes to end")
+        until(lambda: not any(map(is_running, itertools.chain(*process_trees))), "killed processes to exit")
 
     def restart(self, *nodes):
         """Start nodes whose supervisors have exited, all at once, and wait until each serves."""
@@ -286,7 +286,7 @@ class RealCluster:
     def _owner(self, port):
         return next((node.name for node in self.nodes if node.owns_port(port)), UNKNOWN_SOURCE)
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def start(self):
         """Start all at once; wait until they serve under one leader."""

@@ -117,7 +117,7 @@ class RealNode:
             selector.register(self.process.stdout, selectors.EVENT_READ)
             ready = selector.select(wait_s)
         line = self.process.stdout.readline().decode() if ready else f"silent for {wait_s} s"
-        assert line.startswith("ready"), f"{line or 'it has ended'}\n{self.log_path.read_text()}"
+        assert line.startswith("ready"), f"{line or 'the node has exited'}\n{self.log_path.read_text()}"
         self.node_id = int(dict(field.split("=", 1) for field in line.split()[1:])["node_id"])
         self.track(self.processes())
         return self
@@ -169,7 +169,7 @@ class RealNode:
                 continue
         if self.process is not None:
             self.process.wait(WAIT_S)
-        until(lambda: not any(map(is_running, processes)), "killed processes to end")
+        until(lambda: not any(map(is_running, processes)), "killed processes to exit")
 
     def stop(self, signal_number=signal.SIGTERM):
         """Signal the supervisor. Returns its exit code and the shutdown time in seconds."""
@@ -208,4 +208,4 @@ class RealNode:
                 process.kill()
             except psutil.NoSuchProcess:
                 continue
-        until(lambda: not self.survivors(), "killed processes to end")
+        until(lambda: not self.survivors(), "killed processes to exit")

@@ -43,7 +43,7 @@ def pidfd_open(pid, flags=0):
 
 os.pidfd_open = pidfd_open
 """
-"""Release 0.1.0 needs `os.pidfd_open`, which a Python lacks if it was built with old kernel headers, as on conda-forge."""
+"""Release 0.1.0 needs `os.pidfd_open`, which a Python built with old kernel headers lacks, as on conda-forge."""
 
 
 class Release(NamedTuple):
@@ -63,7 +63,7 @@ class ReleaseUnavailableError(Exception):
 
 
 def extract_release(version, directory):
-    """Extract the packages and documentation of a release into a directory. Raises NoRelease."""
+    """Extract the packages and documentation of a release into a directory. Raises ReleaseUnavailableError."""
     commit, feature_level, library = RELEASES[version]
     if library and importlib.util.find_spec(library) is None:
         raise ReleaseUnavailableError(f"release {version} needs {library}, which is not installed")

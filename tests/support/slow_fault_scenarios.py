@@ -39,9 +39,9 @@ def pause_process(choose_node, role):
         node.signal(signal.SIGSTOP, role)
 
         def await_recovery():
-            assert not is_running(stopped), f"{role} of {node.name} was stopped for {PAUSE_S} s, and is still there"
+            assert not is_running(stopped), f"{role} of {node.name} was stopped for {PAUSE_S} s, and was not killed"
             log_line = rf"{role} \(pid {stopped.pid}\) made no progress for \d+ ms; restarting the core processes"
-            assert node.count_in_log(log_line) == 1, f"{node.name} never said that its {role} was stuck"
+            assert node.count_in_log(log_line) == 1, f"{node.name} did not log that its {role} was stuck"
             await_restart(cluster, node, old_consensus)
 
         assert STUCK_S[role] < PAUSE_S
@@ -63,7 +63,7 @@ def pause_supervisor(choose_node):
 
         def resume():
             node.process.send_signal(signal.SIGCONT)
-            cluster.until(lambda: cluster.status(node), f"{node.name} to answer")
+            cluster.until(lambda: cluster.status(node), f"{node.name} to respond")
             assert [node.child(role) for role in PROCESSES] == children
 
         return resume
@@ -81,7 +81,7 @@ def fail_log(choose_node):
         node = choose_node(cluster)
         process, old_consensus, writer = node.process, node.child("consensus"), node.child("log-writer")
         with failing_sync(node):
-            cluster.until(lambda: not is_running(writer), f"the log-writer of {node.name} to end")
+            cluster.until(lambda: not is_running(writer), f"the log-writer of {node.name} to exit")
         failed_at, node.disk_failed_at = node.disk_failed_at, time.monotonic()
         age_s = math.inf if failed_at is None else node.disk_failed_at - failed_at
 
@@ -126,7 +126,7 @@ def fail_snapshots(choose_node):
             request_snapshot(node)
             cluster.until(
                 lambda: snapshot_index(cluster, node) > newest,
-                f"{node.name} to make a snapshot again",
+                f"{node.name} to take another snapshot",
                 SNAPSHOT_WAIT_S,
             )
             assert [node.child(role) for role in PROCESSES] == children
@@ -148,7 +148,7 @@ def request_snapshot(node):
 
 
 def snapshot_index(cluster, node):
-    status = cluster.until(lambda: cluster.status(node), f"{node.name} to answer")
+    status = cluster.until(lambda: cluster.status(node), f"{node.name} to respond")
     return int(status["snapshot_index"])
 
 

@@ -51,9 +51,9 @@ class ClusterNode(SteppedNode):
 class DiskNode(ClusterNode):
     """A node of the cluster on the data directory `path`, which it opens as the supervisor does.
 
-    `recovered` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The constructor
-    and any later iteration may raise the error that a real node would exit with. The node's ID differs from `node_id`
-    if the directory has a new ID.
+    `recovered` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The
+    constructor and any later iteration may raise the error that a real node would exit with. The node's ID differs from
+    `node_id` if the directory has a new ID.
     """
 
     def __init__(self, node_id, config, now, path):
@@ -116,7 +116,7 @@ class SteppedCluster:
         for _ in range(MAX_STEPS_UNTIL_IDLE):
             if not self.step():
                 return
-        raise AssertionError("the nodes never come to rest")
+        raise AssertionError("the nodes never become idle")
 
     def step(self):
         """Run one iteration of each handler, and deliver the peer messages. Returns whether there was any activity."""
@@ -158,10 +158,10 @@ class SteppedCluster:
         """Send a request to that node, and wait for its only reply: (status, revision, result…)."""
         request_id = node.send(op, *args, timeout_ms=5_000, **header)
         end = self.now + 6_000
-        while not (replies := node.take(request_id)):
-            assert self.now < end, f"{op} got no answer"
+        while not (replies := node.pop_replies(request_id)):
+            assert self.now < end, f"{op} got no response"
             self.settle()
-            replies = node.take(request_id)
+            replies = node.pop_replies(request_id)
             if replies:
                 break
             self.advance(50)
@@ -177,7 +177,9 @@ class SteppedCluster:
                 if other.config.raft_address == address and not self.partitioned & {node.node_id, other.node_id}:
                     other.queue_peer_message(FromPeer((b"%d" % node.node_id,), header, message))
         for (sender_id,), frame in replies:
-            self.nodes[int(sender_id)].answer(FromPeer((node.config.raft_address.encode(),), *peer.unpack(frame)))
+            self.nodes[int(sender_id)].queue_query_reply(
+                FromPeer((node.config.raft_address.encode(),), *peer.unpack(frame))
+            )
         return bool(queries or replies)
 
     def _deliver(self, sender, item):

@@ -56,7 +56,7 @@ def _is_heartbeat_reply(item):
 
 
 class SteppedConsensus(SteppedHandler):
-    """Node 2 of three. Its disk confirms each write at once, unless it `is_disk_stalled`."""
+    """Node 2 of three. Its disk confirms each write at once, unless `is_disk_stalled` is set."""
 
     def __init__(
         self,
@@ -208,12 +208,12 @@ def take_snapshots(node, *indexes):
     """Report kv-server snapshots at these indexes in order. Returns how far the log is purged."""
     for index in indexes:
         node.receive(KV, snapshot_done(index))
-    return node.take(local.Purge)
+    return node.pop_sent(local.Purge)
 
 
 def complete_chunk_reads(node, data=b"x" * 1_000):
     """Complete the log-writer's requested read, and return the resulting messages."""
-    for chunk in node.take(local.ReadChunk):
+    for chunk in node.pop_sent(local.ReadChunk):
         part = data[chunk.offset : chunk.offset + chunk.max_bytes]
         node.receive(LOG, local.Chunk(chunk.index, chunk.term, chunk.offset, part))
     return node.to_peers(peer.SnapshotChunk)

@@ -24,7 +24,7 @@ class SteppedHandler:
         self.handler.tick(self.now)
         self.sent += self.handler.outbox
         self.handler.outbox.clear()
-        assert self.handler.next_timer() > self.now, "it spins"
+        assert self.handler.next_timer() > self.now, "the timer is due right after an iteration"
 
     def advance(self, ms):
         end = self.now + ms

@@ -148,7 +148,7 @@ class SteppedNode:
             if not any(busy):
                 self._check_timers()
                 return
-        raise AssertionError("the handlers never come to rest")
+        raise AssertionError("the handlers never become idle")
 
     def _check_timers(self):
         """A timer that is due right after an idle iteration would make a real process spin."""
@@ -165,7 +165,7 @@ class SteppedNode:
             self.settle()
             if self.now >= end:
                 return
-        raise AssertionError("timers fire without end")
+        raise AssertionError("timers keep firing without advancing the clock")
 
     def _route(self, sender, edge, message):
         if edge == SUPERVISOR:

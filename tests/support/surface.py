@@ -9,8 +9,8 @@ Each item is named as an error message would name it, prefixed with its owner:
     danube-raft put --ttl          an option of a command
     request put(lease)             an argument of an operation
 
-An item's value lists its properties, such as `position` (the position of a positional argument), `required`, `default` and
-`type`.
+An item's value lists its properties, such as `position` (the position of a positional argument), `required`, `default`
+and `type`.
 """
 
 import ast
@@ -47,8 +47,8 @@ USER_CONSTRUCTED = {
 """Only a store constructs the other classes, so their arguments are private. Users may construct plain data and errors.
 """
 SPECIAL_METHODS = {
-    "__enter__", "__aenter__", "__iter__", "__aiter__", "__next__", "__anext__", "__await__", "__getitem__", "__contains__",
-    "__len__", "__bool__", "__index__",
+    "__enter__", "__aenter__", "__iter__", "__aiter__", "__next__", "__anext__", "__await__", "__getitem__",
+    "__contains__", "__len__", "__bool__", "__index__",
 }  # fmt: skip
 """Methods behind `with`, `for`, `in` and the like."""
 INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others", "to_wire", "else_steps"}

@@ -82,7 +82,7 @@ def test_put_mode_uses_sessions_and_baseline_workload(run_fake, node):
     )
     assert (figures["ops"], figures["errors"]) == (96, 0)
     assert 0 < figures["p50_ms"] <= figures["p99_ms"] <= figures["max_ms"]
-    puts = node.of("put")
+    puts = node.requests_for("put")
     assert len(puts) == 96
     assert {put[wire.ARGS + 1] for put in puts} == {b'"vvvvvvvv"'}
     paths, names = zip(*[put[wire.ARGS].rsplit("/", 1) for put in puts], strict=True)
@@ -140,8 +140,8 @@ def test_interrupted_run_does_not_wait_for_unresponsive_nodes(run_fake, node, mo
 def test_get_mode_preloads_keys_and_uses_requested_consistency(run_fake, node):
     figures = run_bench(run_fake, "get", "--consistency", "linearizable").json
     assert (figures["mode"], figures["ops"], figures["errors"]) == ("get-linearizable", 96, 0)
-    assert len({put[wire.ARGS] for put in node.of("put")}) == 20
-    gets = [get for get in node.of("get") if get[wire.CONSISTENCY]]
+    assert len({put[wire.ARGS] for put in node.requests_for("put")}) == 20
+    gets = [get for get in node.requests_for("get") if get[wire.CONSISTENCY]]
     assert len(gets) == 96
     assert {get[wire.CONSISTENCY] for get in gets} == {"linearizable"}
     assert {get[wire.MIN_REVISION] for get in gets} == {(node.cluster_id, 21)}
@@ -152,7 +152,7 @@ def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
     result = run_bench(run_fake, "put")
     assert result.code == 1
     assert (result.json["ops"], result.json["errors"]) == (91, 5)
-    assert len(node.of("put")) == 96
+    assert len(node.requests_for("put")) == 96
     assert "5 requests failed, the first with Overloaded: full" in result.err
 
 
@@ -201,7 +201,7 @@ def test_every_watcher_receives_every_put(run):
         assert (result.code, result.err) == (0, "")
         assert set(result.json) == FIGURES | {"events", "events_wanted", "events_per_s"}
         assert result.json["events"] == result.json["events_wanted"] == 480
-        assert len(node.of("watch")) == 5
+        assert len(node.requests_for("watch")) == 5
 
 
 def test_watch_requests_of_one_connection_share_a_message():
@@ -211,7 +211,7 @@ def test_watch_requests_of_one_connection_share_a_message():
         contextlib.closing(LoadGenerator([node.endpoint], 1, 2_000, Keyring(key_file=""))) as load,
     ):
         load.watch(["/topics/"] * 50)
-        assert len(node.of("watch")) == 50
+        assert len(node.requests_for("watch")) == 50
         assert len(node.bodies) == 2  # the first message reads the revision
 
 
@@ -268,7 +268,7 @@ def test_watch_error_fails_the_run(run, threads):
         node.mute_after = 0
 
         def fail():
-            node.until(lambda: node.of("put"))
+            node.until(lambda: node.requests_for("put"))
             node.fail_stream(errors.Compacted("gone", 3))
 
         threads.submit(fail)
@@ -315,7 +315,7 @@ def test_max_value_size_matches_the_request_limit(run_fake, node):
             rejected_size = size
         else:
             accepted_size = size
-    put = max(node.of("put"), key=lambda put: len(put[wire.ARGS + 1]))
+    put = max(node.requests_for("put"), key=lambda put: len(put[wire.ARGS + 1]))
     assert len(put[wire.ARGS + 1]) == accepted_size
     # The generator encodes each ID in 5 bytes and `pack` in 1. It omits one argument, which takes 1 byte here.
     request_bytes = len(codec.pack(put)) + 3 * 4 - 1

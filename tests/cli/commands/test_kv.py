@@ -154,7 +154,7 @@ def test_write_commands_support_table_output(run_fake):
 @pytest.mark.parametrize(("text", "ms"), [("500ms", 500), ("32s", 32_000), ("5m", 300_000), ("1.5", 1_500)])
 def test_ttl_accepts_duration_units(run_fake, node, text, ms):
     assert run_fake("put", "/k", "1", "--ttl", text).code == 0
-    assert node.of("put_with_ttl")[0][wire.ARGS + 2] == ms
+    assert node.requests_for("put_with_ttl")[0][wire.ARGS + 2] == ms
 
 
 def test_put_json_output_has_revision_version_and_previous(run_fake):
@@ -216,7 +216,7 @@ def test_ls_lists_children_and_skips_their_descendants(run_fake, node, monkeypat
     monkeypatch.setattr("danube_raft_cli.commands.kv.LS_PAGE_KEYS", 3)
     for path in ("/t", "/t/"):
         assert run_fake("ls", path).out == "/t/a/\n/t/a-b\n/t/b\n"
-    assert len(node.of("range")) == 4
+    assert len(node.requests_for("range")) == 4
     assert run_fake("ls", "-o", "json").json == ["/t/", "/t0", "plain", "x/"]
     assert run_fake("ls", "/").out == "/t/\n/t0\n"
     assert run_fake("ls", "/none") == (0, "", "")
@@ -225,7 +225,7 @@ def test_ls_lists_children_and_skips_their_descendants(run_fake, node, monkeypat
 def test_get_sends_consistency_and_revision_to_the_node(run_fake, node):
     run_fake("get", "/k", "--consistency", "linearizable")
     run_fake("get", "/k", "--consistency", "stale", "--revision", "7")
-    first, second = node.of("get")
+    first, second = node.requests_for("get")
     assert first[wire.CONSISTENCY] == "linearizable"
     assert (second[wire.CONSISTENCY], second[wire.ARGS + 1]) == ("stale", 7)
 

@@ -73,7 +73,7 @@ def test_history_lists_time_action_address_id_and_reason(run_fake):
 def test_membership_change_prints_one_result_line(run_fake, node, arguments, expected_request, outcome):
     result = run_fake("members", *arguments)
     assert (result.code, result.out, result.err) == (0, f"host3:7650 (node 3) {outcome}\n", "")
-    assert [request[ARGS:] for request in node.of("change_members")] == [expected_request]
+    assert [request[ARGS:] for request in node.requests_for("change_members")] == [expected_request]
     assert run_fake("members", *arguments, "-o", "json").json == {"raft_addr": "host3:7650", "node_id": 3}
 
 
@@ -136,4 +136,4 @@ def test_empty_node_argument_is_usage_error(run_fake, node):
 def test_group_options_apply_to_the_subcommand(run, node):
     result = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
     assert result.json["node_id"] == 3
-    assert node.of("members") == [], "the member list was not requested"
+    assert node.requests_for("members") == [], "the member list was not requested"

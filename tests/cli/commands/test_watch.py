@@ -20,7 +20,7 @@ def watch(spawn_cli, node):
 
     def call(*arguments):
         process = spawn_cli("watch", *arguments, "--endpoints", node.endpoint)
-        node.until(lambda: node.of("watch"), "the subscription")
+        node.until(lambda: node.requests_for("watch"), "the subscription")
         return process
 
     return call
@@ -35,17 +35,17 @@ def read_line(process):
 
 def test_watch_flushes_each_event_and_exits_after_count(node, watch):
     process = watch("/a", "--prefix", "--count", "3")
-    node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
+    node.send_frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
     assert read_line(process) == 'put\t2\t/a/1\t{"x":1}\n'
-    node.frame(wire.FRAME_EVENTS, (delete_event("/a/1", 3), put_event("/ab", b"1", 3)), 3, False)
+    node.send_frame(wire.FRAME_EVENTS, (delete_event("/a/1", 3), put_event("/ab", b"1", 3)), 3, False)
     out, err = process.communicate(timeout=TIMEOUT_S)
     assert (out, err, process.returncode) == ("delete\t3\t/a/1\nput\t3\t/ab\t1\n", "", 0)
 
 
 def test_json_output_is_one_object_per_line(node, watch):
     process = watch("/a", "--prefix", "--count", "1", "-o", "json", "--from-revision", "2")
-    assert node.of("watch")[0][wire.ARGS + 1] == 2
-    node.frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
+    assert node.requests_for("watch")[0][wire.ARGS + 1] == 2
+    node.send_frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
     out, _ = process.communicate(timeout=TIMEOUT_S)
     event = json.loads(out)
     assert (event["event"], event["key"], event["value"], event["mod_revision"]) == (
@@ -60,9 +60,9 @@ def test_exec_runs_for_each_change_until_it_fails(node, watch):
     """The error names the revision to resume from, so that no change is missed."""
     command = 'echo "$DANUBE_RAFT_EVENT $DANUBE_RAFT_EVENT_KEY $(cat)"; test $DANUBE_RAFT_EVENT_REVISION != 3'
     process = watch("/a", "--prefix", "--latest", "--exec", command)
-    assert node.of("watch")[0][-1] is True
+    assert node.requests_for("watch")[0][-1] is True
     events = (put_event("/a/$(false)", b"1", 2), put_event("/a/2", b"2", 3), put_event("/a/3", b"3", 4))
-    node.frame(wire.FRAME_EVENTS, events, 4, False)
+    node.send_frame(wire.FRAME_EVENTS, events, 4, False)
     out, err = process.communicate(timeout=TIMEOUT_S)
     first, second = out.splitlines()
     assert first.startswith('put /a/$(false) {"event":"put","key":"/a/$(false)","value":1,')
@@ -73,14 +73,14 @@ def test_exec_runs_for_each_change_until_it_fails(node, watch):
 
 def test_watch_without_prefix_matches_only_the_exact_key(node, watch):
     process = watch("/a", "--count", "1")
-    node.frame(wire.FRAME_EVENTS, (put_event("/ab", b"1", 2), put_event("/a", b"2", 2)), 2, False)
+    node.send_frame(wire.FRAME_EVENTS, (put_event("/ab", b"1", 2), put_event("/a", b"2", 2)), 2, False)
     out, _ = process.communicate(timeout=TIMEOUT_S)
     assert out == "put\t2\t/a\t2\n"
 
 
 def test_ctrl_c_exits_with_code_0(node, watch):
     process = watch("/a")
-    node.frame(wire.FRAME_EVENTS, (put_event("/a", b"2", 2),), 2, False)
+    node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"2", 2),), 2, False)
     read_line(process)
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=TIMEOUT_S)
@@ -97,7 +97,7 @@ def test_compacted_revision_exits_with_error(node, watch):
 def test_simple_and_table_output_escape_control_characters(node, watch):
     for output_format, expected in (("simple", "put\t2\t/a\\n\tx\\ty\n"), ("table", None)):
         process = watch("/a", "--prefix", "--count", "1", "-o", output_format)
-        node.frame(wire.FRAME_EVENTS, (put_event("/a\n", b"x\ty", 2),), 2, False)
+        node.send_frame(wire.FRAME_EVENTS, (put_event("/a\n", b"x\ty", 2),), 2, False)
         out, _ = process.communicate(timeout=TIMEOUT_S)
         if expected is not None:
             assert out == expected

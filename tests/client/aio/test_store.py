@@ -74,7 +74,7 @@ async def test_a_thousand_puts_at_once_share_one_connection_and_few_messages(nod
         records = await asyncio.gather(*(store.get(f"/k/{number}") for number in range(1_000)))
         assert [record and record.value for record in records] == list(range(1_000))
         assert nothing_left(store)
-    puts = node.of("put")
+    puts = node.requests_for("put")
     assert sorted(put[wire.SERIAL] for put in puts) == list(range(1, 1_001))
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in puts) < WRITES_MAX
     assert len(node.connections) == 1
@@ -92,12 +92,12 @@ async def test_a_limited_number_of_writes_is_in_flight(node):
     async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:
         node.script += [HOLD] * WRITES_MAX
         puts = [asyncio.create_task(store.put(f"/k/{number}", 1)) for number in range(WRITES_MAX + 50)]
-        await until(node, lambda: len(node.of("put")) == WRITES_MAX)
+        await until(node, lambda: len(node.requests_for("put")) == WRITES_MAX)
         assert await store.get("/k/0") is not None, "reads have room of their own"
-        assert len(node.of("put")) == WRITES_MAX
+        assert len(node.requests_for("put")) == WRITES_MAX
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts)
-    assert len(node.of("put")) == WRITES_MAX + 50
+    assert len(node.requests_for("put")) == WRITES_MAX + 50
 
 
 async def test_waiting_for_a_turn_is_part_of_the_deadline(node, monkeypatch):
@@ -105,7 +105,7 @@ async def test_waiting_for_a_turn_is_part_of_the_deadline(node, monkeypatch):
     node.script += [DROP] * 99
     async with AsyncMetadataStore(node.endpoint, timeout_ms=800) as store:
         first = asyncio.create_task(store.put("/a", 1))
-        await until(node, lambda: node.of("put"))
+        await until(node, lambda: node.requests_for("put"))
         store._timeout_ms = 50
         others = [asyncio.create_task(store.put("/a", 2)) for _ in range(3)]
         assert [type(await ended(other)) for other in others] == [errors.Overloaded] * 3
@@ -122,12 +122,12 @@ async def test_a_request_that_got_its_turn_late_has_what_is_left_of_its_time(nod
     node.script.append(HOLD)
     async with AsyncMetadataStore(node.endpoint, timeout_ms=20_000) as store:
         first = asyncio.create_task(store.put("/a", 1))
-        await until(node, lambda: node.of("put"))
+        await until(node, lambda: node.requests_for("put"))
         second = asyncio.create_task(store.put("/a", 2))
         await asyncio.wait([second], timeout=0.3)
         await asyncio.to_thread(node.release)
         await asyncio.gather(first, second)
-    assert node.of("put")[-1][wire.TIMEOUT_MS] <= 19_750
+    assert node.requests_for("put")[-1][wire.TIMEOUT_MS] <= 19_750
 
 
 @pytest.mark.parametrize("endpoint", ["node", NOWHERE])
@@ -152,7 +152,7 @@ async def test_a_cancelled_write_gives_up_its_serial_and_its_late_answer_is_drop
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
         task = asyncio.create_task(store.put("/a", 1))
-        await until(node, lambda: node.of("put"))
+        await until(node, lambda: node.requests_for("put"))
         task.cancel()
         assert isinstance(await ended(task), asyncio.CancelledError)
         assert nothing_left(store)
@@ -164,7 +164,7 @@ async def test_a_cancelled_write_gives_up_its_serial_and_its_late_answer_is_drop
 async def test_a_request_that_is_cancelled_before_it_left_never_leaves(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         await store.status()
-        await asyncio.to_thread(node.down)
+        await asyncio.to_thread(node.close_port)
         await disconnected(store)
         tasks = [asyncio.create_task(store.put("/a", number)) for number in range(5)]
         assert await asyncio.wait(tasks, timeout=0.05) == (set(), set(tasks))
@@ -172,9 +172,9 @@ async def test_a_request_that_is_cancelled_before_it_left_never_leaves(node):
             task.cancel()
         assert [type(await ended(task)) for task in tasks] == [asyncio.CancelledError] * 5
         assert nothing_left(store)
-        await asyncio.to_thread(node.up)
+        await asyncio.to_thread(node.open_port)
         assert (await store.put("/a", 9)).version == 1
-        assert [put[wire.ARGS + 1] for put in node.of("put")] == [b"9"]
+        assert [put[wire.ARGS + 1] for put in node.requests_for("put")] == [b"9"]
 
 
 async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_turn_to_others(node, monkeypatch):
@@ -182,7 +182,7 @@ async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_t
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
         first = asyncio.create_task(store.put("/a", 1))
-        await until(node, lambda: node.of("put"))
+        await until(node, lambda: node.requests_for("put"))
         waiting = [asyncio.create_task(store.put("/a", number)) for number in range(2, 6)]
         await asyncio.wait(waiting, timeout=0.02)
         for task in waiting[:3]:
@@ -200,13 +200,13 @@ async def test_what_is_in_flight_moves_to_the_next_endpoint(node, other):
     async with AsyncMetadataStore([node.endpoint, other.endpoint]) as store:
         node.script += [DROP] * 99
         puts = [asyncio.create_task(store.put(f"/k/{number}", number)) for number in range(50)]
-        await until(node, lambda: len(node.of("put")) == 50)
-        await asyncio.to_thread(node.down)
+        await until(node, lambda: len(node.requests_for("put")) == 50)
+        await asyncio.to_thread(node.close_port)
         await asyncio.wait_for(asyncio.gather(*puts), LIMIT_S)
         assert nothing_left(store)
-    serials = sorted(put[wire.SERIAL] for put in other.of("put"))
-    assert serials == sorted(put[wire.SERIAL] for put in node.of("put")) == list(range(1, 51))
-    node.up()
+    serials = sorted(put[wire.SERIAL] for put in other.requests_for("put"))
+    assert serials == sorted(put[wire.SERIAL] for put in node.requests_for("put")) == list(range(1, 51))
+    node.open_port()
 
 
 # ---------------------------------------------------------------- loops
@@ -255,7 +255,7 @@ async def test_the_end_waits_for_the_answers_under_way_and_refuses_the_rest(node
     store = AsyncMetadataStore(node.endpoint)
     node.script.append(HOLD)
     put = asyncio.create_task(store.put("/a", 1))
-    await until(node, lambda: node.of("put"))
+    await until(node, lambda: node.requests_for("put"))
     ends = [asyncio.create_task(store.aclose()) for _ in range(2)]
     await asyncio.wait(ends, timeout=0.02)
     with pytest.raises(errors.Rejected, match="closed"):
@@ -300,7 +300,7 @@ async def test_a_watch_begins_when_it_is_awaited_entered_or_iterated(node):
         following = asyncio.create_task(anext(aiter(iterated)))
         await until(node, lambda: node.streams)
         event = put_event("/a/2", b"2", 3)
-        await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, (event,), 3, False)
+        await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, (event,), 3, False)
         assert (await following).value == 2
 
 
@@ -315,10 +315,10 @@ async def test_a_cancelled_wait_for_an_event_loses_none(node):
                 if node.streams:
                     break
             event = put_event(f"/a/{revision}", b"1", revision)
-            await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, (event,), revision, False)
+            await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, (event,), revision, False)
             seen.append((await asyncio.wait_for(anext(watch), LIMIT_S)).revision)
         assert seen == list(range(2, 8))
-    assert len(node.of("watch")) == 1
+    assert len(node.requests_for("watch")) == 1
 
 
 async def test_the_end_of_a_watch_ends_the_iteration_of_another_task(node):
@@ -333,7 +333,7 @@ async def test_the_end_of_a_watch_ends_the_iteration_of_another_task(node):
     await store.aclose()
     assert await asyncio.gather(*tasks) == [None] * 3
     assert not seen
-    await until(node, lambda: len(node.of("watch_cancel")) == 3)
+    await until(node, lambda: len(node.requests_for("watch_cancel")) == 3)
 
 
 async def test_a_watch_closed_before_it_began_asks_for_nothing(node):
@@ -358,7 +358,7 @@ async def test_changes_of_the_leader_are_followed(node):
             if not steps:
                 await handle.aclose()
             else:
-                await asyncio.to_thread(node.leads, *steps.pop(0))
+                await asyncio.to_thread(node.set_leader, *steps.pop(0))
         assert await handle.wait() is None
     assert [(state.is_leader, state.current_leader, state.term) for state in seen] == [
         (True, NODE_ID, 1), (False, None, 2), (False, 7, 2), (True, NODE_ID, 4)
@@ -387,16 +387,16 @@ async def test_a_waiting_task_notices_an_event_and_the_loss_of_its_connection(no
         # It surely waits: nothing else happens in this loop.
         assert await asyncio.wait([task], timeout=0.1) == (set(), {task})
         event = put_event("/a/1", b"1", revision)
-        await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, (event,), revision, False)
+        await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, (event,), revision, False)
         assert (await asyncio.wait_for(task, LIMIT_S)).revision == revision
 
     async with AsyncMetadataStore(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         await following(watch, 2)
         task = asyncio.create_task(anext(watch))
         await asyncio.wait([task], timeout=0.1)
-        await asyncio.to_thread(node.down)
-        await asyncio.to_thread(node.up)
-        await until(node, lambda: len(node.of("watch")) == 2)
+        await asyncio.to_thread(node.close_port)
+        await asyncio.to_thread(node.open_port)
+        await until(node, lambda: len(node.requests_for("watch")) == 2)
         task.cancel()
         await ended(task)
         await following(watch, 3)
@@ -407,14 +407,14 @@ async def test_a_watch_that_is_closed_while_it_begins_never_subscribes(node):
         node.script.append(HOLD)
         watch = store.watch("/a/")
         task = asyncio.create_task(watch.changes())
-        await until(node, lambda: node.of("range"))
+        await until(node, lambda: node.requests_for("range"))
         end = asyncio.create_task(watch.aclose())
         await asyncio.wait([end], timeout=0.02)
         await asyncio.to_thread(node.release)
         assert await asyncio.wait_for(task, LIMIT_S) == []
         await asyncio.wait_for(end, LIMIT_S)
         assert watch._connection.closed
-    assert not node.of("watch")
+    assert not node.requests_for("watch")
 
 
 async def test_an_end_that_is_cancelled_while_a_watch_waits_leaves_no_socket_open(node):
@@ -475,9 +475,9 @@ async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_
         node.script += [HOLD] * 2
         values = [*[bytes(100_000)] * 3, b"small"]
         puts = [asyncio.create_task(store.put("/a", value)) for value in values]
-        await until(node, lambda: len(node.of("put")) >= 2)
+        await until(node, lambda: len(node.requests_for("put")) >= 2)
         await store.get("/a")
-        assert {put[wire.SERIAL] for put in node.of("put")} == {1, 2}
+        assert {put[wire.SERIAL] for put in node.requests_for("put")} == {1, 2}
         puts[2].cancel()
         assert (await puts[3]).version == 3
         await asyncio.to_thread(node.release)

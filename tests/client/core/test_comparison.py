@@ -34,7 +34,7 @@ def follow(driver, plan, between=lambda op: None):
             return end.value
         between(request.op)
         try:
-            answer = driver.do if wire.operation_kind(request.op) == WRITE else driver.read
+            answer = driver.execute if wire.operation_kind(request.op) == WRITE else driver.read
             fields = answer(request.op, *request.args)
         except Compacted as error:
             proceed = partial(plan.throw, error)
@@ -96,20 +96,20 @@ def test_what_was_read_can_be_swapped_whoever_wrote_it(store, node):
 
 def test_a_swap_expects_what_it_has_compared(driver):
     """Between two attempts, others may write a value that is not equal."""
-    driver.do("put", "/k", SPELLED)
+    driver.execute("put", "/k", SPELLED)
     attempts = []
 
     def write(op):
         attempts.append(op)
         if len(attempts) == 2:
-            driver.do("put", "/k", b'"theirs"')
+            driver.execute("put", "/k", b'"theirs"')
 
     assert swap(driver, VALUE, between=write).current.value == "theirs"
     assert len(attempts) == 2
 
 
 def test_a_swap_that_is_refused_for_good_takes_one_request(driver):
-    driver.do("put", "/k", b"1")
+    driver.execute("put", "/k", b"1")
     for expected in (2, None, Revision(1)):
         attempts = []
         assert not swap(driver, expected, between=attempts.append)
@@ -136,7 +136,7 @@ def test_a_swap_ends_when_others_are_always_faster(node, make):
     node.script += [refuse] * 10_000
     with make(node.endpoint, timeout_ms=100) as store, pytest.raises((Rejected, Uncertain)):
         store.compare_and_swap("/k", VALUE, "new")
-    assert len(node.of("compare_and_swap")) > 1
+    assert len(node.requests_for("compare_and_swap")) > 1
 
 
 # ---------------------------------------------------------------- transactions
@@ -147,7 +147,7 @@ ELSES = [(), (K.get(),), (OTHER.put("else"),)]
 
 @pytest.mark.parametrize("others", ELSES, ids=["nothing", "reads", "writes"])
 def test_a_transaction_compares_json_values(driver, others):
-    driver.do("put", "/k", SPELLED)
+    driver.execute("put", "/k", SPELLED)
     rest = (K.exists(), K.has(version=1), OTHER.is_absent(), Prefix("/none/").is_empty())
     what = when(*rest, K.has(value=VALUE)).then(K.delete()).otherwise(*others)
     outcome = follow(driver, comparison.transact(JSON, what))
@@ -165,7 +165,7 @@ def test_a_transaction_compares_json_values(driver, others):
     ids=str,
 )  # fmt: skip
 def test_the_other_branch_is_taken_if_any_condition_fails(driver, others, failing):
-    driver.do("put", "/k", SPELLED)
+    driver.execute("put", "/k", SPELLED)
     what = when(K.has(value=VALUE), failing).then(K.delete()).otherwise(*others)
     outcome = follow(driver, comparison.transact(JSON, what))
     assert (outcome.held, len(outcome.results)) == (False, len(others))
@@ -175,12 +175,12 @@ def test_the_other_branch_is_taken_if_any_condition_fails(driver, others, failin
 
 def test_no_branch_is_taken_for_a_value_that_has_changed_meanwhile(driver):
     """Each attempt finds another value: first the expected one, then no more, then as other bytes."""
-    driver.do("put", "/k", SPELLED)
+    driver.execute("put", "/k", SPELLED)
     values = iter([b"1", SPELLED + b" "])
 
     def write(op):
         if op == "txn" and (value := next(values, None)):
-            driver.do("put", "/k", value)
+            driver.execute("put", "/k", value)
 
     what = when(K.has(value=VALUE)).then(K.put("then")).otherwise(OTHER.put("else"))
     assert follow(driver, comparison.transact(JSON, what), write)
@@ -188,12 +188,12 @@ def test_no_branch_is_taken_for_a_value_that_has_changed_meanwhile(driver):
 
 
 def test_a_transaction_ends_though_others_write_all_the_time(driver):
-    driver.do("put", "/k", b"0")
+    driver.execute("put", "/k", b"0")
     written = iter(range(10_000))
 
     def write(op):
         if op == "txn":
-            driver.do("put", "/k", str(next(written)).encode())
+            driver.execute("put", "/k", str(next(written)).encode())
 
     what = when(K.has(value="never")).then(K.delete()).otherwise(OTHER.put("else"))
     assert not follow(driver, comparison.transact(JSON, what), write)
@@ -201,21 +201,21 @@ def test_a_transaction_ends_though_others_write_all_the_time(driver):
 
 
 def test_a_transaction_begins_again_if_the_history_is_gone(driver):
-    driver.do("put", "/k", SPELLED)
+    driver.execute("put", "/k", SPELLED)
     requests = []
 
     def compact(op):
         requests.append(op)
         if requests == ["txn", "get"]:
-            driver.do("put", "/other", b"1")
-            driver.do("compact", driver.machine.revision)
+            driver.execute("put", "/other", b"1")
+            driver.execute("compact", driver.machine.revision)
 
     assert follow(driver, comparison.transact(JSON, when(K.has(value=VALUE)).then(K.delete())), compact)
     assert requests == ["txn", "get", "txn", "get", "txn"]
 
 
 def test_a_transaction_without_values_or_json_takes_one_request(driver):
-    driver.do("put", "/k", b"1")
+    driver.execute("put", "/k", b"1")
     for kind, condition in ((JSON, K.has(version=3)), (RAW, K.has(value=b"2"))):
         attempts = []
         what = when(condition).then(K.delete()).otherwise(OTHER.put(b"" if kind is RAW else 1))
@@ -224,7 +224,7 @@ def test_a_transaction_without_values_or_json_takes_one_request(driver):
 
 
 def test_both_branches_are_checked_before_one_is_taken(driver):
-    driver.do("put", "/k", b"1")
+    driver.execute("put", "/k", b"1")
     wrong = when(K.has(value=1)).then(K.delete()).otherwise(OTHER.put(1), OTHER.put(2))
     with pytest.raises(DuplicateKey):
         follow(driver, comparison.transact(JSON, wrong))

@@ -57,7 +57,7 @@ def real_client(danube_node):
 def check_serials(node):
     """A serial identifies one write, and was never below the low-water mark when it was sent."""
     writes = {}
-    for request in node.of("put"):
+    for request in node.requests_for("put"):
         assert 0 <= request[wire.SERIAL] - request[wire.LOW_WATER] < limits.SESSION_SERIALS
         identity = request[wire.CLIENT_ID], request[wire.SERIAL]
         assert writes.setdefault(identity, request[wire.ARGS :]) == request[wire.ARGS :]
@@ -109,8 +109,8 @@ def test_rejected_write_loses_nothing(node, client, interrupts):
         with suppress(errors.LeaseNotFound):
             client.put("/a", 1, lease=9)
 
-    answer = node._answer
-    node._answer = lambda connection, request: (
+    answer = node._execute
+    node._execute = lambda connection, request: (
         reject_with(errors.LeaseNotFound("gone")) if "/a" in request else answer(connection, request)
     )
     for interrupt in interrupts:
@@ -136,14 +136,14 @@ def test_failover_loses_nothing(node, other, interrupts):
     with assert_no_leaks(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
         store._endpoints.leader_index = None
-        node.down()
+        node.close_port()
         for interrupt in interrupts:
             store._endpoints.preferred_index = 0
             store._endpoints.mark_up(0)
             interrupt.run(store.put, "/a", interrupt.number)
             check_usable(store, interrupt)
             assert count_sockets(store) == 2, interrupt
-    node.up()
+    node.open_port()
     check_serials(other)
 
 

@@ -27,10 +27,10 @@ def patient(impatient, monkeypatch):
 
 
 def held_put(node, store, threads, key):
-    count = len(node.of("put"))
+    count = len(node.requests_for("put"))
     node.script.append(HOLD)
     put = threads.submit(store.put, key, 1)
-    node.until(lambda: len(node.of("put")) > count)
+    node.until(lambda: len(node.requests_for("put")) > count)
     return put
 
 
@@ -62,9 +62,9 @@ def test_a_new_request_wakes_the_driver_and_an_error_reaches_only_its_thread(nod
 def test_a_waiting_thread_takes_over_when_the_driver_is_done(node, threads, patient):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
         puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
-        held = node.do(lambda: [node._held.pop(0) for _ in puts])
+        held = node.run_on_thread(lambda: [node._held_replies.pop(0) for _ in puts])
         for put, reply in zip(puts, held, strict=True):
-            node._held.append(reply)
+            node._held_replies.append(reply)
             node.release()
             assert put.result(TIMEOUT_S).version == 1
 
@@ -107,10 +107,10 @@ def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(node, 
 def test_requests_fail_over_together(node, other, threads, patient):
     with MetadataStore([node.endpoint, other.endpoint], timeout_ms=60_000) as store:
         puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
-        node.down()
+        node.close_port()
         assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1, 1]
-    assert sorted(put[wire.SERIAL] for put in other.of("put")) == [1, 2, 3]
-    node.up()
+    assert sorted(put[wire.SERIAL] for put in other.requests_for("put")) == [1, 2, 3]
+    node.open_port()
 
 
 def test_the_last_request_of_a_closed_store_releases_the_channel(node, threads, patient):

@@ -58,7 +58,7 @@ def test_listings_are_paged_at_the_revision_of_their_first_page(node, store):
     for number in range(8):
         store.put(f"/t/{number}", number)
     assert [record.value for record in store.get_prefix("/t/")] == list(range(8))
-    pages = node.of("range")
+    pages = node.requests_for("range")
     assert [page[wire.ARGS + 3] for page in pages] == [None, 9, 9]
     assert pages[0][wire.ARGS + 2] is None
     assert all(page[wire.ARGS + 2] for page in pages[1:])
@@ -67,9 +67,9 @@ def test_listings_are_paged_at_the_revision_of_their_first_page(node, store):
     assert store.count("/t/") == 8
     assert store.get_children("/t") == store.get_childrens("/t") == store.keys("/t/")
     assert store.get_bulk("/t/")[3] == ("/t/3", b"3", 1)
-    before = len(node.of("range"))
+    before = len(node.requests_for("range"))
     assert [record.value for record in store.get_prefix("/t/", limit=5)] == list(range(5))
-    assert len(node.of("range")) == before + 2, "nothing is asked for beyond the limit"
+    assert len(node.requests_for("range")) == before + 2, "nothing is asked for beyond the limit"
     assert len(store.get("/t/", MetaOptions.WITH_PREFIX)) == 8
     assert [r.key for r in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
 
@@ -80,7 +80,7 @@ def test_the_pages_after_the_first_are_waited_for_by_a_node_that_is_behind(node,
     for number in range(5):
         store.put(f"/t/{number}", number)
     assert len(store.get_prefix("/t/", consistency="stale")) == 5
-    first, second = node.of("range")
+    first, second = node.requests_for("range")
     assert first[wire.CONSISTENCY] == "stale"
     assert second[wire.CONSISTENCY] in (None, "session")
     assert second[wire.MIN_REVISION] == (node.cluster_id, 6)
@@ -117,18 +117,18 @@ def test_reads_carry_what_this_client_has_seen_and_the_level_asked_for(node, mak
         store.put("/a", 1)
         store.get("/a")
         store.get("/a", consistency="stale")
-        first, second = node.of("get")
+        first, second = node.requests_for("get")
         assert first[wire.MIN_REVISION] == (node.cluster_id, 2)
         assert (first[wire.CONSISTENCY], second[wire.CONSISTENCY]) == ("linearizable", "stale")
 
 
 def test_a_lost_answer_is_asked_again_and_applied_once(node, store):
     def applied_but_mute(request):
-        node._answer((), request)
+        node._execute((), request)
 
     node.script.append(applied_but_mute)
     assert store.put("/a", 1).version == 1
-    first, second = node.of("put")
+    first, second = node.requests_for("put")
     assert first[wire.CLIENT_ID : wire.SERIAL + 1] == second[wire.CLIENT_ID : wire.SERIAL + 1]
     assert first[wire.REQUEST_ID] != second[wire.REQUEST_ID]
     assert node.revision == 2
@@ -137,7 +137,7 @@ def test_a_lost_answer_is_asked_again_and_applied_once(node, store):
 def test_an_overloaded_node_is_asked_again(node, store):
     node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.NoLeader())]
     assert store.put("/a", 1).version == 1
-    assert len({request[wire.SERIAL] for request in node.of("put")}) == 1
+    assert len({request[wire.SERIAL] for request in node.requests_for("put")}) == 1
 
 
 def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threads):
@@ -146,10 +146,10 @@ def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threa
         hasty.get("/a")
     node.script.clear()
     node.script += [HOLD]
-    before = len(node.of("get"))
+    before = len(node.requests_for("get"))
 
     def release_late():
-        node.until(lambda: len(node.of("get")) >= before + 2)
+        node.until(lambda: len(node.requests_for("get")) >= before + 2)
         node.release()
 
     threads.submit(release_late)
@@ -187,13 +187,13 @@ def test_no_node_at_all_is_no_connection_within_the_deadline(make):
 def test_nothing_is_delivered_to_a_node_that_comes_up_after_the_deadline(node, make):
     with make(node.endpoint, timeout_ms=200) as store:
         store.put("/a", 1)
-        node.down()
+        node.close_port()
         with pytest.raises((errors.NoConnection, errors.Uncertain)):
             store.put("/a", 2)
-        node.up()
+        node.open_port()
         with make(node.endpoint) as other:
             other.put("/b", 1)
-    assert [request[wire.ARGS] for request in node.of("put")] == ["/a", "/b"]
+    assert [request[wire.ARGS] for request in node.requests_for("put")] == ["/a", "/b"]
 
 
 def test_the_next_endpoint_serves_when_the_first_is_dead(node, make):
@@ -221,7 +221,7 @@ def test_sixteen_threads_share_one_store(node, store, threads):
 
     list(threads.map(work, range(16), timeout=30))
     assert len(store.keys("/threads/")) == 16
-    puts = node.of("put")
+    puts = node.requests_for("put")
     assert sorted({put[wire.SERIAL] for put in puts}) == list(range(1, 481))
     assert all(put[wire.LOW_WATER] <= put[wire.SERIAL] for put in puts)
     if isinstance(store, MetadataStore):
@@ -232,7 +232,7 @@ def _held(node, store, threads):
     """A write that has no answer until the node releases it."""
     node.script.append(HOLD)
     written = threads.submit(store.put, "/stuck", 1)
-    node.until(lambda: node.of("put"))
+    node.until(lambda: node.requests_for("put"))
     return written
 
 
@@ -251,10 +251,10 @@ def test_writes_go_on_beside_one_without_an_answer_as_far_as_nodes_accept(node, 
         assert store.get("/a") is not None
         with pytest.raises(TimeoutError):
             far.result(0.1)
-        assert len(node.of("put")) == 8
+        assert len(node.requests_for("put")) == 8
         node.release()
         assert [write.result(10).version for write in (stuck, far)] == [1, 1]
-    assert node.of("put")[-1][wire.SERIAL : wire.LOW_WATER + 1] == (9, 9)
+    assert node.requests_for("put")[-1][wire.SERIAL : wire.LOW_WATER + 1] == (9, 9)
 
 
 def test_a_write_that_fails_before_it_begins_gives_its_place_back(node, make, monkeypatch):
@@ -284,7 +284,7 @@ def test_a_closed_store_says_so_and_lets_requests_under_way_end(node, threads):
     store = MetadataStore(node.endpoint)
     node.script.append(HOLD)
     written = threads.submit(store.put, "/a", 1)
-    node.until(lambda: node.of("put"))
+    node.until(lambda: node.requests_for("put"))
     store.close()
     store.close()
     node.release()
@@ -338,7 +338,7 @@ def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
     node.script += [DROP] * 30
     with MetadataStore(node.endpoint, timeout_ms=400) as store:
         first = threads.submit(store.get, "/a")
-        node.until(lambda: node.of("get"))
+        node.until(lambda: node.requests_for("get"))
         store._timeout_ms = 50
         with pytest.raises(errors.Overloaded):
             store.get("/a")

@@ -36,7 +36,7 @@ MINUTE_MS = 60_000
 
 def await_single_cluster(world):
     """The members of the one cluster that all hosts have joined."""
-    assert world.run(world.joined, BOOTSTRAP_TIMEOUT_MS), [host.waiting for host in world.hosts]
+    assert world.run(world.have_all_joined, BOOTSTRAP_TIMEOUT_MS), [host.waiting for host in world.hosts]
     assert len({host.cluster_id for host in world.hosts}) == 1
     (members,) = world.completed_clusters.values()
     assert not any(host.false_reservations for host in world.hosts)
@@ -272,8 +272,8 @@ def start_with_partition(seed, partitioned_index):
 
 def heal(world):
     """Stop dropping messages."""
-    world.hosts[0].dies_at = lambda _change: False
-    world.cut.clear()
+    world.hosts[0].should_crash_at = lambda _change: False
+    world.cut_links.clear()
 
 
 def test_restarted_initialiser_resumes_its_bootstrap():
@@ -477,9 +477,9 @@ def inject_faults(world, steps):
                 with contextlib.suppress(CrashError):
                     bind_to_own_plan(world, host, world.new_id())
         elif kind == "cut":
-            world.cut.add((host.address, rng.choice(world.hosts).address))
+            world.cut_links.add((host.address, rng.choice(world.hosts).address))
         elif kind == "heal":
-            world.cut.clear()
+            world.cut_links.clear()
         world.run_for(rng.choice([1, 3, 20, 100, 250, 700]))
     return had_other_seed_lists
 
@@ -506,14 +506,14 @@ def test_random_faults_never_put_a_member_in_two_clusters(block):
 def heal_and_converge(world, seed, had_other_seed_lists):
     """End the faults. A node that is bound to a lost node is wiped manually, as its log line advises."""
     world.loss, world.duplication, world.delay_ms = 0, 0, (1, 20)
-    world.cut.clear()
+    world.cut_links.clear()
     for host in world.hosts:
-        host.dies_at = lambda _change: False
+        host.should_crash_at = lambda _change: False
         host.crash()
     for host in world.hosts:
         host.start(world.addresses)
     for _ in range(3):
-        if world.run(world.joined, 10_000):
+        if world.run(world.have_all_joined, 10_000):
             break
         for host in world.hosts:
             if "is lost" in host.waiting:

@@ -188,7 +188,7 @@ def take_chunk_offsets(node):
 
 
 def deliver_chunk_reply(node, offset, *, installed=False, index=15, boot_epoch=1):
-    node.hear(3, peer.SnapshotChunkReply(index, 2, offset, installed), boot_epoch=boot_epoch)
+    node.receive_from_peer(3, peer.SnapshotChunkReply(index, 2, offset, installed), boot_epoch=boot_epoch)
 
 
 def test_peer_needing_purged_entries_gets_newest_snapshot():
@@ -398,7 +398,7 @@ def test_former_leader_sends_no_chunks():
 
 
 def take_chunk_replies(node):
-    return node.to_peers(peer.SnapshotChunkReply)
+    return node.pop_peer_messages(peer.SnapshotChunkReply)
 
 
 def test_received_chunk_is_staged_and_acknowledged():
@@ -412,10 +412,10 @@ def test_received_chunk_is_staged_and_acknowledged():
 
 
 def receive_full_snapshot(node, index=30, term=2):
-    node.hear(1, chunk(index, term=term))
+    node.receive_from_peer(1, chunk(index, term=term))
     node.sent.clear()
     report_staged(node, 100, complete=True, index=index, term=term)
-    (point,) = node.take(local.InstallPoint)
+    (point,) = node.pop_sent(local.InstallPoint)
     return point
 
 

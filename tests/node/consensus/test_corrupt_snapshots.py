@@ -39,10 +39,10 @@ def reject_snapshot(node, index):
     """Node 3 receives the whole snapshot and requests it again from the start."""
     assert take_sent_chunks(node)[-1:] == [(index, 0)]
     term = 1 if index == 9 else 2
-    node.hear(3, peer.SnapshotChunkReply(index, term, 100, False))
+    node.receive_from_peer(3, peer.SnapshotChunkReply(index, term, 100, False))
     assert take_sent_chunks(node) == [(index, 100), (index, 200)]
     for offset in (200, 0):
-        node.hear(3, peer.SnapshotChunkReply(index, term, offset, False))
+        node.receive_from_peer(3, peer.SnapshotChunkReply(index, term, offset, False))
 
 
 def leader_with_one_snapshot():
@@ -153,9 +153,9 @@ def test_purge_waits_for_two_usable_snapshots():
 
 def request_verification(node, index):
     """Consensus requests verification of a snapshot."""
-    node.hear(local.CheckSnapshot(index, 1))
+    node.receive_from_peer(local.CheckSnapshot(index, 1))
     node.advance(20)
-    return node.take(local.SnapshotUnusable)
+    return node.pop_sent(local.SnapshotUnusable)
 
 
 def test_corrupt_snapshot_is_replaced_byte_for_byte(tmp_path, caplog):
@@ -223,7 +223,7 @@ def test_older_snapshot_is_kept_until_two_new_ones_exist(tmp_path):
     """After a start the node tracks only the snapshot that it loaded. It becomes corrupt, and the next may too."""
     kv_with_snapshots(tmp_path, 10, 20)
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
-    node.hear(local.LoadSnapshot(20, 1))
+    node.receive_from_peer(local.LoadSnapshot(20, 1))
     node.commit(*puts(21, 25))
     flip_bit(next(tmp_path.glob("*-*20.snap")))
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
@@ -295,7 +295,7 @@ SMALL_SNAPSHOTS = replace(
 
 def corrupt_snapshots(node, corruption):
     """Damage all snapshots of a running node."""
-    folder = node.left().folder
+    folder = node.surviving_disk().folder
     assert len(folder.whole) == 2
     for name in folder.whole:
         if corruption == "flip":

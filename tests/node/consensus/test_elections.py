@@ -14,7 +14,7 @@ HEARTBEAT = peer.Heartbeat(0, 0, 0)
 def election_lines(node):
     """The last `diagnostics` line for each event, with node names shortened to N1, N2 and N3."""
     node.receive(KV, local.StatusRequest(1, True))
-    (reply,) = node.take(local.StatusReply)
+    (reply,) = node.pop_sent(local.StatusReply)
     return {
         event: re.sub(r"127\.0\.0\.1:(\d)( \(node \d\))?", r"N\1", text)
         for _, _, event, text in reply.status["elections"]
@@ -30,14 +30,14 @@ def advance_with_messages(node, ms, *messages):
     for _ in range(ms // 100):
         node.advance(100)
         for sender, message in messages:
-            node.hear(sender, message)
+            node.receive_from_peer(sender, message)
 
 
 def deliver_heartbeat_replies(node, *senders):
     """The followers' regular replies to this leader's heartbeats."""
-    for _, message in node.to_peers(peer.Heartbeat)[-1:]:
+    for _, message in node.pop_peer_messages(peer.Heartbeat)[-1:]:
         for sender in senders:
-            node.hear(sender, peer.HeartbeatReply(message.round, 0, 0, True))
+            node.receive_from_peer(sender, peer.HeartbeatReply(message.round, 0, 0, True))
 
 
 def advance_as_leader(node, ms, *senders):
@@ -108,10 +108,10 @@ def test_election_line_ignores_earlier_follower_pause(follower):
 
 def test_election_line_ignores_late_transfer_message(follower):
     vote = peer.RequestVote(1, 1, transfer=True)
-    follower.hear(3, vote, term=3)
+    follower.receive_from_peer(3, vote, term=3)
     follower.follow(3, term=3)
     assert logged_cause(follower, "elected") == "N1 handed over leadership"
-    follower.hear(3, vote)
+    follower.receive_from_peer(3, vote)
     follower.advance(2_100)
     follower.follow(1, term=4)
     assert logged_cause(follower, "elected").startswith("N3 was silent")
@@ -150,11 +150,11 @@ def test_step_down_line_ignores_long_dead_minority(leader):
 
 @pytest.mark.parametrize("succeeds", [True, False])
 def test_step_down_line_names_transfer_only_if_successful(leader, succeeds):
-    leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    leader.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     leader.receive(KV, local.TransferLeadership())
-    assert leader.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(True)]
+    assert leader.pop_sent(local.TransferLeadershipReply) == [local.TransferLeadershipReply(True)]
     if succeeds:
-        leader.hear(3, peer.RequestVote(2, 2, transfer=True), term=3)
+        leader.receive_from_peer(3, peer.RequestVote(2, 2, transfer=True), term=3)
     else:
         leader.advance(2_500)
     expected = "it handed over leadership because it is shutting down" if succeeds else "N1 was silent"

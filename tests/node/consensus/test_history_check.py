@@ -28,9 +28,9 @@ def follower():
 
 def read_outline(node, chain=CHAIN):
     """Respond as the log-writer, and return the request that the node sends to the leader."""
-    (job,) = node.take(local.GetOutline)
+    (job,) = node.pop_sent(local.GetOutline)
     node.receive(LOG, local.Outline(*job, TERM_STARTS, 9, chain))
-    ((_, request),) = node.to_peers(peer.CompareLog)
+    ((_, request),) = node.pop_peer_messages(peer.CompareLog)
     return request
 
 
@@ -48,7 +48,7 @@ def verified_follower():
 
 def diagnostics(node):
     node.receive(KV, local.StatusRequest(1, diagnostics=True))
-    return node.take(local.StatusReply)[0].status
+    return node.pop_sent(local.StatusReply)[0].status
 
 
 def test_follower_accepts_nothing_until_the_check_passes():
@@ -135,18 +135,18 @@ def test_snapshot_of_the_previous_leader_is_not_installed():
 def resend_last_entry(node):
     """An old leader probes, is rejected, and resends entry 9. Returns the job for the log-writer."""
     node.receive_raw_from_peer(1, APPEND._replace(boot_nonce=0))
-    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 9, 8, 2, False))]
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 9, 8, 2, False))]
     node.receive_raw_from_peer(1, peer.AppendEntries(8, 2, 10, 0, entries(9, 10)))
-    (job,) = node.take(local.CompareEntry)
+    (job,) = node.pop_sent(local.CompareEntry)
     assert job.entry == entries(9, 9)[0]
-    assert node.peek(local.Write) == node.to_peers(peer.CompareLog) == []
+    assert node.peek(local.Write) == node.pop_peer_messages(peer.CompareLog) == []
     return job
 
 
 def test_follower_accepts_old_leader_whose_resent_entry_matches():
     node = follower()
     node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=False))
-    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
 
 
 def test_follower_exits_if_the_resent_entry_of_an_old_leader_differs():
@@ -160,13 +160,13 @@ def test_follower_never_accepts_old_leader_with_a_shorter_log_in_its_term(differ
     """If only a no-op can be compared, the follower waits for the leader's next entry."""
     node = follower()
     node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 5, 0, ()))
-    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 5, 4, 2, False))]
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 5, 4, 2, False))]
     node.advance(Config().heartbeat_ms)
     node.receive_raw_from_peer(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
-    (job,) = node.take(local.CompareEntry)
+    (job,) = node.pop_sent(local.CompareEntry)
     with pytest.raises(HistoryConflict, match="entry 5 ") if differs else nullcontext():
         node.receive(LOG, local.EntryCompared(job.id, differs))
-        assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 4, 8, 2, False))]
+        assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 4, 8, 2, False))]
     assert node.handler.report(node.now)["commit_index"] == 0
 
 
@@ -177,10 +177,10 @@ def request_outline(leader, follower_chain):
     """Node 3 compares its log of one entry with the leader's. Returns the leader's reply."""
     follower_starts, own_starts = (pack_term_starts([TermStart(1, 1, chain)]) for chain in (follower_chain, CHAIN))
     for _ in range(2):
-        leader.hear(3, peer.CompareLog(7, 1, follower_starts, 1, 1, follower_chain))
-    (job,) = leader.take(local.GetOutline)
+        leader.receive_from_peer(3, peer.CompareLog(7, 1, follower_starts, 1, 1, follower_chain))
+    (job,) = leader.pop_sent(local.GetOutline)
     leader.receive(LOG, local.Outline(*job, own_starts, 2, CHAIN))
-    assert leader.to_peers(peer.CompareLogReply) == [(3, peer.CompareLogReply(7, own_starts, 2, CHAIN))]
+    assert leader.pop_peer_messages(peer.CompareLogReply) == [(3, peer.CompareLogReply(7, own_starts, 2, CHAIN))]
 
 
 def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):

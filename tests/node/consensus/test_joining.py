@@ -24,7 +24,7 @@ NEW_ADDRESS = "127.0.0.1:99"
 
 def appended_configurations(node):
     """The members of each configuration that the node has appended."""
-    entries = [entry for write in node.take(local.Write) for entry in write.entries]
+    entries = [entry for write in node.pop_sent(local.Write) for entry in write.entries]
     return [unpack_configuration(entry.payload).members for entry in entries if entry.kind == KIND_CONFIGURATION]
 
 

@@ -22,8 +22,10 @@ def complete_change(node, action, address, *, learner=False):
         node.receive(KV, local.LeaderRequest(request, ("change_members", action, address, learner, "", True)))
         for _ in range(2):  # a change of voters takes two entries
             for other in (1, 3):
-                node.hear(other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
-    reply = node.take(local.LeaderResult)[-1]
+                node.receive_from_peer(
+                    other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True)
+                )
+    reply = node.pop_sent(local.LeaderResult)[-1]
     code, response = reply.response
     assert code == 0, response
     assert response["done"], response
@@ -170,7 +172,7 @@ def test_empty_node_at_member_address_is_reported_as_loss():
 def rejection_reason(node, *request):
     """The reason why the leader rejects a change."""
     node.receive(KV, local.LeaderRequest(1, ("change_members", *request)))
-    (reply,) = node.take(local.LeaderResult)
+    (reply,) = node.pop_sent(local.LeaderResult)
     code, reason = reply.response
     assert code
     return str(reason)
@@ -215,13 +217,15 @@ def test_rejected_transfer_explains_requirements():
 def request_change(node, action, member, force=False):
     """Send one request to the leader. Returns the error code of its reply, or 0."""
     node.receive(KV, local.LeaderRequest(1, ("change_members", action, member, False, "", force)))
-    (reply,) = node.take(local.LeaderResult)
+    (reply,) = node.pop_sent(local.LeaderResult)
     return reply.response[0]
 
 
 def acknowledge_log(node, *followers):
     for follower in followers:
-        node.hear(follower, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
+        node.receive_from_peer(
+            follower, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True)
+        )
 
 
 @pytest.mark.parametrize("force", [False, True])

@@ -69,10 +69,10 @@ def remove_node_3(node):
     """Node 1, the leader, has committed the removal."""
     remaining_configuration = pack_configuration(Configuration(KEYED_MEMBERS[:2]))
     node.term = 2
-    node.hear(
+    node.receive_from_peer(
         1, peer.AppendEntries(1, 1, 1, 0, (Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, remaining_configuration),))
     )
-    node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
+    node.receive_from_peer(1, peer.AppendEntries(2, 2, 2, 0, ()))
 
 
 class RaftPort:
@@ -164,7 +164,7 @@ def test_member_key_is_accepted_until_removal(port):
     client = port.connect(SECRETS[3])
     port.send(client, 3, peer.RequestPreVote(3, 9, 2))
     port.pump(lambda: port.node.peek(ToPeer))
-    assert [type(item.message) for item in port.node.take(ToPeer)] == [peer.PreVoteReply]
+    assert [type(item.message) for item in port.node.pop_sent(ToPeer)] == [peer.PreVoteReply]
     remove_node_3(port.node)
     port.node.sent.clear()
     messages = [HEARTBEAT, NODE_INFO_REQUEST]
@@ -172,7 +172,7 @@ def test_member_key_is_accepted_until_removal(port):
         port.send(client, 3, message)
         port.pump(lambda number=number: rejection_count(port.node) == number)
         assert rejection_count(port.node) == number
-    assert port.node.take(ToPeer) == []
+    assert port.node.pop_sent(ToPeer) == []
     reconnected = port.connect(SECRETS[3])
     port.send(reconnected, 3, NODE_INFO_REQUEST)
     port.pump(lambda: reconnected.poll(0), REJECTION_WAIT_S)
@@ -192,7 +192,7 @@ def test_message_with_forged_sender_is_rejected(node, message):
 
 def test_huge_term_jump_is_rejected(node):
     """A term near the limit would be persisted, and no later term would be available."""
-    node.hear(3, peer.RequestVote(9, 2, False), term=1 + TERM_STEP_MAX + 1)
+    node.receive_from_peer(3, peer.RequestVote(9, 2, False), term=1 + TERM_STEP_MAX + 1)
     assert rejection_count(node) == 1
     assert node.handler.report(node.now)["term"] == 1
 
@@ -205,13 +205,13 @@ def test_removed_leader_can_still_transfer_leadership(node):
     node.follow(3)
     remaining_configuration = pack_configuration(Configuration(KEYED_MEMBERS[:2]))
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, remaining_configuration)
-    node.hear(3, peer.AppendEntries(1, 1, 1, 0, (entry,)))
-    node.hear(3, peer.Heartbeat(1, 2, 0))
+    node.receive_from_peer(3, peer.AppendEntries(1, 1, 1, 0, (entry,)))
+    node.receive_from_peer(3, peer.Heartbeat(1, 2, 0))
     assert rejection_count(node) == 0
-    node.hear(3, peer.Heartbeat(2, 2, 0))
+    node.receive_from_peer(3, peer.Heartbeat(2, 2, 0))
     assert rejection_count(node) == 1
     node.sent.clear()
-    node.hear(3, peer.TimeoutNow())
+    node.receive_from_peer(3, peer.TimeoutNow())
     assert rejection_count(node) == 1
     assert any(isinstance(item.message, peer.RequestVote) for item in node.peek(ToPeer))
 
@@ -234,17 +234,17 @@ def try_join(node, keys, address, replaces=(3,)):
 
 def test_cluster_key_alone_does_not_permit_join(node, keys):
     """A removed node still has the cluster key."""
-    node.lead()
+    node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, "127.0.0.1:98")
     assert not try_join(node, keys, "127.0.0.1:98")
 
 
 def test_joining_node_must_respond_at_member_address(node, keys):
-    node.lead()
+    node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     assert not try_join(node, keys, address)
-    assert address in [probe.address for probe in node.take(PeerProbe)]
+    assert address in [probe.address for probe in node.pop_sent(PeerProbe)]
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
     assert not try_join(node, keys, address), "another node answers there"
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
@@ -253,7 +253,7 @@ def test_joining_node_must_respond_at_member_address(node, keys):
 
 def test_joining_node_replaces_only_member_at_its_address(node, keys):
     """It claims to have been node 1, which responds, and has the address of node 3, which does not."""
-    node.lead()
+    node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
     voter_ids = set()
@@ -264,8 +264,8 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
         ack = peer.AppendReply(True, last_index, 0, 0, True)
         node.receive(PEERS, FromPeer((b"p",), header, ack, KEYED_MEMBERS[3].key))
         deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
-        node.wait(100, match=last_index)
-        entries = [entry for write in node.take(local.Write) for entry in write.entries]
+        node.advance_as_leader(100, match=last_index)
+        entries = [entry for write in node.pop_sent(local.Write) for entry in write.entries]
         voter_ids.update(
             member.node_id
             for entry in entries
@@ -277,7 +277,7 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
 
 
 def test_node_added_by_admin_can_join(node, keys):
-    node.lead()
+    node.win_election()
     address = "127.0.0.1:98"
     request = local.LeaderRequest(1, ("change_members", "add", address, False, "", False))
     node.receive(KV, request)
@@ -287,9 +287,9 @@ def test_node_added_by_admin_can_join(node, keys):
 
 
 def test_leader_does_not_probe_uninvited_address(node, keys):
-    node.lead()
+    node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
-    assert "127.0.0.1:98" not in [probe.address for probe in node.take(PeerProbe)]
+    assert "127.0.0.1:98" not in [probe.address for probe in node.pop_sent(PeerProbe)]
 
 
 def link_address(node, node_id):
@@ -304,13 +304,13 @@ def test_unconfirmed_address_is_used_only_without_leader(node):
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     assert link_address(node, 3) == new_address, "all members may have moved at the same time"
     node.term = 2
-    node.hear(1, HEARTBEAT)
+    node.receive_from_peer(1, HEARTBEAT)
     node.advance(200)
     assert link_address(node, 3) == configured_address
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address
-    node.hear(3, peer.Join(VOTER, new_address, "127.0.0.1:99", (), KEYED_MEMBERS[2].key))
+    node.receive_from_peer(3, peer.Join(VOTER, new_address, "127.0.0.1:99", (), KEYED_MEMBERS[2].key))
     node.advance(200)
     assert link_address(node, 3) == new_address, "the member says so itself"
 
@@ -319,7 +319,7 @@ def test_reply_from_configured_address_reverts_false_move(node):
     """The member requests votes, so it is not silent, but that does not validate the address used for it."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
-    node.hear(3, peer.RequestPreVote(2, 1, 1))
+    node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address, "it answers there"
@@ -327,9 +327,9 @@ def test_reply_from_configured_address_reverts_false_move(node):
 
 def test_new_leader_reverts_unconfirmed_addresses(node):
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, "127.0.0.1:98")
-    node.hear(3, peer.RequestPreVote(2, 1, 1))
+    node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     node.term = 2
-    node.hear(1, HEARTBEAT)
+    node.receive_from_peer(1, HEARTBEAT)
     node.advance(200)
     assert link_address(node, 3) == KEYED_MEMBERS[2].raft_addr
 
@@ -339,16 +339,16 @@ def test_leader_move_is_reverted_by_reply_from_old_address(node):
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.term = 2
-    node.hear(3, HEARTBEAT)
-    node.take(PeerProbe)
+    node.receive_from_peer(3, HEARTBEAT)
+    node.pop_sent(PeerProbe)
     node.advance(200)
     assert link_address(node, 3) == new_address
     # The first reply is lost. In the meantime, client requests go to the wrong address.
     for _ in range(2):
         for _ in range(PROBE_INTERVAL_MS // 200):
-            node.hear(3, HEARTBEAT)
+            node.receive_from_peer(3, HEARTBEAT)
             node.advance(200)
-        assert configured_address in [probe.address for probe in node.take(PeerProbe)]
+        assert configured_address in [probe.address for probe in node.pop_sent(PeerProbe)]
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address

@@ -88,7 +88,7 @@ def low_space_updates(node):
 
 
 def transfer_targets(node):
-    return [to for to, _ in node.to_peers(peer.TimeoutNow)]
+    return [to for to, _ in node.pop_peer_messages(peer.TimeoutNow)]
 
 
 def make_leader():
@@ -113,8 +113,8 @@ def run_heartbeats(node, times):
     for _ in range(times):
         node.now += 100
         node.tick()
-        node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
-        node.hear(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
+        node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
+        node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
 
 
 def test_low_space_leader_transfers_once_per_minute():
@@ -217,24 +217,24 @@ def low_space_node():
 def test_low_space_rejects_growing_writes_before_proposal(low_space_node, op, arguments):
     """Rejecting them at apply time would make the replicas diverge."""
     applied_index = low_space_node.machine.applied_index
-    assert low_space_node.ask(op, *arguments)[0] == NoSpace.code
+    assert low_space_node.call(op, *arguments)[0] == NoSpace.code
     assert low_space_node.machine.applied_index == applied_index
 
 
 def test_low_space_accepts_deletes_and_renewals(low_space_node):
-    assert low_space_node.ask("put_with_ttl", "/lease", b"v", 90_000)[0] == 0
-    assert low_space_node.ask("get", "/old")[0] == 0
-    assert low_space_node.ask("delete", "/old")[0] == 0
-    assert low_space_node.ask("delete_prefix", "/none")[0] == 0
-    assert low_space_node.ask("compact", 3)[0] == 0
+    assert low_space_node.call("put_with_ttl", "/lease", b"v", 90_000)[0] == 0
+    assert low_space_node.call("get", "/old")[0] == 0
+    assert low_space_node.call("delete", "/old")[0] == 0
+    assert low_space_node.call("delete_prefix", "/none")[0] == 0
+    assert low_space_node.call("compact", 3)[0] == 0
     low_space_node.advance(95_000)
-    assert low_space_node.ask("get", "/lease")[2] is None, "leases expire all the same"
+    assert low_space_node.call("get", "/lease")[2] is None, "leases expire all the same"
 
 
 def test_writes_resume_when_space_is_available(low_space_node):
     low_space_node.consensus.receive(LOG, AMPLE_SPACE, low_space_node.now)
     low_space_node.settle()
-    assert low_space_node.ask("put", "/new", b"v")[0] == 0
+    assert low_space_node.call("put", "/new", b"v")[0] == 0
 
 
 def test_read_only_node_serves_reads_and_rejects_writes():

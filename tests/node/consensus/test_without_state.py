@@ -38,7 +38,7 @@ def stateless_node(*, read_only=False):
 
 def take_snapshot_requests(node):
     """Take the snapshot requests, as (receiver, index) pairs."""
-    return [(to, message.index) for to, message in node.to_peers(peer.AskSnapshot)]
+    return [(to, message.index) for to, message in node.pop_peer_messages(peer.AskSnapshot)]
 
 
 def stateless_follower():

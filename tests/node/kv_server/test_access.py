@@ -75,10 +75,10 @@ def node(tmp_path):
 def add_all(node):
     """Create a user of each kind, with permissions on all keys. Returns their access keys."""
     return {
-        ANY: node.add("nobody"),
-        READ: node.add("reader", read=("*",)),
-        WRITER: node.add("writer", write=("*",)),
-        ADMINS: node.add("boss", admin=True),
+        ANY: node.add_user("nobody"),
+        READ: node.add_user("reader", read=("*",)),
+        WRITER: node.add_user("writer", write=("*",)),
+        ADMINS: node.add_user("boss", admin=True),
     }
 
 
@@ -101,18 +101,18 @@ def test_every_operation_is_for_those_who_may(node, op):
     """In etcd, some operations had no check at all (CVE-2026-33413)."""
     users = {**add_all(node), ADMINS + 1: ADMIN}
     for number, (kind, key) in enumerate(users.items(), 10):
-        node.ask(op, number, *REQUESTS[op][0], key=key)
+        node.send_and_run(op, number, *REQUESTS[op][0], key=key)
         is_refused = PermissionDenied.code in statuses(node, number)
         if operation_kind(op) == INTERNAL:
             assert statuses(node, number) == [errors.ProtocolVersion.code]
         else:
             assert is_refused == (kind < LEAST[op]), (op, kind)
         if is_refused:
-            assert not node.take(local.Propose)
+            assert not node.pop_sent(local.Propose)
         node.settle()
         assert Unauthenticated.code not in statuses(node, number)
-    node.ask(op, 9, *REQUESTS[op][0], key="s" * 40)
-    node.ask(op, 8, *REQUESTS[op][0])
+    node.send_and_run(op, 9, *REQUESTS[op][0], key="s" * 40)
+    node.send_and_run(op, 8, *REQUESTS[op][0])
     assert statuses(node, 8) == statuses(node, 9) == [Unauthenticated.code]
 
 
@@ -132,12 +132,12 @@ def test_every_write_is_checked_again_where_it_is_applied(node, op):
 @pytest.mark.parametrize("op", [op for op, least in LEAST.items() if least != ANY])
 def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
     """A retried write gets its cached result regardless of current permissions. No other request may exploit that."""
-    key = node.add("broker", write=("/mine",))
-    node.ask("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
+    key = node.add_user("broker", write=("/mine",))
+    node.send_and_run("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
     node.settle()
     revision = node.machine.revision
-    node.ask(op, 2, *REQUESTS[op][0], key=key, client_id=7, serial=1)
-    assert not node.take(local.LeaderRequest)
+    node.send_and_run(op, 2, *REQUESTS[op][0], key=key, client_id=7, serial=1)
+    assert not node.pop_sent(local.LeaderRequest)
     node.settle()
     if needs_serial(op):
         assert node.replies(2) == node.replies(1)
@@ -151,14 +151,14 @@ def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
 
 def test_only_the_clusters_admin_writes_without_naming_a_key(node):
     """A command without an access key may do everything. A member's key may previously have belonged to a user."""
-    key = node.add("broker", write=("/mine",))
-    node.ask("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
+    key = node.add_user("broker", write=("/mine",))
+    node.send_and_run("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
     node.settle()
     node.write("user_remove", "broker")
     member = Member(2, VOTER, "h2:1", "h2:2", key)
     packed = pack_configuration(Configuration((member,)))
     node.commit(Entry(node.machine.applied_index + 1, 1, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, packed))
-    node.ask("put", 2, "/other", b"v", key=key, client_id=7, serial=1)
+    node.send_and_run("put", 2, "/other", b"v", key=key, client_id=7, serial=1)
     node.settle()
     assert "/other" not in node.machine.history.records
 
@@ -182,19 +182,19 @@ UNDECIDED = (("exists", "/mine/x", True), ("exists", "/mine/x", False))
 @pytest.mark.parametrize("name", STEPS)
 def test_every_step_needs_its_right_in_both_branches(node, name):
     """etcd did not check nested operations (CVE-2026-33343). Here a step is checked even if its branch is not taken."""
-    key = node.add("broker", write=("/mine",))
+    key = node.add_user("broker", write=("/mine",))
     node.machine.feature_level = 2
     step, own = (name, *FOREIGN[name]), ("put", "/mine/x", b"v")
     for number, condition in enumerate(UNDECIDED):
         for place, branches in enumerate((((own, step), ()), ((), (own, step)))):
-            node.ask("txn", 2 * number + place, (condition,), *branches, key=key)
+            node.send_and_run("txn", 2 * number + place, (condition,), *branches, key=key)
             assert statuses(node, 2 * number + place) == [PermissionDenied.code]
             with pytest.raises(PermissionDenied):
                 node.machine.users.authorize(key, TxnOp((condition,), *branches))
-    assert not node.take(local.Propose)
+    assert not node.pop_sent(local.Propose)
     mine = tuple(each.replace("theirs", "mine") if type(each) is str else each for each in step)
     node.write("user_set", "broker", (), ("/mine", "/counters/mine"))
-    node.ask("txn", 9, (), (mine,), key=key)
+    node.send_and_run("txn", 9, (), (mine,), key=key)
     node.settle()
     assert statuses(node, 9) == [0]
 
@@ -202,10 +202,10 @@ def test_every_step_needs_its_right_in_both_branches(node, name):
 @pytest.mark.parametrize("field", FIELDS)
 def test_a_condition_needs_the_right_to_read(node, field):
     """Otherwise a user could guess a value, and find out whether a key exists."""
-    key = node.add("broker", read=("/seen",), write=("/mine",))
+    key = node.add_user("broker", read=("/seen",), write=("/mine",))
     expected = {"value": b"v", "exists": True, "empty": True}.get(field, 1)
     for number, name in enumerate(("/theirs/x", "/seen/x", "/seen")):
-        node.ask("txn", number, ((field, name, expected),), (), key=key)
+        node.send_and_run("txn", number, ((field, name, expected),), (), key=key)
     node.settle()
     # The prefix /seen covers /seen2 as well.
     wide = PermissionDenied.code if field == "empty" else 0
@@ -214,25 +214,25 @@ def test_a_condition_needs_the_right_to_read(node, field):
 
 def test_a_repeated_transaction_returns_no_record_that_its_user_may_not_read_any_more(node):
     """The permission was revoked between two attempts."""
-    key = node.add("broker", write=("/mine", "/lost"))
+    key = node.add_user("broker", write=("/mine", "/lost"))
     node.write("put", "/lost/x", b"canary")
     steps = (("put", "/mine/x", b"v"), ("delete", "/lost/x", True))
-    node.ask("txn", 1, (), steps, key=key, client_id=7, serial=1)
+    node.send_and_run("txn", 1, (), steps, key=key, client_id=7, serial=1)
     node.settle()
     assert b"canary" in b"".join(node.bodies())
     node.write("user_set", "broker", (), ("/mine",))
-    node.ask("txn", 2, (), steps, key=key, client_id=7, serial=1)
+    node.send_and_run("txn", 2, (), steps, key=key, client_id=7, serial=1)
     node.settle()
     assert [reply[2:] for reply in node.replies(2)] == [(True, None)]
     node.write("user_remove", "broker")
-    node.ask("txn", 3, (), steps, key=key, client_id=7, serial=1)
+    node.send_and_run("txn", 3, (), steps, key=key, client_id=7, serial=1)
     assert statuses(node, 3) == [Unauthenticated.code]
 
 
 def test_a_foreign_lease_looks_as_if_there_were_none(node):
     """In etcd, a put could attach another user's lease, and the key was deleted with it (CVE-2026-44283)."""
-    owner, key = node.add("owner", write=("*",)), node.add("other", write=("*",))
-    node.ask("lease_grant", 1, 60_000, key=owner)
+    owner, key = node.add_user("owner", write=("*",)), node.add_user("other", write=("*",))
+    node.send_and_run("lease_grant", 1, 60_000, key=owner)
     node.settle()
     node.write("lease_grant", 60_000)
     node.write("put_with_ttl", "/ttl", b"v", 60_000)
@@ -248,12 +248,12 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
             ("lease_time_to_live", lease),
         ):
             number += 1
-            node.ask(op, number, *args, key=key)
+            node.send_and_run(op, number, *args, key=key)
             node.settle()
             assert [(reply[0], reply[3]) for reply in node.replies(number)] == [(errors.LeaseNotFound.code, lease)]
-    node.ask("lease_keep_alive", 2, (*leases, 99), key=key)
-    node.ask("lease_list", 3, key=key)
-    node.ask("lease_list", 4, key=owner)
+    node.send_and_run("lease_keep_alive", 2, (*leases, 99), key=key)
+    node.send_and_run("lease_list", 3, key=key)
+    node.send_and_run("lease_list", 4, key=owner)
     node.settle()
     assert node.replies(2)[0][2] == (0,) * 4
     assert node.replies(3)[0][2] == ()
@@ -264,20 +264,20 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
 
 def test_a_nearly_full_disk_tells_nothing_about_a_key_that_a_user_may_not_read(node):
     """A put with a TTL needs no space if it only renews the key, so its rejection depends on the stored value."""
-    key = node.add("nobody")
+    key = node.add_user("nobody")
     node.write("put_with_ttl", "/secret", b"value", 60_000)
-    node.hear(local.DiskSpaceStatus(low=True))
+    node.receive_from_consensus(local.DiskSpaceStatus(low=True))
     for number, guess in enumerate((b"value", b"other"), 1):
-        node.ask("put_with_ttl", number, "/secret", guess, 60_000, key=key)
+        node.send_and_run("put_with_ttl", number, "/secret", guess, 60_000, key=key)
         assert statuses(node, number) == [PermissionDenied.code]
 
 
 def test_what_may_be_repeated_takes_no_room_in_a_session(node):
     """A user with access to a single key could fill the whole store, because each result lists a thousand leases."""
-    key = node.add("broker", write=("/mine",))
+    key = node.add_user("broker", write=("/mine",))
     before = node.machine.state_bytes
     for serial in range(1, 4):
-        node.ask("lease_keep_alive", serial, (1,) * 1_000, key=key, client_id=7, serial=serial, low_water=1)
+        node.send_and_run("lease_keep_alive", serial, (1,) * 1_000, key=key, client_id=7, serial=serial, low_water=1)
     node.settle()
     assert node.replies(3)[0][2] == (0,) * 1_000
     assert node.machine.state_bytes == before
@@ -287,31 +287,31 @@ def test_what_may_be_repeated_takes_no_room_in_a_session(node):
 
 
 def test_a_refusal_names_what_is_missing_and_what_there_is(node):
-    key = node.add("viewer", read=("/topics",))
-    node.ask("put", 1, "/topics/orders", b"", key=key)
+    key = node.add_user("viewer", read=("/topics",))
+    node.send_and_run("put", 1, "/topics/orders", b"", key=key)
     assert refusal(node, 1) == "user viewer may not write /topics/orders; it may read /topics"
-    node.ask("range", 2, "/topics", key=key)
+    node.send_and_run("range", 2, "/topics", key=key)
     assert refusal(node, 2) == (
         "user viewer may read /topics and the keys below it, but the prefix /topics also matches /topics2: use /topics/"
     )
-    node.ask("range", 3, "", key=key)
+    node.send_and_run("range", 3, "", key=key)
     assert refusal(node, 3) == "user viewer may not read all keys; it may read /topics"
-    node.ask("compact", 4, 1, key=key)
+    node.send_and_run("compact", 4, 1, key=key)
     assert refusal(node, 4) == "user viewer may not use compact: admin permission is required"
-    node.ask("lease_list", 6, key=key)
+    node.send_and_run("lease_list", 6, key=key)
     assert refusal(node, 6) == "user viewer may not use lease_list: it has no write permission"
-    node.ask("watch", 5, ("/topics/", "/x"), key=node.add("other"))
+    node.send_and_run("watch", 5, ("/topics/", "/x"), key=node.add_user("other"))
     assert refusal(node, 5) == "user other may not read the prefix /topics/; it may not access any key"
 
 
 def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
-    key = node.add("viewer")
+    key = node.add_user("viewer")
     with caplog.at_level(logging.WARNING):
         for number in range(100):
             node.send("put", number, "/a\nforged", b"canary", key=key)
         node.tick()
         node.advance(WINDOW_MS)
-        node.ask("put", 100, "/a", b"canary", key="s" * 40)
+        node.send_and_run("put", 100, "/a", b"canary", key="s" * 40)
         node.advance(WINDOW_MS)
     assert node.counters["permission_denied"] == 100
     assert node.counters["unauthenticated"] == 1
@@ -328,17 +328,17 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
 
 
 def test_whoami_and_status_tell_a_user_what_concerns_it(node):
-    key = node.add("viewer", read=("/topics",))
-    node.ask("whoami", 1, key=key)
-    node.ask("whoami", 2, key=ADMIN)
+    key = node.add_user("viewer", read=("/topics",))
+    node.send_and_run("whoami", 1, key=key)
+    node.send_and_run("whoami", 2, key=ADMIN)
     assert node.replies(1)[0][2] == {
         "user": "viewer", "holder": "host", "admin": False, "read": ("/topics",), "write": (),
         "client_port": NODE_KEYS.client_port_keys,
     }  # fmt: skip
     assert node.replies(2)[0][2]["admin"] is True
     for number, sender in ((3, key), (4, ADMIN)):
-        node.ask("status", number, key=sender)
-        (asked,) = node.take(local.StatusRequest)
+        node.send_and_run("status", number, key=sender)
+        (asked,) = node.pop_sent(local.StatusRequest)
         told = {
             "role": "leader",
             "leader_id": 1,
@@ -347,7 +347,7 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
             "pids": {},
             "raft_addr": "secret:1",
         }
-        node.hear(local.StatusReply(asked.id, told))
+        node.receive_from_consensus(local.StatusReply(asked.id, told))
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
         "version", "feature_level", "alarms", "auth_enabled", "auth_revision", "compaction_revision",
@@ -359,8 +359,8 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
 def test_a_node_that_still_reads_its_log_tells_its_status(tmp_path):
     """The client port opens after an election timeout, however long the log is."""
     node = SteppedKv(tmp_path)
-    node.ask("status", 1)
-    (asked,) = node.take(local.StatusRequest)
+    node.send_and_run("status", 1)
+    (asked,) = node.pop_sent(local.StatusRequest)
     node.receive_from_consensus(local.StatusReply(asked.id, {"role": "starting", "pids": {}}))
     assert node.replies(1)[0][2]["role"] == "starting"
 
@@ -368,14 +368,14 @@ def test_a_node_that_still_reads_its_log_tells_its_status(tmp_path):
 def test_without_keys_everybody_is_admin(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
-    node.ask("whoami", 1)
+    node.send_and_run("whoami", 1)
     assert node.replies(1)[0][2] == {
         "user": "", "holder": "", "admin": True, "read": ("*",), "write": ("*",), "client_port": (),
     }  # fmt: skip
 
 
 def test_the_client_port_learns_which_keys_are_known(node):
-    key = node.add("viewer")
+    key = node.add_user("viewer")
     assert node.kv.should_accept_key(key)
     assert node.kv.should_accept_key(ADMIN)
     assert not node.kv.should_accept_key("s" * 40)
@@ -397,16 +397,16 @@ def test_a_node_that_has_not_caught_up_refuses_nobody_for_good(tmp_path):
 
 def test_what_was_open_ends_when_the_right_does(node):
     """A connection that was open before the revocation gets nothing that is written after it."""
-    key, other = node.add("viewer", read=("/a",)), node.add("other", read=("/a",))
-    node.ask("watch", 1, "/a/", key=key)
-    node.ask("watch_poll", 2, "/a/", node.machine.revision, 60_000, key=key)
-    node.ask("get", 3, "/a/x", consistency="linearizable", key=key)
-    node.ask("leadership_poll", 4, 1, 9, 60_000, key=key)
-    node.ask("watch", 5, "/a/", key=other)
-    (asked,) = node.take(local.ReadIndex)
+    key, other = node.add_user("viewer", read=("/a",)), node.add_user("other", read=("/a",))
+    node.send_and_run("watch", 1, "/a/", key=key)
+    node.send_and_run("watch_poll", 2, "/a/", node.machine.revision, 60_000, key=key)
+    node.send_and_run("get", 3, "/a/x", consistency="linearizable", key=key)
+    node.send_and_run("leadership_poll", 4, 1, 9, 60_000, key=key)
+    node.send_and_run("watch", 5, "/a/", key=other)
+    (asked,) = node.pop_sent(local.ReadIndex)
     node.write("user_set", "viewer", ("/b",), ())
     node.write("put", "/a/x", b"canary")
-    node.hear(local.ReadReady(asked.id, node.machine.applied_index))
+    node.receive_from_consensus(local.ReadReady(asked.id, node.machine.applied_index))
     node.write("user_remove", "viewer")
     node.advance(60_000)
     assert statuses(node, 1) == [0, PermissionDenied.code]
@@ -416,23 +416,23 @@ def test_what_was_open_ends_when_the_right_does(node):
 
 
 def test_each_page_needs_the_right_anew(node):
-    key = node.add("viewer", read=("/a",))
+    key = node.add_user("viewer", read=("/a",))
     for name in "xyz":
         node.write("put", f"/a/{name}", b"v")
-    node.ask("range", 1, "/a/", 1, key=key)
+    node.send_and_run("range", 1, "/a/", 1, key=key)
     token = node.replies(1)[0][3]
-    node.ask("range", 2, "/a/", 1, token, key=key)
+    node.send_and_run("range", 2, "/a/", 1, token, key=key)
     node.write("user_set", "viewer", (), ())
-    node.ask("range", 3, "/a/", 1, token, key=key)
+    node.send_and_run("range", 3, "/a/", 1, token, key=key)
     assert [statuses(node, number) for number in (1, 2, 3)] == [[0], [0], [PermissionDenied.code]]
 
 
 def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
     """The node accepted the write before the permission was revoked."""
-    key = node.add("broker", write=("/a",))
-    node.ask("put", 1, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
-    node.ask("put", 2, "/a/y", b"v", key=key, client_id=7, serial=2, low_water=1)
-    first, second = node.take(local.Propose)
+    key = node.add_user("broker", write=("/a",))
+    node.send_and_run("put", 1, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
+    node.send_and_run("put", 2, "/a/y", b"v", key=key, client_id=7, serial=2, low_water=1)
+    first, second = node.pop_sent(local.Propose)
     node.sent.append(("consensus", first))
     node.settle()
     node.write("user_set", "broker", (), ())
@@ -441,10 +441,10 @@ def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
     assert statuses(node, 1) == [0]
     assert "permissions changed before it was applied" in refusal(node, 2)
     assert "/a/y" not in node.machine.history.records
-    node.ask("put", 3, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
+    node.send_and_run("put", 3, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
     node.settle()
     assert node.replies(3) == node.replies(1), "it was applied, so it is not refused"
-    node.ask("put", 4, "/a/x", b"v", key=key, client_id=7, serial=3, low_water=1)
+    node.send_and_run("put", 4, "/a/x", b"v", key=key, client_id=7, serial=3, low_water=1)
     assert statuses(node, 4) == [PermissionDenied.code]
 
 
@@ -509,7 +509,7 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
     """In etcd, a reader of one key could watch an open range from it and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
     with tempfile.TemporaryDirectory() as scratch:
         node = AuthenticatedKv(Path(scratch))
-    user = node.add("u", *paths)
+    user = node.add_user("u", *paths)
     for key in KEYS:
         node.write("put", key, value_of(key))
     for number, (op, *args) in enumerate(steps, 1):
@@ -521,7 +521,7 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
         else:
             # Serials are reused by other requests, and a write's cached result must not authorize any of them.
             session = {"client_id": 7, "serial": 1 + number % 3, "low_water": 1} if number % 4 else {}
-            node.ask(op, number, *args, key=user, **session)
+            node.send_and_run(op, number, *args, key=user, **session)
             node.settle()
         covered = PathSet(paths[0] + paths[1])
         bodies = node.bodies()

@@ -27,7 +27,7 @@ MANY = 90
 def fill(node, count=MANY, prefix="/many/", **header):
     """Put this many keys."""
     for number in range(count):
-        assert node.ask("put", f"{prefix}{number:03}", b"", **header)[0] == 0
+        assert node.call("put", f"{prefix}{number:03}", b"", **header)[0] == 0
 
 
 def deleted(node):
@@ -43,21 +43,21 @@ def node():
 
 def test_a_very_large_delete_takes_several_revisions_and_returns_the_total(node):
     fill(node)
-    assert node.ask("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
     assert sum(deleted(node).values()) == MANY
     assert max(deleted(node).values()) == PIECE
 
 
 def test_a_plain_client_without_a_session_gets_the_total(node):
     fill(node)
-    assert node.ask("delete_prefix", "/many/")[::2] == (0, MANY)
+    assert node.call("delete_prefix", "/many/")[::2] == (0, MANY)
     fill(node, 30)
-    assert node.ask("delete_prefix", "/many/")[::2] == (0, 30)
+    assert node.call("delete_prefix", "/many/")[::2] == (0, 30)
 
 
 def test_a_delete_of_no_more_keys_than_the_limit_has_one_revision(node):
     fill(node, 20)
-    assert node.ask("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, 20)
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, 20)
     assert list(deleted(node).values()) == [20]
 
 
@@ -67,8 +67,8 @@ def test_other_writes_are_applied_between_the_pieces(node):
     for _ in range(6):
         for name in node.handlers:
             node.step(name)
-    assert node.take(request) == []
-    status, revision, *_ = node.ask("put", "/other", b"")
+    assert node.pop_replies(request) == []
+    status, revision, *_ = node.call("put", "/other", b"")
     assert status == 0
     assert min(deleted(node)) < revision < max(deleted(node))
 
@@ -76,9 +76,9 @@ def test_other_writes_are_applied_between_the_pieces(node):
 def test_a_repeated_request_gets_the_same_total(node):
     """The first response was lost."""
     fill(node)
-    first = node.ask("delete_prefix", "/many/", client_id=7, serial=1)
+    first = node.call("delete_prefix", "/many/", client_id=7, serial=1)
     fill(node, 50)
-    assert node.ask("delete_prefix", "/many/", client_id=7, serial=1)[2:] == first[2:] == (MANY,)
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[2:] == first[2:] == (MANY,)
     assert len(node.machine.history.records) == 50, "what was put after the answer is still there"
 
 
@@ -99,11 +99,11 @@ def listen(node):
 def test_large_requests_wait_for_one_another():
     """Fifty of them in one entry would block other writes as long as a single delete of fifty times the size."""
     node = SteppedNode(replace(Config(), delete_max_keys=40 * CHUNK_DIVISOR))
-    lease = node.ask("lease_grant", 60_000)[2]
+    lease = node.call("lease_grant", 60_000)[2]
     for group in range(4):
         fill(node, 20, f"/{group}/")
     for number in range(30):
-        node.ask("put", f"/leased/{number}", b"", False, lease)
+        node.call("put", f"/leased/{number}", b"", False, lease)
     batches = listen(node)
     requests = [
         node.send("delete_prefix", "/0/"),
@@ -128,21 +128,21 @@ def test_a_very_large_delete_lets_other_large_ones_pass(node):
     fill(node)
     fill(node, 15, "/other/")
     first, second = node.send("delete_prefix", "/many/"), node.send("delete_prefix", "/other/")
-    while not (answer := node.take(second)):
+    while not (answer := node.pop_replies(second)):
         for name in node.handlers:
             node.step(name)
     assert answer[0][7] == 15
-    assert not node.take(first)
+    assert not node.pop_replies(first)
     node.settle()
-    assert node.take(first)[0][7] == MANY
+    assert node.pop_replies(first)[0][7] == MANY
 
 
 def test_without_room_for_a_session_a_delete_is_applied_as_a_whole(node, monkeypatch):
     """The chunks need a session."""
     fill(node)
-    node.ask("put", "/x", b"", client_id=7, serial=1)
+    node.call("put", "/x", b"", client_id=7, serial=1)
     monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
-    assert node.ask("delete_prefix", "/many/", client_id=7, serial=2)[::2] == (0, MANY)
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=2)[::2] == (0, MANY)
     assert list(deleted(node).values()) == [MANY]
 
 
@@ -150,16 +150,16 @@ def test_a_client_that_uses_the_session_of_the_pieces_does_no_harm(node):
     """A client could compute the ID of the chunks' session."""
     fill(node)
     session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
-    node.ask("put", "/x", b"", client_id=session, serial=1)
-    node.ask("txn", (), (("get", "/x"),), (), client_id=session, serial=2)
-    assert node.ask("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
+    node.call("put", "/x", b"", client_id=session, serial=1)
+    node.call("txn", (), (("get", "/x"),), (), client_id=session, serial=2)
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
 
 
 def test_a_serial_that_was_used_for_another_write_returns_the_result_of_that(node):
     fill(node)
     for serial, write in enumerate((("txn", (), ()), ("put", "/x", b""), ("delete", "/x", True)), 1):
-        first = node.ask(*write, client_id=7, serial=serial, low_water=1)
-        assert node.ask("delete_prefix", "/many/", client_id=7, serial=serial, low_water=1) == first
+        first = node.call(*write, client_id=7, serial=serial, low_water=1)
+        assert node.call("delete_prefix", "/many/", client_id=7, serial=serial, low_water=1) == first
     assert len(node.machine.history.records) == MANY
 
 
@@ -171,7 +171,7 @@ def test_a_node_that_stops_answers_those_that_wait(node):
         node.step(name)
     node.kv.can_exit(node.now)
     node.settle()
-    assert [node.take(request)[0][2] for request in requests] == [Uncertain.code, NoLeader.code]
+    assert [node.pop_replies(request)[0][2] for request in requests] == [Uncertain.code, NoLeader.code]
 
 
 def test_a_refused_request_does_not_keep_the_next_one_waiting(node):
@@ -180,8 +180,8 @@ def test_a_refused_request_does_not_keep_the_next_one_waiting(node):
     refused = node.send("txn", (), (("delete_prefix", "/a/"), ("put", "/x", b"", False, 99)), ())
     served = node.send("delete_prefix", "/b/")
     node.settle()
-    assert node.take(refused)[0][2] == LeaseNotFound.code
-    assert node.take(served)[0][2] == 0
+    assert node.pop_replies(refused)[0][2] == LeaseNotFound.code
+    assert node.pop_replies(served)[0][2] == 0
 
 
 def test_at_its_deadline_a_request_says_how_far_it_is(node):
@@ -193,7 +193,7 @@ def test_at_its_deadline_a_request_says_how_far_it_is(node):
             node.step(name)
     node.now += 50
     node.settle()
-    (answer,) = node.take(request)
+    (answer,) = node.pop_replies(request)
     left = len(node.machine.history.records)
     assert answer[2] == Uncertain.code
     assert answer[7].startswith(
@@ -201,7 +201,7 @@ def test_at_its_deadline_a_request_says_how_far_it_is(node):
     )
     assert 0 < answer[8] <= MANY - left < MANY
     node.advance(Pacer.PAUSE_MAX_MS)
-    assert node.ask("delete_prefix", "/many/")[::2] == (0, left)
+    assert node.call("delete_prefix", "/many/")[::2] == (0, left)
 
 
 # ---------------------------------------------------------------- several nodes
@@ -223,7 +223,7 @@ def test_several_nodes_that_delete_the_same_return_the_same_total(cluster):
     numbers = {node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()}
     cluster.advance(300)
     for node, number in numbers.items():
-        assert [(reply[2], *reply[7:]) for reply in node.take(number)] == [(0, MANY)]
+        assert [(reply[2], *reply[7:]) for reply in node.pop_replies(number)] == [(0, MANY)]
         assert sum(deleted(node).values()) == MANY
 
 
@@ -234,7 +234,7 @@ def test_the_total_survives_the_node_that_took_the_request(cluster):
     while len(first.machine.history.records) > MANY // 2:
         cluster.step()
     cluster.down.add(first.node_id)
-    assert cluster.ask(second, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
+    assert cluster.call(second, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
 
 
 def test_a_node_that_lags_deletes_nothing_after_the_answer(cluster):
@@ -243,12 +243,12 @@ def test_a_node_that_lags_deletes_nothing_after_the_answer(cluster):
     late = next(node for node in cluster.nodes.values() if node is not leader)
     late.paused.add("kv-server")
     copy = late.send("delete_prefix", "/many/", client_id=7, serial=1)
-    assert cluster.ask(leader, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
+    assert cluster.call(leader, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, MANY)
     for number in range(MANY):
-        assert cluster.ask(leader, "put", f"/many/{number:03}", b"new")[0] == 0
+        assert cluster.call(leader, "put", f"/many/{number:03}", b"new")[0] == 0
     late.paused.clear()
     cluster.advance(500)
-    assert [(reply[2], *reply[7:]) for reply in late.take(copy)] == [(0, MANY)]
+    assert [(reply[2], *reply[7:]) for reply in late.pop_replies(copy)] == [(0, MANY)]
     assert len(leader.machine.history.records) == MANY
 
 
@@ -280,7 +280,7 @@ def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
         node.write("put", f"/many/{number}", b"")
     node.send("delete_prefix", 1, "/many/", key=key, client_id=1, serial=1)
     node.tick()
-    (piece,) = node.take(local.Propose)
+    (piece,) = node.pop_sent(local.Propose)
     node.commit(batch(node.machine.applied_index + 1, piece.payload, (1, 1, piece.seq)))
     node.write("user_remove", "first")
     node.settle()
@@ -294,7 +294,7 @@ def test_a_node_that_does_not_know_the_keys_yet_returns_the_total(cluster):
     late = next(node for node in cluster.nodes.values() if node is not leader)
     late.paused.add("kv-server")
     for number in range(MANY):
-        assert cluster.ask(leader, "put", f"/late/{number:03}", b"")[0] == 0
+        assert cluster.call(leader, "put", f"/late/{number:03}", b"")[0] == 0
     first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
     while len(leader.machine.history.records) > MANY + 2 * SMALL_DELETE_KEYS:
         cluster.step()
@@ -305,4 +305,4 @@ def test_a_node_that_does_not_know_the_keys_yet_returns_the_total(cluster):
     )
     late.paused.clear()
     cluster.advance(500)
-    assert [(reply[2], *reply[7:]) for reply in (*leader.take(first), *late.take(900))] == [(0, MANY)] * 2
+    assert [(reply[2], *reply[7:]) for reply in (*leader.pop_replies(first), *late.pop_replies(900))] == [(0, MANY)] * 2

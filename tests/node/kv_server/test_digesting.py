@@ -44,7 +44,7 @@ def sha(machine):
 
 def proposed(node):
     """Take the (operation, arguments…) that the node has proposed on its own behalf."""
-    commands = [each for proposal in node.take(local.Propose) for each in unpack_batch(proposal.payload) if each]
+    commands = [each for proposal in node.pop_sent(local.Propose) for each in unpack_batch(proposal.payload) if each]
     return [(each[NAME], *each[ARGUMENTS:]) for each in commands]
 
 

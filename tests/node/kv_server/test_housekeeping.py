@@ -21,7 +21,7 @@ TTL_MS = 100
 
 def proposed(node):
     """Return the seq and first command of each batch since the last call."""
-    return {(each.seq, unpack(each.payload)[0][NAME]) for each in node.take(local.Propose)}
+    return {(each.seq, unpack(each.payload)[0][NAME]) for each in node.pop_sent(local.Propose)}
 
 
 def test_a_lost_expiry_of_what_was_renewed_meanwhile_wakes_nobody(tmp_path):

@@ -16,7 +16,7 @@ def waiting_poll(node, prefix):
 
 def poll_result(node, request):
     """(status, keys of the events, revision for the next poll)"""
-    (reply,) = node.take(request)
+    (reply,) = node.pop_replies(request)
     return reply[2], [event[1][0] for event in reply[7]], reply[8]
 
 

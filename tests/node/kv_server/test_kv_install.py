@@ -34,7 +34,7 @@ def follower(directory):
 
 
 def install(node, machine):
-    node.hear(local.SnapshotInstalled(machine.applied_index, machine.applied_term))
+    node.receive_from_consensus(local.SnapshotInstalled(machine.applied_index, machine.applied_term))
 
 
 def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):

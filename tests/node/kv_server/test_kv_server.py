@@ -32,9 +32,9 @@ def node(tmp_path):
 @pytest.mark.parametrize("level", [None, "session"])
 def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node, level):
     """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
-    node.hear(FOLLOWER)
-    node.ask("get", 1, "/k", consistency=level)
-    node.hear(local.ReadReady(FIRST_ROUND_ID, 2))
+    node.receive_from_consensus(FOLLOWER)
+    node.send_and_run("get", 1, "/k", consistency=level)
+    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 2))
     node.commit(NOOP)
     assert not node.kv.ready
     assert node.peek(OpenPort) == []
@@ -42,39 +42,39 @@ def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node,
     node.commit(put(2, "/k"))
     assert node.kv.ready
     assert node.peek(OpenPort)
-    node.ask("get", 2, "/k", consistency=level)
+    node.send_and_run("get", 2, "/k", consistency=level)
     assert node.replies(2)[0][2][1] == b"v"
 
 
 def test_a_stale_read_needs_no_leader_after_a_restart(node):
     """A stale read waits only for the entries that the node itself had recorded as committed."""
-    node.hear(FOLLOWER._replace(leader_id=0, commit_index=2))
+    node.receive_from_consensus(FOLLOWER._replace(leader_id=0, commit_index=2))
     node.commit(NOOP)
-    node.ask("get", 1, "/k", consistency="stale")
+    node.send_and_run("get", 1, "/k", consistency="stale")
     assert node.replies(1)[0][0] == NoLeader.code, "an acknowledged write is missing"
     node.commit(put(2, "/k"))
-    node.ask("get", 2, "/k", consistency="stale")
+    node.send_and_run("get", 2, "/k", consistency="stale")
     assert node.replies(2)[0][2][1] == b"v"
-    node.ask("get", 3, "/k")
+    node.send_and_run("get", 3, "/k")
     assert node.replies(3)[0][0] == NoLeader.code
 
 
 def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node):
     node.now += 500
     node.tick()
-    assert node.take(local.ReadIndex) == []
-    node.hear(FOLLOWER)
-    assert len(node.take(local.ReadIndex)) == 1
-    node.hear(local.ReadReady(FIRST_ROUND_ID, -1))
+    assert node.pop_sent(local.ReadIndex) == []
+    node.receive_from_consensus(FOLLOWER)
+    assert len(node.pop_sent(local.ReadIndex)) == 1
+    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, -1))
     for _ in ("no leader has confirmed it", "the reply was lost"):
         node.now = node.kv.next_timer()
         node.tick()
-        assert len(node.take(local.ReadIndex)) == 1
-    node.hear(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND_ID, -1))
+        assert len(node.pop_sent(local.ReadIndex)) == 1
+    node.receive_from_consensus(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND_ID, -1))
     node.now += 1_000
     node.tick()
-    assert node.take(local.ReadIndex) == []
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 1))
+    assert node.pop_sent(local.ReadIndex) == []
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 1))
     assert not node.kv.ready
     node.commit(NOOP)
     assert node.kv.ready
@@ -85,9 +85,9 @@ def test_without_a_leader_the_port_opens_and_says_so(node):
     node.now += Config().election_max_ms
     node.tick()
     assert node.peek(OpenPort)
-    node.ask("get", 1, "/k")
-    node.ask("watch_poll", 2, "/", 0, 0)
-    node.ask("put", 3, "/k", b"v")
+    node.send_and_run("get", 1, "/k")
+    node.send_and_run("watch_poll", 2, "/", 0, 0)
+    node.send_and_run("put", 3, "/k", b"v")
     assert [node.replies(number)[0][0] for number in (1, 2, 3)] == [NoLeader.code] * 3
     assert not node.kv.ready
 
@@ -121,14 +121,14 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
 
     Excess messages stay with the sender.
     """
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
     arrived = [FromClient(ENVELOPE, pack_request("get", number, "/k")) for number in (1, 2)]
     node.kv.postpone(lambda: (arrived.pop(0),) if arrived else None)
     assert not arrived
     assert node.kv.next_timer() <= node.now
     node.send("put", 3, "/k", b"v")
     node.tick()
-    assert node.take(local.Propose)
+    assert node.pop_sent(local.Propose)
     assert [reply[0] for number in (1, 2) for reply in node.replies(number)] == [0, 0]
     large = FromClient(ENVELOPE, b"x" * (node.kv.replica.config.waiting_max_bytes // 2))
     received = []
@@ -138,13 +138,13 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
 
 def test_few_writes_that_read_much_share_an_entry(node):
     """An entry is applied without interruption on every replica."""
-    node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
     room = node.kv.replica.config.batch_max_bytes
     for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
         for number in range(2 * room // (RECORD_BYTES * RECORDS_MIN)):
             node.send("txn", number + 1, (), steps)
         node.tick()
-        assert (len(node.take(local.Propose)) == 1) is fit
+        assert (len(node.pop_sent(local.Propose)) == 1) is fit
 
 
 def test_what_serves_requests_leaves_no_reference_cycles():
@@ -152,14 +152,14 @@ def test_what_serves_requests_leaves_no_reference_cycles():
     node = SteppedNode()
 
     def serve(turn):
-        key, lease = f"/k{turn}", node.ask("lease_grant", 60_000)[2]
+        key, lease = f"/k{turn}", node.call("lease_grant", 60_000)[2]
         steps = ("put", key, b"2"), ("get", key), ("range", "/", None, False), ("allocate_id", "n", 1)
-        node.ask("put", key, b"1", True, lease)
-        assert node.ask("txn", (("value", key, b"1"),), steps, (("delete", key),))[2]
-        node.ask("txn", (("exists", key, False),), (), (("delete_prefix", "/k"),))
-        assert node.ask("get", "no/such/operation", 1, 2, 3)[0] != 0
-        node.ask("range", "/", None, None, 10)
-        node.ask("lease_revoke", lease)
+        node.call("put", key, b"1", True, lease)
+        assert node.call("txn", (("value", key, b"1"),), steps, (("delete", key),))[2]
+        node.call("txn", (("exists", key, False),), (), (("delete_prefix", "/k"),))
+        assert node.call("get", "no/such/operation", 1, 2, 3)[0] != 0
+        node.call("range", "/", None, None, 10)
+        node.call("lease_revoke", lease)
 
     serve(0)
     gc.collect()

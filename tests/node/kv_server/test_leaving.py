@@ -28,44 +28,44 @@ def leaves(node):
 
 
 def test_it_answers_what_it_has_accepted_and_refuses_the_rest(node):
-    node.ask("put", 1, "/k", b"v")
-    (proposed,) = node.take(local.Propose)
+    node.send_and_run("put", 1, "/k", b"v")
+    (proposed,) = node.pop_sent(local.Propose)
     assert not leaves(node)
-    assert len(node.take(local.TransferLeadership)) == 1
-    node.hear(local.TransferLeadershipReply(started=False))
+    assert len(node.pop_sent(local.TransferLeadership)) == 1
+    node.receive_from_consensus(local.TransferLeadershipReply(started=False))
     for number, op in enumerate(("get", "put"), 2):
-        node.ask(op, number, "/k", *([b"w"] if op == "put" else []))
+        node.send_and_run(op, number, "/k", *([b"w"] if op == "put" else []))
         assert node.replies(number)[0][0] == NoLeader.code
     assert not leaves(node)
-    assert not node.take(local.Propose)
-    assert not node.take(local.TransferLeadership)
+    assert not node.pop_sent(local.Propose)
+    assert not node.pop_sent(local.TransferLeadership)
     node.commit(batch(1, payload("put", "/k", b"v"), (ME, 1, proposed.seq)))
     assert node.replies(1)[0][0] == 0
     assert leaves(node)
 
 
 def test_a_leader_leaves_when_another_node_leads(node):
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     assert not leaves(node)
-    node.hear(local.TransferLeadershipReply(started=True))
+    node.receive_from_consensus(local.TransferLeadershipReply(started=True))
     assert not leaves(node)
-    node.hear(NO_LEADER)
+    node.receive_from_consensus(NO_LEADER)
     assert not leaves(node), "the new leader may need its vote"
-    node.hear(FOLLOWER._replace(term=3))
+    node.receive_from_consensus(FOLLOWER._replace(term=3))
     assert leaves(node)
 
 
 def test_a_leader_without_a_successor_leaves_at_once(node):
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     assert not leaves(node)
-    node.hear(local.TransferLeadershipReply(started=False))
+    node.receive_from_consensus(local.TransferLeadershipReply(started=False))
     assert leaves(node)
 
 
 def test_it_does_not_wait_for_ever(node):
-    node.hear(LEADER)
+    node.receive_from_consensus(LEADER)
     assert not leaves(node)
-    node.hear(local.TransferLeadershipReply(started=True))
+    node.receive_from_consensus(local.TransferLeadershipReply(started=True))
     node.advance(SHUTDOWN_WAIT_MS - 1)
     assert not leaves(node)
     assert node.kv.next_timer() == node.now + 1

@@ -23,7 +23,7 @@ def with_leases(count, config=None):
 
 def listed(node, prefix=""):
     """Return each lock's name, holder key and number of waiters, and whether the list is complete."""
-    _, _, found, is_all = node.ask("lock_list", prefix)
+    _, _, found, is_all = node.call("lock_list", prefix)
     return [(name, holder[0], waiting) for name, holder, _, waiting in found], is_all
 
 

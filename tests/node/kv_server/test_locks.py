@@ -27,7 +27,7 @@ def token_of(node, lease):
 
 def answer(node, request):
     """Return the status and result of the only response, or None if there is none yet."""
-    found = node.take(request)
+    found = node.pop_replies(request)
     assert len(found) <= 1
     return (found[0][2], *found[0][7:9]) if found else None
 
@@ -39,17 +39,17 @@ def test_the_next_one_gets_the_lock_when_it_is_free(node):
     third = node.send("lock", NAME, 2, 10_000)
     node.settle()
     assert answer(node, second) is answer(node, third) is None
-    node.ask("delete", f"{NAME}/1")
+    node.call("delete", f"{NAME}/1")
     node.settle()
     assert answer(node, second) == (0, token_of(node, 3), 0)
     assert answer(node, third) is None
-    node.ask("lease_revoke", 3)
+    node.call("lease_revoke", 3)
     node.settle()
     assert answer(node, third) == (0, token_of(node, 2), 0)
 
 
 def test_after_its_wait_a_request_learns_its_place(node):
-    node.ask("lock", NAME, 2)
+    node.call("lock", NAME, 2)
     third = node.send("lock", NAME, 3, 500)
     node.settle()
     node.advance(499)
@@ -62,22 +62,22 @@ def test_who_leaves_the_queue_never_gets_the_lock(node):
     """The client has closed its connection and deleted its key; the node still has its request."""
     second = node.send("lock", NAME, 2, 10_000)
     node.settle()
-    node.ask("delete", f"{NAME}/2")
+    node.call("delete", f"{NAME}/2")
     node.settle()
     assert answer(node, second)[0] == LeaseNotFound.code
-    node.ask("delete", f"{NAME}/1")
+    node.call("delete", f"{NAME}/1")
     node.settle()
-    assert node.ask("range", NAME)[2] == ()
+    assert node.call("range", NAME)[2] == ()
 
 
 def test_a_gap_in_front_is_no_turn(node):
-    node.ask("lock", NAME, 2)
+    node.call("lock", NAME, 2)
     third = node.send("lock", NAME, 3, 10_000)
     node.settle()
-    node.ask("delete", f"{NAME}/2")
+    node.call("delete", f"{NAME}/2")
     node.settle()
     assert answer(node, third) is None
-    node.ask("delete", f"{NAME}/1")
+    node.call("delete", f"{NAME}/1")
     node.settle()
     assert answer(node, third) == (0, token_of(node, 3), 0)
 
@@ -94,14 +94,14 @@ def test_a_node_without_a_leader_keeps_nobody_who_waits(node):
 def test_a_copy_that_another_node_has_kept_takes_no_lock_for_a_client_that_has_released_it(node):
     """The client got no response from that node, acquired the lock through another, and has since deleted its key."""
     seen = (CLUSTER_ID, node.kv.replica.machine.revision)
-    assert node.ask("lock", NAME, 2, min_revision=seen)[0] == 0
-    node.ask("delete", f"{NAME}/2")
-    assert node.ask("lock", NAME, 2, min_revision=seen)[0] == Timeout.code
+    assert node.call("lock", NAME, 2, min_revision=seen)[0] == 0
+    node.call("delete", f"{NAME}/2")
+    assert node.call("lock", NAME, 2, min_revision=seen)[0] == Timeout.code
     assert f"{NAME}/2" not in node.kv.replica.machine.history.records
 
 
 def test_a_request_that_may_not_wait_does_not_count_as_refused(node, monkeypatch):
     """The key is already in the queue. A client that saw a rejection would hold the lock unknowingly."""
     monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
-    assert node.ask("lock", NAME, 2, 10_000)[0] == Uncertain.code
+    assert node.call("lock", NAME, 2, 10_000)[0] == Uncertain.code
     assert token_of(node, 2)

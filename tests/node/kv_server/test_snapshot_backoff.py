@@ -32,11 +32,11 @@ def node(tmp_path):
 def taken(node, took_ms):
     """Take a snapshot that lasts this long. Returns the time at which it was due."""
     due_at = node.now
-    (asked,) = node.take(local.GetChain)
+    (asked,) = node.pop_sent(local.GetChain)
     node.advance(took_ms - 1)
-    node.hear(local.Chain(asked.index, 1, chain(asked.index)))
+    node.receive_from_consensus(local.Chain(asked.index, 1, chain(asked.index)))
     node.advance(1)
-    assert len(node.take(local.SnapshotDone)) == 1
+    assert len(node.pop_sent(local.SnapshotDone)) == 1
     return due_at
 
 
@@ -90,10 +90,10 @@ def test_a_failure_says_nothing_of_what_one_costs(node, goes_on):
     """The maximum backoff follows, so that a snapshot that fails fast, as on a full disk, is not retried constantly."""
     node.commit(*puts(1, 20))
     due_at(node)
-    node.take(local.GetChain)
+    node.pop_sent(local.GetChain)
     node.advance(FEW.snapshot_max_ms)
     failed_at = node.now
-    node.hear(local.Chain(20, 1, chain(20)))
+    node.receive_from_consensus(local.Chain(20, 1, chain(20)))
     node.commit(*puts(21, 60 if goes_on else 21))
     assert due_at(node) == failed_at + MOST_MS
 

@@ -57,7 +57,7 @@ def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node)
 
 
 def test_only_the_node_itself_may_present_credentials_of_others(node):
-    key = node.add("user")
+    key = node.add_user("user")
     assert sender(node, Credentials(True, name=b"root"), key) == key
 
 
@@ -73,11 +73,11 @@ def test_a_token_is_bound_to_the_cluster_and_survives_the_rotation_of_its_key(no
 
 def test_no_response_to_a_client_contains_a_hash(node):
     for number, op in enumerate(("user_list", "role_list", "whoami", "range", "user_login"), 1):
-        node.ask(op, number, key=ADMIN)
+        node.send_and_run(op, number, key=ADMIN)
     assert node.replies(5)[0][0] == PermissionDenied.code
     assert node.replies(1)[0][2]["root"]["has_password"]
     assert not any(HASH in body for body in node.bodies())
-    node.ask(
+    node.send_and_run(
         "user_login",
         6,
         "root",
@@ -88,7 +88,7 @@ def test_no_response_to_a_client_contains_a_hash(node):
 
 
 def test_a_user_may_read_itself_and_its_roles_only(node):
-    key = node.add("app")
+    key = node.add_user("app")
     for role in ("own", "other"):
         node.write("role_add", role)
     node.write("user_grant_role", "app", "own")
@@ -100,17 +100,17 @@ def test_a_user_may_read_itself_and_its_roles_only(node):
         ("user_list", "none"),
     ]
     for number, (op, name) in enumerate(asked, 1):
-        node.ask(op, number, name, key=key)
+        node.send_and_run(op, number, name, key=key)
     assert [node.replies(number)[0][0] for number in range(1, 6)] == [0, 0, *[PermissionDenied.code] * 3]
 
 
 def test_a_range_watch_needs_only_its_range_and_ends_with_the_permission(node):
-    key = node.add("app")
+    key = node.add_user("app")
     node.write("role_add", "role")
     node.write("user_grant_role", "app", "role")
     node.write("role_grant", "role", b"b", b"d", "read")
-    node.ask("watch_range", 1, "b", "d", key=key)
-    node.ask("watch_range", 2, "b", None, key=key)
+    node.send_and_run("watch_range", 1, "b", "d", key=key)
+    node.send_and_run("watch_range", 2, "b", None, key=key)
     for each in "abcd":
         node.write("put", each, b"")
     node.write("role_revoke", "role", b"b", b"d")

@@ -22,7 +22,7 @@ def host(name):
 
 
 def look(node):
-    status, _, found = node.ask("usage")
+    status, _, found = node.call("usage")
     assert status == 0
     return found
 
@@ -68,14 +68,14 @@ def test_load_is_counted_by_client_and_by_prefix(node):
 
 
 def test_looking_is_no_load(node):
-    node.ask("get", "/a")
+    node.call("get", "/a")
     assert look(node)["clients"] == look(node)["clients"]
 
 
 def test_a_late_answer_counts_when_it_leaves_and_waiting_is_not_slow(node):
     node.send("watch_poll", "/topics/", node.machine.revision, 60_000, envelope=host("poller"), timeout_ms=60_000)
     node.advance(3 * usage.WINDOW_MS)
-    node.ask("put", "/topics/a/1", bytes(1_000))
+    node.call("put", "/topics/a/1", bytes(1_000))
     found = look(node)
     requests, sent_bytes = rows(found, "prefixes", "requests", "sent_bytes")["/topics/"]
     assert (requests, sent_bytes > 1_000) == (0, True)
@@ -112,7 +112,7 @@ def test_the_node_stops_counting_when_nobody_looks(node):
     node.advance(USAGE_IDLE_MS - 1)
     assert node.kv.replica.replies.usage is not None
     node.advance(1)
-    node.ask("get", "/a")
+    node.call("get", "/a")
     assert node.kv.replica.replies.usage is None
     assert look(node)["clients"] == ()
 
@@ -121,15 +121,15 @@ def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
     node = AuthenticatedKv(tmp_path)
     key = node.add_user("billing", write=("*",))
     for number, op in enumerate(("usage", "diagnostics"), 1):
-        node.ask(op, number, key=key)
+        node.send_and_run(op, number, key=key)
         assert node.replies(number)[0][0] == PermissionDenied.code
     assert node.kv.replica.replies.usage is None
-    node.ask("usage", 3, key=ADMIN)
+    node.send_and_run("usage", 3, key=ADMIN)
     node.receive(CLIENTS, FromClient(host("innocent"), pack_request("get", 4, "/a"), key))
     own = node.kv.replica.identity.key
     certified = b"etcd", pack_caller(Credentials(False, name=b"billing").pack(), b"host7"), b""
     node.receive(CLIENTS, FromClient(certified, pack_request("get", 5, "/a"), own))
-    node.ask("usage", 6, key=ADMIN)
+    node.send_and_run("usage", 6, key=ADMIN)
     found = node.replies(6)[0][2]
     assert rows(found, "clients", "user", "is_etcd") == {
         "": ("billing (host)", False),

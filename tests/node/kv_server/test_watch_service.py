@@ -55,7 +55,7 @@ def test_requests_of_one_client_that_wait_are_bounded_in_bytes(tmp_path):
 
 def test_the_watches_of_a_closed_connection_end_with_it(node):
     """No client would cancel these watches, so each disconnect would leak memory."""
-    node.ask("watch", 1, "/")
+    node.send_and_run("watch", 1, "/")
     assert node.kv.watches.count == 1
     node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
     assert node.kv.watches.count == 0

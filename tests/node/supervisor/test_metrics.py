@@ -92,7 +92,7 @@ def test_full_reports_export_every_metric_and_alias():
 def test_metric_values_match_node_status(monitored):
     node = monitored.node
     for number in range(3):
-        assert node.ask("put", f"/k{number}", b"v")[0] == 0
+        assert node.call("put", f"/k{number}", b"v")[0] == 0
     node.send("watch", "/k")
     node.settle()
     node.paused.add(LOG)
@@ -150,7 +150,7 @@ def test_client_connections_is_a_gauge_not_a_rejection(monitored):
 def test_put_adds_one_fsync_and_one_apply_observation(monitored):
     monitored.publish_reports()
     before = monitored.samples()
-    monitored.node.ask("put", "/k", b"v")
+    monitored.node.call("put", "/k", b"v")
     monitored.publish_reports()
     after = monitored.samples()
     for name in ("log_fsync_seconds_count", "apply_seconds_count"):

@@ -123,7 +123,7 @@ def test_invalid_address_is_logged_once(context, caplog):
 
 
 def test_hung_dns_lookup_does_not_block_other_links(context, names, listen):
-    names.silent["lost"] = dns_released = threading.Event()
+    names.blocked["lost"] = dns_released = threading.Event()
     address = f"127.0.0.1:{free_ports(1)[0]}"
     port = listen(address)
     with closing(PeerLinks(context, Counter())) as links:

@@ -79,7 +79,7 @@ def _tell_all(outcomes):
 
 
 def _note(outcomes, trial, result):
-    outcomes.setdefault((f"{trial.age} {trial.kind}", trial.damage), Counter())[result.outcome] += 1
+    outcomes.setdefault((f"{trial.age} {trial.kind}", trial.corruption), Counter())[result.outcome] += 1
     if result.outcome in VIOLATIONS:
         _tell(trial, result)
 
@@ -130,8 +130,8 @@ def _plan(origin, given):
     found = [
         (age, kind, name)
         for age in AGES
-        for kind, paths in corruptions.paths_by_kind(origin.of(age)[0]).items()
-        for name in corruptions.corruption_names(kind, paths, origin.of(age)[0], origin.old)
+        for kind, paths in corruptions.paths_by_kind(origin.at_age(age)[0]).items()
+        for name in corruptions.corruption_names(kind, paths, origin.at_age(age)[0], origin.old_copy)
         # A new node has no history.
         if (age, name) != (YOUNG, corruptions.OLD_COPY)
         if given.kind.lower() in f"{age} {kind}".lower() and given.damage.lower() in name.lower()
@@ -166,8 +166,11 @@ def _tell(trial, result):
     seed = trial.seed.split(" ", 1)[0]
     file = f"{trial.age} {trial.kind}"
     how = "--real" if trial.age == "real" else "--per-kind 1"
-    again = f'scripts/corruption --seed {seed} {how} --kind "{file}" --damage "{trial.damage}"'
-    print(f"{result.outcome}: {file}, {trial.damage} ({result.done}): {result.said}\n    {again}", flush=True)
+    again = f'scripts/corruption --seed {seed} {how} --kind "{file}" --damage "{trial.corruption}"'
+    print(
+        f"{result.outcome}: {file}, {trial.corruption} ({result.description}): {result.message}\n    {again}",
+        flush=True,
+    )
 
 
 def _table(outcomes):
