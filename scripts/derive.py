@@ -21,7 +21,8 @@ GENERATED_MODULES = {
     "election": "Leader elections for the synchronous client. An election is a lock whose value identifies the leader.",
 }
 """The description of each generated module, by name. Its source is `aio/NAME.py`."""
-DOCSTRING = '''"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
+DOCSTRING = '''\
+"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
 {what}
 """

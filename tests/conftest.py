@@ -1,4 +1,4 @@
-"""Setup for all tests: child processes get default signal handling, and the developer's own access key is never used."""
+"""Setup for all tests: default signal handling for child processes, and no use of the developer's access key."""
 
 import asyncio
 import inspect

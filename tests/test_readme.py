@@ -4,7 +4,7 @@ Words after the language of a code block specify how it runs. Readers do not see
 comment before the block.
 
     ```sh not run: REASON              the block needs something that a test lacks
-    ```sh stays                        it runs until the next such block or the end of the page, while the other blocks run
+    ```sh stays                        it runs in the background, until the next such block or the end of the page
     ```sh stopped node                 the node of host1 is stopped during the block, and must become ready afterwards
 
 Every other shell block must exit with code 0. The Python blocks of a page form one program, whose output must equal the

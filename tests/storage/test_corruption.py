@@ -1,7 +1,7 @@
 """A sample of `scripts/corruption`: corrupting one file on one of three nodes causes no wrong read or silent loss.
 
-See `corruption_trial.py` for the properties. The sweep runs as a subprocess because it forks, which is unsafe in a process
-that has opened RocksDB.
+See `corruption_trial.py` for the properties. The sweep runs as a subprocess because it forks, which is unsafe in a
+process that has opened RocksDB.
 """
 
 import os

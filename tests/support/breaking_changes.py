@@ -21,7 +21,7 @@ RECORDED_BY_MISTAKE = {
         "Watch",
     )
 }
-"""The fixtures of 0.2.0 and 0.3.0 list these names, but `atexit` was an attribute of each object's private finalizer."""
+"""The fixtures of 0.2.0 and 0.3.0 list these names, but `atexit` belonged to each object's private finalizer."""
 
 
 def find_breaking_changes(release, released, current):
@@ -49,7 +49,8 @@ def _changes_in_group(release, released, current):
                 continue
             # One new leading argument shifts all later arguments.
             if property_name != "place" or owner not in shifted_owners:
-                yield f"`{name}` had the {property_name} {_text(old_value)} in {release}, and has {_text(new_value)} now"
+                old_text, new_text = _text(old_value), _text(new_value)
+                yield f"`{name}` had the {property_name} {old_text} in {release}, and has {new_text} now"
             if property_name == "place":
                 shifted_owners.add(owner)
     for name, properties in current.items():

@@ -64,8 +64,9 @@ class Baseline(NamedTuple):
 
 
 def build_baseline(scratch):
-    """Build the starting state under `scratch`. Use `load_baseline` in another process, because this one has opened RocksDB,
-    whose threads do not survive a fork.
+    """Build the starting state under `scratch`.
+
+    Use `load_baseline` in another process, because this one has opened RocksDB, whose threads do not survive a fork.
     """
     with _BaselineRun(scratch / "alive") as run:
         run.bootstrap()

@@ -75,7 +75,7 @@ class Trial(NamedTuple):
 
 
 class Result(NamedTuple):
-    """`outcome` is one of the constants above, `message` the node's or check's message, and `description` the corruption."""
+    """One of the outcomes above, the message of the node or check, and a description of the corruption."""
 
     outcome: str
     message: str

@@ -67,8 +67,10 @@ def build_shim(directory):
 
 
 def run_workload(shim, work_dir, crash):
-    """Run the workload in a new directory `work_dir`. Returns the number of the highest acknowledged step, which implies
-    all earlier steps, and the number of durable calls (0 after a crash).
+    """Run the workload in a new directory `work_dir`.
+
+    Returns the number of the highest acknowledged step, which implies all earlier steps, and the number of
+    durable calls (0 after a crash).
     """
     shutil.rmtree(work_dir, ignore_errors=True)
     for name in ("root", "shadow"):
@@ -121,11 +123,15 @@ def _find_violation(target, acknowledged):
         return f"{type(error).__name__}: {error}"
     starts = _STARTS[acknowledged]
     if acknowledged and (recovered.node_id != NODE_ID or recovered.boot_epoch <= starts):
-        return f"found node {recovered.node_id} at boot epoch {recovered.boot_epoch}; expected {NODE_ID}, started {starts} times"
+        return (
+            f"found node {recovered.node_id} at boot epoch {recovered.boot_epoch}; "
+            f"expected {NODE_ID}, started {starts} times"
+        )
     if not any(_matches_state(recovered, state) for state in _STATES[acknowledged:]):
         expected = _STATES[acknowledged]
         return (
-            f"found {recovered.hard_state}, log {recovered.purged_index}..{recovered.last_index}; expected at least {expected.hard_state}, "
+            f"found {recovered.hard_state}, log {recovered.purged_index}..{recovered.last_index}; "
+            f"expected at least {expected.hard_state}, "
             f"{expected.purged_index}..{max(expected.entries, default=expected.purged_index)}"
         )
     newest = _STATES[acknowledged].snapshots[-1:]

@@ -1,5 +1,4 @@
-"""Fault scenarios (`FaultScenario`) for a real cluster under load: kills, a paused node, partitions, lost disks and address
-changes.
+"""Fault scenarios for a real cluster under load: kills, a paused node, partitions, lost disks and address changes.
 
 Scenarios that are slow or need special privileges are in `slow_fault_scenarios.py`.
 """

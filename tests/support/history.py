@@ -68,7 +68,9 @@ class Operation(NamedTuple):
 
 
 class Recorder(threading.Thread):
-    """One client. With `rotating_endpoints`, it sends each request to a different node and pauses only before writes, so it reads its
+    """One client.
+
+    With `rotating_endpoints`, it sends each request to a different node and pauses only before writes, so it reads its
     own write from a node that may not have applied it yet.
     """
 
@@ -125,7 +127,7 @@ class Recorder(threading.Thread):
 
         def send():
             written = self._store.put(key, value)
-            return {"found": value, "revision": written.revision, "version": written.version}
+            return {"observed": value, "revision": written.revision, "version": written.version}
 
         return self._record(PUT, key, send, value)
 
@@ -137,7 +139,7 @@ class Recorder(threading.Thread):
             swapped = self._store.compare_and_swap(key, Revision(last_revision) if last_revision else None, value)
             if not swapped:
                 return _record_fields(swapped.current)
-            return {"found": value, "revision": swapped.revision, "version": swapped.version}
+            return {"observed": value, "revision": swapped.revision, "version": swapped.version}
 
         return self._record(SWAP, key, send, value, last_revision)
 
@@ -169,7 +171,7 @@ def _record_fields(record):
     if record is None:
         return {}
     client, number = record.value
-    return {"found": (client, number), "revision": record.mod_revision, "version": record.version}
+    return {"observed": (client, number), "revision": record.mod_revision, "version": record.version}
 
 
 class Watcher(threading.Thread):

@@ -42,8 +42,10 @@ class Fault(NamedTuple):
 
 
 class AppliedChanges:
-    """The applied changes in order, from one watcher's events. `by_key` has (revision, version, value) by key, and `ids`
-    has the IDs of each counter, which were allocated one at a time.
+    """The applied changes in order, from one watcher's events.
+
+    `by_key` has the (revision, version, value) of each change. `ids` has the IDs of each counter, which were allocated
+    one at a time.
     """
 
     def __init__(self, changes):

@@ -1,7 +1,7 @@
 """Runs a test in its own namespaces, where it can write /etc/hosts and can reach only loopback.
 
-Creating the namespaces requires root. `run_in_namespaces` reruns the test's file as a script inside them, and the script calls
-`set_up_namespaces` first. No process in the namespaces outlives the test.
+Creating the namespaces requires root. `run_in_namespaces` reruns the test's file as a script inside them, and the
+script calls `set_up_namespaces` first. No process in the namespaces outlives the test.
 """
 
 import os

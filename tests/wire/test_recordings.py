@@ -1,7 +1,8 @@
 """Every version starts on the data of earlier ones, and understands their messages.
 
 `tests/data/RELEASE/` holds the data directory of a node of that release, and a frame of every peer message, client
-request and reply (see `compatibility_fixtures.py`). A test that fails here shows an upgrade that would lose data or split a cluster.
+request and reply (see `compatibility_fixtures.py`). A test that fails here shows an upgrade that would lose data or
+split a cluster.
 """
 
 import shutil
