@@ -11,7 +11,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.pytest_plugin import HOST, PORT_COUNT, reserve_ports
 
-PROGRAM = """
+USER_TEST_FILE = """
 import gc
 import time
 
@@ -42,10 +42,10 @@ def test_it_is_quick():
 """The limit is that of a busy machine; an idle one takes 40 ms."""
 
 
-def test_each_test_has_a_store_of_its_own(tmp_path):
+def test_danube_store_is_isolated_per_test_without_configuration(tmp_path):
     """As in somebody else's project: nothing is imported or configured for it, and the environment is for another node."""
-    (tmp_path / "test_program.py").write_text(PROGRAM)
-    done = subprocess.run(
+    (tmp_path / "test_program.py").write_text(USER_TEST_FILE)
+    process = subprocess.run(
         # pytest rewrites the assertions of every package that has a plug-in, unless it is installed as in this
         # checkout. So does `-p`.
         [
@@ -67,22 +67,22 @@ def test_each_test_has_a_store_of_its_own(tmp_path):
         timeout=60,
         check=False,
     )
-    assert "4 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in process.stdout, process.stdout + process.stderr
 
 
-def test_no_two_tests_get_the_same_ports_even_if_they_seed_random_in_the_same_way():
+def test_port_reservation_blocks_ports_and_ignores_global_seed():
     """As the workers of xdist do."""
     random.seed(1)
-    before = random.getstate()
-    with reserve_ports(PORT_COUNT) as one:
-        assert random.getstate() == before
-        for port in range(one, one + PORT_COUNT):
-            with socket.socket() as other, pytest.raises(OSError, match="in use"):
-                other.bind((HOST, port))
+    random_state = random.getstate()
+    with reserve_ports(PORT_COUNT) as base_port:
+        assert random.getstate() == random_state
+        for port in range(base_port, base_port + PORT_COUNT):
+            with socket.socket() as probe, pytest.raises(OSError, match="in use"):
+                probe.bind((HOST, port))
 
 
 @pytest.mark.process
-def test_a_cluster_survives_its_leader(danube_cluster):
+def test_danube_cluster_survives_leader_kill(danube_cluster):
     with danube_cluster.store() as store:
         store.put("/a", 1)
         leader = danube_cluster.leader()
@@ -90,6 +90,6 @@ def test_a_cluster_survives_its_leader(danube_cluster):
         store.put("/a", 2)
         assert danube_cluster.leader() is not leader
         danube_cluster.start(leader)
-        with MetadataStore(leader.config.client_address, key_file="") as own:
-            record = own.get("/a", consistency="linearizable")
+        with MetadataStore(leader.config.client_address, key_file="") as node_store:
+            record = node_store.get("/a", consistency="linearizable")
             assert record.value == 2

@@ -11,17 +11,17 @@ def escape(text: str) -> str:
     return re.sub(r"(`[^`]*`)|([<*])", lambda match: match[1] or f"\\{match[2]}", text)
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Render a table. Returns an empty string if there are no rows."""
-    lines = [_row(row) for row in rows]
-    return "\n".join([_row(header), "|---" * len(header) + "|", *lines]) if lines else ""
+    lines = [_render_row(row) for row in rows]
+    return "\n".join([_render_row(header), "|---" * len(header) + "|", *lines]) if lines else ""
 
 
-def _row(cells: Sequence[str]) -> str:
+def _render_row(cells: Sequence[str]) -> str:
     return "| " + " | ".join(escape(" ".join(cell.split())).replace("|", "\\|") for cell in cells) + " |"
 
 
-def code(text: str) -> str:
+def render_code(text: str) -> str:
     """Render a code block.
 
     It has no language, because the tests run every `sh` and `python` block of the documentation.
@@ -29,6 +29,6 @@ def code(text: str) -> str:
     return f"```\n{text}\n```"
 
 
-def sentence(text: str) -> str:
+def ensure_period(text: str) -> str:
     """End the text with a period."""
     return text if text.endswith(".") else f"{text}."

@@ -21,12 +21,12 @@ from danube_raft.node.histogram import BOUNDS_S, Histogram
 from danube_raft.node.supervisor import metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire.status import CLIENT_CONNECTIONS, PEER_MESSAGES_UNSENT, ProcessStatus
-from scripts.reference.markdown import code, escape, table
+from scripts.reference.markdown import escape, render_code, render_table
 
-RULES = Path(__file__).parents[2] / "contrib" / "prometheus-alerts.yaml"
+ALERT_RULES_FILE = Path(__file__).parents[2] / "contrib" / "prometheus-alerts.yaml"
 
 
-class Exported(NamedTuple):
+class ExportedMetric(NamedTuple):
     """One metric, as /metrics exposes it."""
 
     name: str
@@ -35,17 +35,17 @@ class Exported(NamedTuple):
     help: str
 
 
-def exported(page: str) -> list[Exported]:
+def parse_metrics(page: str) -> list[ExportedMetric]:
     """The metrics on a /metrics page, sorted by name."""
-    found = []
+    exported_metrics = []
     for family in text_string_to_metric_families(page):
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
-        found.append(Exported(name, family.type, tuple(sorted(labels)), family.documentation))
-    return sorted(found)
+        exported_metrics.append(ExportedMetric(name, family.type, tuple(sorted(labels)), family.documentation))
+    return sorted(exported_metrics)
 
 
-def declared() -> list[Exported]:
+def list_declared_metrics() -> list[ExportedMetric]:
     """All metrics that a node can export."""
     processes = {name: ProcessView(name, os.getpid(), 0, 0) for name in (*PROCESSES, ETCD)}
     for name, process in processes.items():
@@ -61,18 +61,18 @@ def declared() -> list[Exported]:
     view.record_start(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
     view.etcd, view.has_etcd_port = (processes[ETCD],), True
     view.backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
-    return exported(metrics.render(view, os.getpid()).decode())
+    return parse_metrics(metrics.render(view, os.getpid()).decode())
 
 
-def blocks() -> Iterator[str]:
+def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
     yield "# Metrics and alerts reference"
-    yield from _metrics()
-    yield from _alerts()
+    yield from _render_metrics()
+    yield from _render_alerts()
 
 
-def _metrics() -> Iterator[str]:
-    found = declared()
+def _render_metrics() -> Iterator[str]:
+    exported_metrics = list_declared_metrics()
     yield "## Metrics"
     yield (
         "A node serves these metrics at `/metrics` on its `health_listen` address and on its etcd port. Counters reset "
@@ -83,45 +83,45 @@ def _metrics() -> Iterator[str]:
         "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds of "
         f"its buckets are {', '.join(f'{bound:g}' for bound in BOUNDS_S)} seconds and `+Inf`."
     )
-    yield _table([each for each in found if each.name.startswith(metrics.PREFIX)])
+    yield _render_metric_table([metric for metric in exported_metrics if metric.name.startswith(metrics.PREFIX)])
     yield "## etcd-compatible metrics"
     yield (
         "These metrics have etcd's names, so that etcd's standard dashboard and alerts work unmodified. They are derived "
         "from the metrics above. The `grpc_server_*` metrics cover all clients, including those that do not use gRPC."
     )
-    yield _table([each for each in found if not each.name.startswith(metrics.PREFIX)])
+    yield _render_metric_table([metric for metric in exported_metrics if not metric.name.startswith(metrics.PREFIX)])
 
 
-def _table(found: list[Exported]) -> str:
+def _render_metric_table(exported_metrics: list[ExportedMetric]) -> str:
     rows = [
-        (f"`{each.name}`", each.type, ", ".join(f"`{label}`" for label in each.labels), _description(each))
-        for each in found
+        (f"`{metric.name}`", metric.type, ", ".join(f"`{label}`" for label in metric.labels), _describe_metric(metric))
+        for metric in exported_metrics
     ]
-    return table(("Name", "Type", "Labels", "Description"), rows)
+    return render_table(("Name", "Type", "Labels", "Description"), rows)
 
 
-def _description(metric: Exported) -> str:
+def _describe_metric(metric: ExportedMetric) -> str:
     """The help text. Where an alias names its original, the name is given as it is exposed."""
     suffix = "_total" if metric.type == "counter" else ""
     return re.sub(rf"{metrics.PREFIX}\w+", rf"`\g<0>{suffix}`", metric.help)
 
 
-def _alerts() -> Iterator[str]:
+def _render_alerts() -> Iterator[str]:
     yield "## Alerts"
     yield (
-        f"These rules are in [contrib/{RULES.name}](../../contrib/{RULES.name}). Prometheus replaces a placeholder "
+        f"These rules are in [contrib/{ALERT_RULES_FILE.name}](../../contrib/{ALERT_RULES_FILE.name}). Prometheus replaces a placeholder "
         "such as `<instance>` with that label of the alert, and `<value>` with the value of the expression."
     )
-    for group in yaml.safe_load(RULES.read_text())["groups"]:
+    for group in yaml.safe_load(ALERT_RULES_FILE.read_text())["groups"]:
         for rule in group["rules"]:
-            texts, duration = rule["annotations"], f", after {rule['for']}" if "for" in rule else ""
-            text = _without_templates(f"{texts['summary']}. {texts['description']}")
+            annotations, duration = rule["annotations"], f", after {rule['for']}" if "for" in rule else ""
+            text = _replace_templates(f"{annotations['summary']}. {annotations['description']}")
             yield f"### {rule['alert']}"
             yield f"**{rule['labels']['severity'].capitalize()}{duration}:** {escape(text)}"
-            yield code(rule["expr"].strip())
+            yield render_code(rule["expr"].strip())
 
 
-def _without_templates(text: str) -> str:
+def _replace_templates(text: str) -> str:
     """Replace Prometheus templates with placeholders, and keep the text of conditional parts."""
     text = re.sub(r"\{\{ (?:if [^}]*|end) \}\}", "", text)
     text = re.sub(r"\{\{ \$(?:labels\.)?(\w+)[^}]*\}\}", r"`<\1>`", text)

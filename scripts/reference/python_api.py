@@ -23,7 +23,7 @@ from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
 from danube_raft.client.transaction import RangeResult, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
-from scripts.reference.markdown import code, escape, table
+from scripts.reference.markdown import escape, render_code, render_table
 
 SECTIONS = {
     "Client": ("MetadataStore", "Codec"),
@@ -38,7 +38,7 @@ SECTIONS = {
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
     "Embedded node": ("Node",),
 }  # fmt: skip
-UNEXPORTED = (
+UNEXPORTED_TYPES = (
     Codec,
     MemberStatus,
     NodeDiagnostics,
@@ -50,7 +50,7 @@ UNEXPORTED = (
     Txn,
 )
 """Types of arguments and results that applications do not import."""
-CONSTRUCTED = {
+CONSTRUCTIBLE_CLASSES = {
     "MetadataStore",
     "AsyncMetadataStore",
     "LeadershipHandle",
@@ -61,7 +61,7 @@ CONSTRUCTED = {
     "Counter",
 }
 """Classes that applications instantiate. A store creates the others."""
-INTERNAL = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps"}
+INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is the installed version.
@@ -80,25 +80,28 @@ class Member(NamedTuple):
     signature: str = ""
 
 
-def blocks() -> Iterator[str]:
+def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
-    public = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
-    aliases = _find_aliases(public | vars(errors) | vars(operation))
-    public |= {kind.__name__: kind for kind in UNEXPORTED}
-    listed = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
-    assert public.keys() <= listed, f"add {public.keys() - listed} to SECTIONS"
+    public_objects = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
+    aliases = _find_aliases(public_objects | vars(errors) | vars(operation))
+    public_objects |= {cls.__name__: cls for cls in UNEXPORTED_TYPES}
+    listed_names = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
+    assert public_objects.keys() <= listed_names, f"add {public_objects.keys() - listed_names} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
     for title, names in SECTIONS.items():
         yield f"## {title}"
         for name in names:
-            yield from _item(name, public[name])
-    yield from ("## Errors", table(("Exception", "Base class", "Description"), _errors()))
+            yield from _render_item(name, public_objects[name])
+    yield from ("## Errors", render_table(("Exception", "Base class", "Description"), _error_rows()))
     yield "## pytest plugin"
     fixtures = (name for name in vars(pytest_plugin) if name.startswith("danube_") and name != "danube_raft")
-    yield table(("Fixture", "Description"), ((f"`{name}`", _doc(getattr(pytest_plugin, name))) for name in fixtures))
-    yield from _item("Cluster", pytest_plugin.Cluster)
+    yield render_table(
+        ("Fixture", "Description"),
+        ((f"`{name}`", _require_docstring(getattr(pytest_plugin, name))) for name in fixtures),
+    )
+    yield from _render_item("Cluster", pytest_plugin.Cluster)
     yield from ("## Aliases", ALIASES_INTRODUCTION)
-    yield table(("Alias", "Class"), ((f"`{alias}`", f"`{name}`") for alias, name in sorted(aliases.items())))
+    yield render_table(("Alias", "Class"), ((f"`{alias}`", f"`{name}`") for alias, name in sorted(aliases.items())))
 
 
 def _find_aliases(namespace: dict[str, Any]) -> dict[str, str]:
@@ -110,113 +113,113 @@ def _find_aliases(namespace: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _errors() -> Iterator[tuple[str, str, str]]:
-    for name, kind in vars(errors).items():
-        if inspect.isclass(kind) and issubclass(kind, errors.DanubeRaftError) and kind.__name__ == name:
-            yield f"`{name}`", ", ".join(f"`{base.__name__}`" for base in kind.__bases__), _doc(kind)
+def _error_rows() -> Iterator[tuple[str, str, str]]:
+    for name, cls in vars(errors).items():
+        if inspect.isclass(cls) and issubclass(cls, errors.DanubeRaftError) and cls.__name__ == name:
+            yield f"`{name}`", ", ".join(f"`{base.__name__}`" for base in cls.__bases__), _require_docstring(cls)
 
 
-def _item(name: str, value: Any) -> Iterator[str]:
+def _render_item(name: str, value: Any) -> Iterator[str]:
     yield f"### {name}"
-    if not inspect.isclass(value) or name in CONSTRUCTED:
-        yield code(_signature(name, value))
-    yield from _paragraphs(_doc(value))
+    if not inspect.isclass(value) or name in CONSTRUCTIBLE_CLASSES:
+        yield render_code(_format_signature(name, value))
+    yield from _render_docstring(_require_docstring(value))
     if not inspect.isclass(value):
         return
-    members = list(_members(value))
+    members = list(_public_members(value))
     if name.startswith("Async"):
-        twin = name.removeprefix("Async")
-        documented = {member.name for member in _members(getattr(danube_raft, twin))}
-        yield f"These members are documented under [{twin}](#{twin.lower()}):"
-        yield code("\n".join(each.signature or each.name for each in members if each.name in documented))
+        sync_name = name.removeprefix("Async")
+        documented = {member.name for member in _public_members(getattr(danube_raft, sync_name))}
+        yield f"These members are documented under [{sync_name}](#{sync_name.lower()}):"
+        yield render_code("\n".join(member.signature or member.name for member in members if member.name in documented))
         members = [member for member in members if member.name not in documented]
     attributes = (member for member in members if not member.signature)
-    yield table(
+    yield render_table(
         ("Key" if is_typeddict(value) else "Attribute", "Description"),
-        ((f"`{each.name}`", each.doc) for each in attributes),
+        ((f"`{member.name}`", member.doc) for member in attributes),
     )
     for member in members:
         if member.signature:
-            yield from (f"#### {name}.{member.name}", code(member.signature), *_paragraphs(member.doc))
+            yield from (f"#### {name}.{member.name}", render_code(member.signature), *_render_docstring(member.doc))
 
 
-def _members(kind: type) -> Iterator[Member]:
+def _public_members(cls: type) -> Iterator[Member]:
     """The public members in source order, starting with those of the class itself."""
-    seen = set(INTERNAL)
-    for base in _lineage(kind):
+    seen = set(INTERNAL_MEMBERS)
+    for base in _class_and_bases(cls):
         if base.__module__.startswith("danube_raft"):
-            for name, field_doc in _declarations(base):
+            for name, field_doc in _list_declarations(base):
                 if name not in seen and not name.startswith("_"):
                     seen.add(name)
-                    value = inspect.getattr_static(kind, name, None)
+                    value = inspect.getattr_static(cls, name, None)
                     if field_doc is not None:
                         assert field_doc, f"{base.__name__}.{name} is public and has no docstring"
                         yield Member(name, field_doc)
                     elif inspect.isfunction(value):
-                        yield Member(name, _doc(value), _signature(name, value))
+                        yield Member(name, _require_docstring(value), _format_signature(name, value))
                     else:
-                        yield Member(name, _doc(getattr(kind, name)))
+                        yield Member(name, _require_docstring(getattr(cls, name)))
 
 
-def _lineage(kind: type) -> Iterator[type]:
+def _class_and_bases(cls: type) -> Iterator[type]:
     """The class and its bases. A TypedDict drops its bases from the MRO, so they are read from the source."""
-    yield from kind.__mro__
-    if is_typeddict(kind):
-        for base in _class_tree(kind).bases:
-            found = vars(inspect.getmodule(kind)).get(ast.unparse(base))
-            if isinstance(found, type):
-                yield from _lineage(found)
+    yield from cls.__mro__
+    if is_typeddict(cls):
+        for base in _parse_class(cls).bases:
+            base_class = vars(inspect.getmodule(cls)).get(ast.unparse(base))
+            if isinstance(base_class, type):
+                yield from _class_and_bases(base_class)
 
 
-def _class_tree(kind: type) -> ast.ClassDef:
-    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+def _parse_class(cls: type) -> ast.ClassDef:
+    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
     assert isinstance(tree, ast.ClassDef)
     return tree
 
 
 @cache
-def _declarations(kind: type) -> list[tuple[str, str | None]]:
+def _list_declarations(cls: type) -> list[tuple[str, str | None]]:
     """The names that a class body or its `__init__` declares.
 
     A field comes with its type and docstring, or with an empty string if it has no docstring. A function comes with
     None.
     """
-    tree = _class_tree(kind)
+    tree = _parse_class(cls)
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-    statements = [*tree.body, *(node for each in functions if each.name == "__init__" for node in each.body)]
-    found: list[tuple[str, str | None]] = []
-    for node, following in itertools.pairwise([*statements, None]):
+    statements = [*tree.body, *(node for method in functions if method.name == "__init__" for node in method.body)]
+    fields: list[tuple[str, str | None]] = []
+    for node, next_node in itertools.pairwise([*statements, None]):
         if isinstance(node, ast.AnnAssign | ast.Assign):
             target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
             parts = [f"`{ast.unparse(node.annotation)}`."] if isinstance(node, ast.AnnAssign) else []
             doc = ""
-            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                doc = " ".join([*parts, str(following.value.value)])
+            if isinstance(next_node, ast.Expr) and isinstance(next_node.value, ast.Constant):
+                doc = " ".join([*parts, str(next_node.value.value)])
             pattern = r"(\w+)" if node in tree.body else r"self\.(\w+)"
             if (parts or doc) and (match := re.fullmatch(pattern, ast.unparse(target))):
-                found.append((match[1], doc))
-    return found + [(function.name, None) for function in functions]
+                fields.append((match[1], doc))
+    return fields + [(function.name, None) for function in functions]
 
 
-def _doc(value: Any) -> str:
+def _require_docstring(value: Any) -> str:
     doc = inspect.getdoc(value)
     assert doc, f"{getattr(value, 'fget', value)} is public and has no docstring"
     return doc
 
 
-def _signature(name: str, value: Any) -> str:
+def _format_signature(name: str, value: Any) -> str:
     """The signature without `self`, with annotations as the source spells them and with defaults resolved."""
     function = value.__init__ if inspect.isclass(value) else value
     signature = inspect.signature(function)
     parameters = [
-        each.replace(annotation=_verbatim(each.annotation), default=_default(each.default))
-        for each in signature.parameters.values()
-        if each.name != "self"
+        parameter.replace(annotation=_verbatim(parameter.annotation), default=_format_default(parameter.default))
+        for parameter in signature.parameters.values()
+        if parameter.name != "self"
     ]
     returns = _verbatim(signature.return_annotation) if function is value else signature.empty
     is_async = inspect.iscoroutinefunction(function)
     text = f"{'async ' * is_async}{name}{signature.replace(parameters=parameters, return_annotation=returns)}"
-    return ",\n    ".join(_wrapped(text.split(", ")))
+    return ",\n    ".join(_wrap_parts(text.split(", ")))
 
 
 class _Verbatim(str):
@@ -229,11 +232,11 @@ def _verbatim(annotation: Any) -> Any:
     return _Verbatim(annotation) if isinstance(annotation, str) else annotation
 
 
-def _default(value: Any) -> Any:
+def _format_default(value: Any) -> Any:
     return _Verbatim("JSON" if value is JSON else value) if value is JSON or isinstance(value, Enum) else value
 
 
-def _wrapped(parts: list[str], width: int = 110) -> list[str]:
+def _wrap_parts(parts: list[str], width: int = 110) -> list[str]:
     lines = [parts[0]]
     for part in parts[1:]:
         if len(lines[-1]) + len(part) < width:
@@ -243,7 +246,7 @@ def _wrapped(parts: list[str], width: int = 110) -> list[str]:
     return lines
 
 
-def _paragraphs(doc: str) -> Iterator[str]:
+def _render_docstring(doc: str) -> Iterator[str]:
     """Convert the `Args:`, `Returns:` and `Raises:` sections of a docstring to Markdown."""
     # Without its language, an example is not run by the tests of the documentation.
     for paragraph in re.findall(

@@ -8,39 +8,43 @@ from dataclasses import Field, fields
 from typing import Any
 
 from danube_raft.config import MIB, Config
-from scripts.reference.markdown import sentence, table
+from scripts.reference.markdown import ensure_period, render_table
 
-HEADER = ("Setting", "Default", "Range", "Description")
+TABLE_HEADER = ("Setting", "Default", "Range", "Description")
 INTRODUCTION = """\
 A setting can be specified in the YAML file, in the environment variable `DANUBE_RAFT_` followed by its name in upper case, or with
 `--set NAME=VALUE`. [Configuration](../guides/configuration.md) describes the syntax and the precedence. The suffix of a name is its unit."""
-UNSTABLE = """\
+UNSTABLE_NOTICE = """\
 These settings exist for tests and internal tuning. Later releases keep accepting them, but their effect may change. Leave them at their
 defaults in production, unless an error message or a guide tells you to change one."""
 
 
-def blocks() -> Iterator[str]:
+def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
     sections: dict[str, list[tuple[str, ...]]] = defaultdict(list)
-    unstable: list[tuple[str, ...]] = []
+    unstable_rows: list[tuple[str, ...]] = []
     for setting in fields(Config):
-        rows = unstable if setting.metadata["unstable"] else sections[setting.metadata["section"]]
-        rows.append(_row(setting))
+        rows = unstable_rows if setting.metadata["unstable"] else sections[setting.metadata["section"]]
+        rows.append(_setting_row(setting))
     yield from ("# Settings reference", INTRODUCTION)
     for title, rows in sections.items():
-        yield from (f"## {title}", table(HEADER, rows))
-    yield from ("## Unstable settings", UNSTABLE, table(HEADER, unstable))
+        yield from (f"## {title}", render_table(TABLE_HEADER, rows))
+    yield from ("## Unstable settings", UNSTABLE_NOTICE, render_table(TABLE_HEADER, unstable_rows))
 
 
-def _row(setting: Field[Any]) -> tuple[str, ...]:
+def _setting_row(setting: Field[Any]) -> tuple[str, ...]:
     name, low, high = setting.name, setting.metadata["low"], setting.metadata["high"]
-    allowed = ""
+    allowed_range = ""
     if low is not None:
-        allowed = f"at least {_value(name, low)}" if high is None else f"{_value(name, low)} to {_value(name, high)}"
-    return f"`{name}`", _value(name, setting.default), allowed, sentence(setting.metadata["doc"])
+        allowed_range = (
+            f"at least {_format_value(name, low)}"
+            if high is None
+            else f"{_format_value(name, low)} to {_format_value(name, high)}"
+        )
+    return f"`{name}`", _format_value(name, setting.default), allowed_range, ensure_period(setting.metadata["doc"])
 
 
-def _value(name: str, value: object) -> str:
+def _format_value(name: str, value: object) -> str:
     if isinstance(value, bool):
         return f"`{str(value).lower()}`"
     if isinstance(value, int):

@@ -11,7 +11,7 @@ from danube_raft.client.core import call
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
+def short_attempt_timeout(monkeypatch):
     """An attempt is given up after 250 ms, which is still long for a busy machine."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
 
@@ -24,14 +24,14 @@ def node():
 
 
 @pytest.fixture
-def other():
+def other_node():
     """Another one."""
-    with FakeNode() as other:
-        yield other
+    with FakeNode() as other_node:
+        yield other_node
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def make(request):
+def open_store(request):
     """Opens a store: the synchronous one, or the asynchronous one behind the same surface."""
     if request.param == "threads":
         yield MetadataStore
@@ -42,7 +42,7 @@ def make(request):
 
 
 @pytest.fixture
-def store(node, make):
+def store(node, open_store):
     """A store on it."""
-    with make(node.endpoint) as store:
+    with open_store(node.endpoint) as store:
         yield store

@@ -17,28 +17,30 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 
-OLD, NEW, OTHER = (bytes([number]) * 32 for number in range(1, 4))
+OLD_SECRET, NEW_SECRET, FOREIGN_SECRET = (bytes([number]) * 32 for number in range(1, 4))
 """Secrets of clusters."""
-BROKER, STRANGER = bytes(range(32)), bytes(range(32, 64))
+BROKER_SECRET, UNKNOWN_USER_SECRET = bytes(range(32)), bytes(range(32, 64))
 """Secrets of users."""
-NOWHERE = "127.0.0.1:1"
-NOBODY = Leadership(False, None, None, 0)
+DEAD_ENDPOINT = "127.0.0.1:1"
+UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
 LIMIT_MS = 20_000
-AT_ONCE_S = 5.0
+FAIL_FAST_S = 5.0
 """Far less than the deadline of the requests here, and still long for a busy machine."""
 
 
-def line(cluster, secret=BROKER):
+def key_line(cluster_secret, secret=BROKER_SECRET):
     """The text of a user's key for that cluster."""
     return credentials.to_line(
         UserKey(
-            z85.decode(credentials.public_key(credentials.derive_secret(cluster, credentials.CLIENT_PORT_LABEL))),
+            z85.decode(
+                credentials.public_key(credentials.derive_secret(cluster_secret, credentials.CLIENT_PORT_LABEL))
+            ),
             secret,
         )
     )
 
 
-def write(path, *lines):
+def write_key_file(path, *lines):
     """A key file."""
     path.touch(0o600)
     path.write_text("\n".join(lines))
@@ -46,257 +48,269 @@ def write(path, *lines):
 
 
 @pytest.fixture
-def keyed():
+def secure_node():
     """A fake node that speaks with keys and knows one user."""
-    with FakeNode(secrets=[OLD], authorized_keys=[credentials.public_key(BROKER)]) as node:
+    with FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node:
         yield node
 
 
 @pytest.fixture
-def broker(tmp_path):
+def broker_key_file(tmp_path):
     """The key file of that user."""
-    return write(tmp_path / "broker.key", line(OLD))
+    return write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET))
 
 
-def test_a_store_with_a_key_writes_reads_and_watches(keyed, make, broker):
-    with make(keyed.endpoint, key_file=broker) as store:
+def test_store_with_access_key_writes_reads_and_watches(secure_node, open_store, broker_key_file):
+    with open_store(secure_node.endpoint, key_file=broker_key_file) as store:
         assert store.put("/a", 1).version == 1
         listing = store.list_and_watch("/")
         assert [record.value for record in listing.records] == [1]
         with store.leadership() as leadership:
-            assert leadership.wait(LIMIT_MS, NOBODY) is not None
-    with make(keyed.endpoint, key=line(OLD)) as store:
+            assert leadership.wait(LIMIT_MS, UNKNOWN_LEADERSHIP) is not None
+    with open_store(secure_node.endpoint, key=key_line(OLD_SECRET)) as store:
         assert store.count("/") == 1
-    assert keyed.rejected_connections == 0
+    assert secure_node.rejected_connections == 0
 
 
-def test_a_handle_of_its_own_takes_a_key(keyed, broker):
-    with LeadershipHandle(keyed.endpoint, key_file=broker) as handle:
-        state = handle.wait(LIMIT_MS, NOBODY)
+def test_standalone_leadership_handle_accepts_key_file(secure_node, broker_key_file):
+    with LeadershipHandle(secure_node.endpoint, key_file=broker_key_file) as handle:
+        state = handle.wait(LIMIT_MS, UNKNOWN_LEADERSHIP)
         assert state.is_leader
 
 
-REFUSALS = {
-    "unknown": ([OLD], line(OLD, STRANGER), r"rejected the access key \(the given key\): it was removed, or"),
+REJECTION_CASES = {
+    "unknown": (
+        [OLD_SECRET],
+        key_line(OLD_SECRET, UNKNOWN_USER_SECRET),
+        r"rejected the access key \(the given key\): it was removed, or",
+    ),
     "of another cluster": (
-        [OLD],
-        line(OTHER),
+        [OLD_SECRET],
+        key_line(FOREIGN_SECRET),
         "failed to authenticate as a node of the cluster that the given key is for: .* danube-raft user key add USER HOLDER",
     ),
-    "missing": ([OLD], None, "requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file"),
+    "missing": ([OLD_SECRET], None, "requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file"),
     "needless": (
         [],
-        line(OLD),
+        key_line(OLD_SECRET),
         "does not use access keys, but this client has one .* will not connect unencrypted",
     ),
 }
 
 
-@pytest.mark.parametrize("case", REFUSALS)
-def test_a_key_that_does_not_fit_is_told_at_once(case, make):
-    secrets, key, said = REFUSALS[case]
-    with FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER)]) as node:
-        begun = time.monotonic()
-        for endpoints in (node.endpoint, f"{NOWHERE},{node.endpoint}"):
+@pytest.mark.parametrize("case", REJECTION_CASES)
+def test_mismatched_access_key_fails_fast(case, open_store):
+    secrets, key, expected_message = REJECTION_CASES[case]
+    with FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node:
+        started_at = time.monotonic()
+        for endpoints in (node.endpoint, f"{DEAD_ENDPOINT},{node.endpoint}"):
             with (
-                make(endpoints, timeout_ms=LIMIT_MS, key=key) as store,
-                pytest.raises(errors.Unauthenticated, match=f"^{node.endpoint} {said}"),
+                open_store(endpoints, timeout_ms=LIMIT_MS, key=key) as store,
+                pytest.raises(errors.Unauthenticated, match=f"^{node.endpoint} {expected_message}"),
             ):
                 store.put("/a", 1)
         with (
-            make(node.endpoint, key=key) as store,
+            open_store(node.endpoint, key=key) as store,
             store.watch("/", from_revision=1) as watch,
-            pytest.raises(errors.Unauthenticated, match=said),
+            pytest.raises(errors.Unauthenticated, match=expected_message),
         ):
             watch.changes(LIMIT_MS)
-        assert time.monotonic() - begun < AT_ONCE_S
+        assert time.monotonic() - started_at < FAIL_FAST_S
         assert not node.requests
 
 
-def test_one_endpoint_that_refuses_does_no_harm(keyed, make, broker):
+def test_store_skips_endpoints_that_reject_its_key(secure_node, open_store, broker_key_file):
     """A node that lags does not know a new key yet, and one may be started with the wrong file."""
-    with FakeNode(secrets=[OLD]) as lags, FakeNode(secrets=[OTHER]) as wrong, FakeNode() as clear:
-        endpoints = [node.endpoint for node in (lags, wrong, clear, keyed)]
-        with make(endpoints, key_file=broker, timeout_ms=LIMIT_MS) as store:
+    with (
+        FakeNode(secrets=[OLD_SECRET]) as lagging_node,
+        FakeNode(secrets=[FOREIGN_SECRET]) as foreign_node,
+        FakeNode() as plaintext_node,
+    ):
+        endpoints = [node.endpoint for node in (lagging_node, foreign_node, plaintext_node, secure_node)]
+        with open_store(endpoints, key_file=broker_key_file, timeout_ms=LIMIT_MS) as store:
             for number in range(1, 4):
                 assert store.put("/a", number).version == number
-            assert lags.rejected_connections > 0
-            before = lags.rejected_connections
+            assert lagging_node.rejected_connections > 0
+            rejections_before = lagging_node.rejected_connections
             store.put("/a", 4)
-            assert lags.rejected_connections == before, "the store stays where it was answered"
+            assert lagging_node.rejected_connections == rejections_before, "the store stays where it was answered"
 
 
-def test_a_store_waits_for_the_endpoint_that_knows_it(keyed, make, broker):
+def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_store, broker_key_file):
     """It restarts, while another one refuses the key."""
     with (
-        FakeNode(secrets=[OTHER]) as wrong,
-        make([keyed.endpoint, wrong.endpoint], key_file=broker, timeout_ms=LIMIT_MS) as store,
+        FakeNode(secrets=[FOREIGN_SECRET]) as foreign_node,
+        open_store(
+            [secure_node.endpoint, foreign_node.endpoint], key_file=broker_key_file, timeout_ms=LIMIT_MS
+        ) as store,
     ):
         store.put("/a", 1)
-        keyed.close_port()
-        later = threading.Timer(0.3, keyed.open_port)
-        later.start()
+        secure_node.close_port()
+        recovery = threading.Timer(0.3, secure_node.open_port)
+        recovery.start()
         assert store.get("/a") is not None
-        later.join()
+        recovery.join()
 
 
-def test_a_store_waits_for_room_at_a_full_port(make):
+def test_store_retries_port_at_connection_limit(open_store):
     """A full port closes a connection as one of another cluster does."""
     with (
-        FakeNode(secrets=[OLD], authorized_keys=[credentials.public_key(BROKER)], full=True) as node,
-        make(node.endpoint, key=line(OLD), timeout_ms=LIMIT_MS) as store,
+        FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)], full=True) as node,
+        open_store(node.endpoint, key=key_line(OLD_SECRET), timeout_ms=LIMIT_MS) as store,
     ):
 
-        def make_room():
+        def free_connection_slot():
             until(
                 lambda: node.rejected_connections > AUTH_FAILURES_MAX,
                 "more attempts than a store makes with a wrong key",
             )
             node.full = False
 
-        later = threading.Thread(target=make_room)
-        later.start()
+        recovery = threading.Thread(target=free_connection_slot)
+        recovery.start()
         assert store.put("/a", 1).version == 1
-        later.join()
+        recovery.join()
 
 
-def test_a_connection_that_breaks_says_nothing_about_keys(make, broker):
+def test_dropped_connection_is_not_reported_as_auth_failure(open_store, broker_key_file):
     """A node that just stops, or a proxy without a node behind it, closes connections in the same way as one that needs a key."""
-    for secrets, key_file in (((), ""), ([OLD], str(broker))):
+    for secrets, key_file in (((), ""), ([OLD_SECRET], str(broker_key_file))):
         with (
-            FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER)]) as node,
+            FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node,
             Proxy(node.endpoint) as proxy,
         ):
             proxy.cut()
             with (
-                make(proxy.endpoint, key_file=key_file, timeout_ms=300) as store,
+                open_store(proxy.endpoint, key_file=key_file, timeout_ms=300) as store,
                 pytest.raises(errors.NoConnection),
             ):
                 store.put("/a", 1)
-            with make(proxy.endpoint, key_file=key_file, timeout_ms=LIMIT_MS) as store:
-                later = threading.Timer(0.2, proxy.heal)
-                later.start()
+            with open_store(proxy.endpoint, key_file=key_file, timeout_ms=LIMIT_MS) as store:
+                recovery = threading.Timer(0.2, proxy.heal)
+                recovery.start()
                 assert store.put("/a", 1).version == 1
-                later.join()
+                recovery.join()
 
 
-def test_the_key_of_the_cluster_changes_without_a_failed_operation(keyed, make, tmp_path, threads):
+def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path, threads):
     """And back again, as when somebody has second thoughts."""
-    both = write(tmp_path / "broker.key", line(OLD), line(NEW))
+    key_file = write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET), key_line(NEW_SECRET))
     stop = threading.Event()
-    with make(keyed.endpoint, key_file=both, timeout_ms=LIMIT_MS) as store:
+    with open_store(secure_node.endpoint, key_file=key_file, timeout_ms=LIMIT_MS) as store:
 
-        def work(key):
+        def write_until_stopped(key):
             while not stop.is_set():
                 store.put(key, 1)
 
-        writing = [threads.submit(work, f"/{number}") for number in range(8)]
+        writers = [threads.submit(write_until_stopped, f"/{number}") for number in range(8)]
         with store.watch("/") as watch:
-            for times, secret in enumerate((OLD, NEW, OLD, NEW), 1):
-                if keyed.secrets != [secret]:
-                    keyed.close_port()
-                    keyed.secrets = [secret]
-                    keyed.open_port()
-                puts = len(keyed.requests_for("put"))
-                while len(keyed.requests_for("watch")) < times:
+            for watch_count, secret in enumerate((OLD_SECRET, NEW_SECRET, OLD_SECRET, NEW_SECRET), 1):
+                if secure_node.secrets != [secret]:
+                    secure_node.close_port()
+                    secure_node.secrets = [secret]
+                    secure_node.open_port()
+                put_count = len(secure_node.requests_for("put"))
+                while len(secure_node.requests_for("watch")) < watch_count:
                     watch.changes(20)
                 # No put lives through two changes.
-                keyed.until(lambda puts=puts: len({put[wire.ARGS] for put in keyed.requests_for("put")[puts:]}) == 8)
+                secure_node.until(
+                    lambda put_count=put_count: len({put[wire.ARGS] for put in secure_node.requests_for("put")[put_count:]}) == 8
+                )
         stop.set()
-        for each in writing:
-            each.result(10)
+        for writer in writers:
+            writer.result(10)
 
 
-def test_a_store_that_is_refused_reads_its_key_file_again(keyed, make, broker):
+def test_rejected_store_reloads_key_file(secure_node, open_store, broker_key_file):
     """A program need not be restarted for the next key of a cluster. But it stays the same user, or a write could happen twice;
     and if its file has gone, it sends nothing unencrypted."""
-    with make(keyed.endpoint, key_file=broker, timeout_ms=LIMIT_MS) as store:
+    with open_store(secure_node.endpoint, key_file=broker_key_file, timeout_ms=LIMIT_MS) as store:
         store.put("/a", 1)
 
-        def change(secrets, *lines):
-            keyed.close_port()
-            keyed.secrets = secrets
-            broker.write_text("\n".join(lines))
-            keyed.open_port()
+        def restart_with_keys(secrets, *lines):
+            secure_node.close_port()
+            secure_node.secrets = secrets
+            broker_key_file.write_text("\n".join(lines))
+            secure_node.open_port()
 
-        change([NEW], line(NEW, STRANGER), line(NEW))
+        restart_with_keys([NEW_SECRET], key_line(NEW_SECRET, UNKNOWN_USER_SECRET), key_line(NEW_SECRET))
         store.put("/a", 2)
-        keyed.authorized_keys = {credentials.public_key(STRANGER)}
-        change([NEW], line(NEW, STRANGER))
+        secure_node.authorized_keys = {credentials.public_key(UNKNOWN_USER_SECRET)}
+        restart_with_keys([NEW_SECRET], key_line(NEW_SECRET, UNKNOWN_USER_SECRET))
         # A write may have left over the old connection, and would be uncertain.
         with pytest.raises(errors.Unauthenticated, match="rejected the access key"):
             store.get("/a")
-        broker.unlink()
-        keyed.close_port()
-        keyed.secrets = []
-        keyed.open_port()
+        broker_key_file.unlink()
+        secure_node.close_port()
+        secure_node.secrets = []
+        secure_node.open_port()
         with pytest.raises(errors.Unauthenticated, match="does not use access keys"):
             store.get("/a")
 
 
-def test_a_write_that_may_be_applied_is_uncertain_whatever_happens_to_the_key(keyed, make, broker):
-    def applied(request):
-        keyed.authorized_keys.clear()
-        keyed._close_port()
-        keyed._open_port()
+def test_write_in_flight_is_uncertain_after_key_removal(secure_node, open_store, broker_key_file):
+    def revoke_key_and_restart(request):
+        secure_node.authorized_keys.clear()
+        secure_node._close_port()
+        secure_node._open_port()
 
-    keyed.script.append(applied)
-    with make(keyed.endpoint, key_file=broker, timeout_ms=LIMIT_MS) as store:
+    secure_node.script.append(revoke_key_and_restart)
+    with open_store(secure_node.endpoint, key_file=broker_key_file, timeout_ms=LIMIT_MS) as store:
         with pytest.raises(errors.Uncertain):
             store.put("/a", 1)
         with pytest.raises(errors.Unauthenticated):
             store.get("/a")
 
 
-def test_the_nearest_key_wins(tmp_path, monkeypatch):
+def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypatch):
     """An argument, then the two variables, then the user's own file; an empty name of a file: none."""
     monkeypatch.setattr(keyring, "DEFAULT_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.delenv("DANUBE_RAFT_KEY_FILE")
     assert load_keys(None, None) == ((), "")
-    given = [line(OLD, bytes([number]) * 32) for number in range(1, 6)]
+    key_lines = [key_line(OLD_SECRET, bytes([number]) * 32) for number in range(1, 6)]
 
-    def found(key=None, key_file=None):
-        (held,), _ = load_keys(key, key_file)
-        return credentials.to_line(held)
+    def load_key_line(key=None, key_file=None):
+        (user_key,), _ = load_keys(key, key_file)
+        return credentials.to_line(user_key)
 
-    write(tmp_path / "key", given[0])
-    assert found() == given[0]
-    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(write(tmp_path / "a.key", given[1])))
-    assert found() == given[1]
-    monkeypatch.setenv("DANUBE_RAFT_KEY", given[2])
-    assert found() == given[2]
-    assert found(key=given[3]) == given[3]
-    assert found(key_file=write(tmp_path / "b.key", given[4])) == given[4]
+    write_key_file(tmp_path / "key", key_lines[0])
+    assert load_key_line() == key_lines[0]
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(write_key_file(tmp_path / "a.key", key_lines[1])))
+    assert load_key_line() == key_lines[1]
+    monkeypatch.setenv("DANUBE_RAFT_KEY", key_lines[2])
+    assert load_key_line() == key_lines[2]
+    assert load_key_line(key=key_lines[3]) == key_lines[3]
+    assert load_key_line(key_file=write_key_file(tmp_path / "b.key", key_lines[4])) == key_lines[4]
     assert load_keys(None, "") == ((), "")
     with pytest.raises(errors.InvalidArgument, match="mutually exclusive"):
-        load_keys(given[0], tmp_path / "a.key")
+        load_keys(key_lines[0], tmp_path / "a.key")
 
 
-def test_variables_may_have_quotes_and_a_tilde(tmp_path, monkeypatch):
+def test_key_variables_accept_quotes_and_tilde(tmp_path, monkeypatch):
     """Shells leave the `~` in `--key-file=~/my.key`, and `docker --env-file` leaves quotes.
 
     A file that has such a name is taken.
     """
     monkeypatch.setenv("HOME", str(tmp_path))
-    path = write(tmp_path / "my.key", line(OLD))
-    for written in ("~/my.key", "'~/my.key'", f'"{path}"'):
-        monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", written)
+    path = write_key_file(tmp_path / "my.key", key_line(OLD_SECRET))
+    for spelling in ("~/my.key", "'~/my.key'", f'"{path}"'):
+        monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", spelling)
         assert load_keys(None, None)[1] == str(path)
-        assert load_keys(None, written)[1] == str(path)
+        assert load_keys(None, spelling)[1] == str(path)
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", '""')
     assert load_keys(None, None) == ((), "")
-    monkeypatch.setenv("DANUBE_RAFT_KEY", f'"{line(NEW)}"')
-    assert credentials.to_line(load_keys(None, None)[0][0]) == line(NEW)
-    quoted = write(tmp_path / "'quoted'", line(OLD))
+    monkeypatch.setenv("DANUBE_RAFT_KEY", f'"{key_line(NEW_SECRET)}"')
+    assert credentials.to_line(load_keys(None, None)[0][0]) == key_line(NEW_SECRET)
+    quoted_path = write_key_file(tmp_path / "'quoted'", key_line(OLD_SECRET))
     monkeypatch.chdir(tmp_path)
-    assert load_keys(None, quoted.name)[1] == quoted.name
+    assert load_keys(None, quoted_path.name)[1] == quoted_path.name
 
 
-def test_a_bad_key_is_told_when_the_store_is_opened(make, tmp_path):
-    path = write(tmp_path / "broker.key", line(OLD))
+def test_invalid_access_key_raises_on_open(open_store, tmp_path):
+    path = write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET))
     path.chmod(0o644)
     with pytest.raises(errors.ConfigInvalid, match="is accessible to all users: chmod 600"):
-        make(NOWHERE, key_file=path)
+        open_store(DEAD_ENDPOINT, key_file=path)
     with pytest.raises(errors.ConfigInvalid, match="the given key is not in key file format"):
-        make(NOWHERE, key="secret")
-    assert MetadataStore(NOWHERE, key_file="").close() is None
+        open_store(DEAD_ENDPOINT, key="secret")
+    assert MetadataStore(DEAD_ENDPOINT, key_file="").close() is None

@@ -33,19 +33,19 @@ SURROGATE = "\udcff"
     ],
     ids=lambda settings: str(settings)[:60],
 )
-def test_a_store_with_wrong_settings_is_refused_at_once(settings, make):
+def test_invalid_store_settings_raise_on_open(settings, open_store):
     with pytest.raises(errors.InvalidArgument):
-        make(**{"endpoints": "127.0.0.1:1", **settings})
+        open_store(**{"endpoints": "127.0.0.1:1", **settings})
 
 
-def test_endpoints_may_be_a_sequence(node, make):
+def test_endpoints_accept_list_or_tuple(node, open_store):
     for endpoints in ([node.endpoint], (node.endpoint, "127.0.0.1:1")):
-        with make(endpoints) as store:
+        with open_store(endpoints) as store:
             assert store.put("/a", 1)
 
 
 @pytest.mark.parametrize(
-    "use",
+    "operation",
     [
         lambda store: store.put(SURROGATE, 1),
         lambda store: store.put(SURROGATE * 2000, 1),
@@ -69,16 +69,16 @@ def test_endpoints_may_be_a_sequence(node, make):
         lambda store: store.status(7750),
     ],
 )
-def test_wrong_arguments_are_refused_before_anything_is_sent(node, store, use):
+def test_invalid_arguments_are_rejected_before_sending(node, store, operation):
     with pytest.raises(errors.InvalidArgument):
-        use(store)
+        operation(store)
     assert not node.requests
     store.put("/a", 1, MetaOptions.WITH_PREV_KEY)
 
 
-def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clients(node, make):
+def test_timeout_without_any_response_hints_at_wrong_port(node, open_store):
     node.script += [DROP] * 99
-    with make(node.endpoint, timeout_ms=150) as store:
+    with open_store(node.endpoint, timeout_ms=150) as store:
         with pytest.raises(errors.Timeout, match=r"check that the endpoints are client ports$"):
             store.get("/a")
         with pytest.raises(errors.Uncertain, match=r"has a leader and that the endpoints are client ports$"):
@@ -91,19 +91,19 @@ def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clie
         assert "client port" not in caught.value.message
 
 
-def test_a_process_without_room_for_a_socket_is_told(monkeypatch, make):
+def test_socket_limit_raises_overloaded(monkeypatch, open_store):
     monkeypatch.setattr("danube_raft.client.core.link.SOCKETS_MAX", 1)
-    with make("127.0.0.1:1") as store:
+    with open_store("127.0.0.1:1") as store:
         with pytest.raises(errors.Overloaded, match="Too many open files"):
             store.put("/a", 1)
         with pytest.raises(errors.Overloaded, match="Too many open files"):
             next(store.watch("/a", from_revision=1))
 
 
-def test_a_write_that_was_sent_stays_uncertain_when_this_side_cannot_go_on():
-    refused = errors.Overloaded("no room")
+def test_local_failure_after_send_makes_write_uncertain():
+    local_error = errors.Overloaded("no room")
     call = Call(ClientSession(), Endpoints.parse("127.0.0.1:1"), "put", ("/a", b"1"), now=0)
-    assert call.classify_local_error(refused) is refused
+    assert call.classify_local_error(local_error) is local_error
     assert call.next_attempt(0)
     call.on_sent(0)
-    assert isinstance(call.classify_local_error(refused), errors.Uncertain)
+    assert isinstance(call.classify_local_error(local_error), errors.Uncertain)

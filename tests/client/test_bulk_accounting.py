@@ -47,7 +47,7 @@ class CountingNode(FakeNode):
                 scenario.applied.add((number, request[wire.CLIENT_ID], request[wire.SERIAL]))
         return super()._step(step, connection, request)
 
-    def _txn(self, conditions, steps, others):
+    def _txn(self, conditions, steps, else_steps):
         return True, [self._put(*steps[0][1:3], False)]
 
 
@@ -56,32 +56,32 @@ class FailingCodec(JsonCodec):
         self.node = node
 
     def encode(self, value):
-        self.node.scenario.reach("codec")
+        self.node.scenario.maybe_interrupt("codec")
         return super().encode(value)
 
 
 class Scenario:
     """The input and the callbacks of one call, and the reports that they have received."""
 
-    def __init__(self, seed, endings):
+    def __init__(self, seed, stop_causes):
         self.seed = seed
-        self.random = source = random.Random(seed)
-        self.method = source.choice(["put_many", "txn_many"])
-        self.ending = source.choice(endings)
-        self.exception = source.choice([ApplicationError, KeyboardInterrupt])()
-        count = source.randrange(40)
-        self.countdown = source.randint(1, 1 + count * {"signal": 30, "cancel": 3}.get(self.ending, 1))
-        failure_rate = source.choice([0, 0, 0.1])
+        self.random = rng = random.Random(seed)
+        self.method = rng.choice(["put_many", "txn_many"])
+        self.stop_cause = rng.choice(stop_causes)
+        self.exception = rng.choice([ApplicationError, KeyboardInterrupt])()
+        count = rng.randrange(40)
+        self.countdown = rng.randint(1, 1 + count * {"signal": 30, "cancel": 3}.get(self.stop_cause, 1))
+        failure_rate = rng.choice([0, 0, 0.1])
         self.invalid, self.rejected, self.retried = (
-            {number for number in range(count) if source.random() < failure_rate} for _ in range(3)
+            {number for number in range(count) if rng.random() < failure_rate} for _ in range(3)
         )
         self.items = [self._build_item(number) for number in range(count)]
         self.numbers = {id(item): number for number, item in enumerate(self.items)}
-        self.has_on_error = source.random() < 0.5
+        self.has_on_error = rng.random() < 0.5
         self.is_unavailable = self.has_interrupted = False
         self.interrupt = None
         """Cancels the call, from any thread."""
-        self.taken, self.reports, self.incompletes = 0, [], []
+        self.yielded_count, self.reports, self.incomplete_reports = 0, [], []
         self.received, self.applied = set(), set()
 
     def _build_item(self, number):
@@ -91,22 +91,22 @@ class Scenario:
         )
         return (key, value) if self.method == "put_many" else when().then(Key(key).put(value))
 
-    def reach(self, point):
+    def maybe_interrupt(self, point):
         """End the call if this is the chosen moment."""
-        if point == self.ending or (self.ending in ("cancel", "outage") and point != "codec"):
+        if point == self.stop_cause or (self.stop_cause in ("cancel", "outage") and point != "codec"):
             self.countdown -= 1
             if self.countdown <= 0 and not self.has_interrupted:
                 self.has_interrupted = True
-                if self.ending == "outage":
+                if self.stop_cause == "outage":
                     self.is_unavailable = True
-                elif self.ending == "cancel":
+                elif self.stop_cause == "cancel":
                     self.interrupt()
                 else:
                     raise self.exception
 
     def receive(self, number):
         self.received.add(number)
-        self.reach("node")
+        self.maybe_interrupt("node")
         if number in self.retried:
             self.retried.remove(number)
             return errors.NoLeader("retry")
@@ -114,32 +114,32 @@ class Scenario:
 
     def generate(self):
         for item in self.items:
-            self.reach("input")
-            self.taken += 1
+            self.maybe_interrupt("input")
+            self.yielded_count += 1
             yield item
 
     def report(self, item, outcome):
-        self.reach("callback")
+        self.maybe_interrupt("callback")
         self.reports.append((self.numbers[id(item)], outcome))
 
     def callbacks(self, report):
         on_error = report if self.has_on_error else None
-        return {"on_result": report, "on_error": on_error, "on_incomplete": self.incompletes.append}
+        return {"on_result": report, "on_error": on_error, "on_incomplete": self.incomplete_reports.append}
 
-    def check(self, raised):
-        assert len(self.incompletes) == (raised is not None)
+    def check(self, raised_error):
+        assert len(self.incomplete_reports) == (raised_error is not None)
         reports = self.reports
-        if raised is None:
-            assert self.taken == len(self.items)
+        if raised_error is None:
+            assert self.yielded_count == len(self.items)
         else:
-            reports = self._add_incomplete(*self.incompletes, raised)
-        assert [number for number, _ in reports] == list(range(self.taken))
+            reports = self._add_incomplete(*self.incomplete_reports, raised_error)
+        assert [number for number, _ in reports] == list(range(self.yielded_count))
         writes = Counter(number for number, *_ in list(self.applied))
         for number, outcome in reports:
             if outcome is None:
                 assert number not in self.received
             elif isinstance(outcome, errors.Uncertain):
-                assert self.ending in ("cancel", "signal")
+                assert self.stop_cause in ("cancel", "signal")
                 assert writes[number] <= 1
             elif isinstance(outcome, errors.Rejected):
                 assert number in self.invalid | self.rejected
@@ -148,22 +148,22 @@ class Scenario:
                 assert writes[number] == 1
         return reports
 
-    def _add_incomplete(self, incomplete, raised):
-        if isinstance(raised, errors.Incomplete):
-            assert incomplete is raised
-        elif self.ending != "cancel":
-            assert incomplete.__cause__ is raised
-            assert raised is self.exception or isinstance(raised, errors.PermissionDenied)
-        attempted = sorted(incomplete.results + incomplete.failures, key=lambda each: each[0])
+    def _add_incomplete(self, incomplete, raised_error):
+        if isinstance(raised_error, errors.Incomplete):
+            assert incomplete is raised_error
+        elif self.stop_cause != "cancel":
+            assert incomplete.__cause__ is raised_error
+            assert raised_error is self.exception or isinstance(raised_error, errors.PermissionDenied)
+        attempted = sorted(incomplete.results + incomplete.failures, key=lambda report: report[0])
         assert all(item is self.items[index] for index, item, _ in attempted)
-        assert incomplete.attempted + len(incomplete.unsent) == self.taken
+        assert incomplete.attempted + len(incomplete.unsent) == self.yielded_count
         reports = [(index, outcome) for index, _, outcome in attempted]
-        if self.ending == "signal" and self.reports and self.reports[-1] in reports:
+        if self.stop_cause == "signal" and self.reports and self.reports[-1] in reports:
             # The signal arrived just as the callback returned, which the client cannot tell from an interrupted
             # callback.
             reports.remove(self.reports[-1])
         reports += [(self.numbers[id(item)], None) for item in incomplete.unsent]
-        return sorted(self.reports + reports, key=lambda each: each[0])
+        return sorted(self.reports + reports, key=lambda report: report[0])
 
 
 @contextmanager
@@ -172,9 +172,9 @@ def signal_in_bulk_code(scenario):
 
     def profile(frame, event, _):
         # The signal arrives after the call has started to read, and is not a second exception during the report.
-        is_in_scope = scenario.taken and not scenario.incompletes and sys.exception() is None
+        is_in_scope = scenario.yielded_count and not scenario.incomplete_reports and sys.exception() is None
         if is_in_scope and event in ("call", "c_return") and frame.f_code.co_filename.endswith(BULK_MODULES):
-            scenario.reach("signal")
+            scenario.maybe_interrupt("signal")
 
     sys.setprofile(profile)
     try:
@@ -183,10 +183,10 @@ def signal_in_bulk_code(scenario):
         sys.setprofile(None)
 
 
-def scenarios(node, monkeypatch, endings):
+def generate_scenarios(node, monkeypatch, stop_causes):
     for seed in range(SEEDS):
         print(f"seed {seed}")
-        node.scenario = scenario = Scenario(seed, endings)
+        node.scenario = scenario = Scenario(seed, stop_causes)
         monkeypatch.setattr(pipeline, "BATCH_ITEMS", scenario.random.choice([3, 10, 10_000]))
         monkeypatch.setattr(pipeline, "WINDOW_MIN", scenario.random.choice([2, 64]))
         monkeypatch.setattr(reader, "GRACE_MS", scenario.random.choice([0, 5]))
@@ -197,22 +197,22 @@ def count_outcomes(reports):
     return Counter(type(outcome).__name__ for _, outcome in reports)
 
 
-OUTCOMES = {"PutResult", "Outcome", "InvalidArgument", "LeaseNotFound", "Uncertain", "NoneType"}
+EXPECTED_OUTCOME_TYPES = {"PutResult", "Outcome", "InvalidArgument", "LeaseNotFound", "Uncertain", "NoneType"}
 
 
 def test_sync_bulk_write_reports_each_item_once(monkeypatch):
     outcomes = Counter()
-    endings = ["input", "callback", "codec", "outage", "signal", "signal", "signal"]
+    stop_causes = ["input", "callback", "codec", "outage", "signal", "signal", "signal"]
     with CountingNode() as node, MetadataStore(node.endpoint, TIMEOUT_MS, codec=FailingCodec(node)) as store:
-        for scenario in scenarios(node, monkeypatch, endings):
-            raised = None
+        for scenario in generate_scenarios(node, monkeypatch, stop_causes):
+            raised_error = None
             try:
-                with signal_in_bulk_code(scenario) if scenario.ending == "signal" else nullcontext():
+                with signal_in_bulk_code(scenario) if scenario.stop_cause == "signal" else nullcontext():
                     getattr(store, scenario.method)(scenario.generate(), **scenario.callbacks(scenario.report))
             except (ApplicationError, KeyboardInterrupt, errors.DanubeRaftError) as error:
-                raised = error
-            outcomes += count_outcomes(scenario.check(raised))
-    assert outcomes.keys() == OUTCOMES
+                raised_error = error
+            outcomes += count_outcomes(scenario.check(raised_error))
+    assert outcomes.keys() == EXPECTED_OUTCOME_TYPES
 
 
 async def wait_one_iteration():
@@ -221,92 +221,94 @@ async def wait_one_iteration():
     await event.wait()
 
 
-async def cancel_task(call, arm):
+async def cancel_task(call, register_cancel):
     task = asyncio.create_task(call())
-    arm(task.cancel)
+    register_cancel(task.cancel)
     await asyncio.wait([task])
     return asyncio.CancelledError() if task.cancelled() else task.result()
 
 
-async def expire_timeout(call, arm):
+async def expire_timeout(call, register_cancel):
     def expire():
         with suppress(RuntimeError):  # the block has ended
             timeout.reschedule(0)
 
     try:
         async with asyncio.timeout(None) as timeout:
-            arm(expire)
+            register_cancel(expire)
             return await call()
     except TimeoutError as error:
         assert not asyncio.current_task().cancelling()
         return error
 
 
-async def fail_sibling_task(call, arm):
+async def fail_sibling_task(call, register_cancel):
     async def fail():
-        await failing.wait()
+        await should_fail.wait()
         raise ApplicationError
 
-    failing = asyncio.Event()
+    should_fail = asyncio.Event()
     with pytest.raises(ExceptionGroup) as caught:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(call())
             group.create_task(fail())
-            arm(failing.set)
-            task.add_done_callback(lambda _: failing.set())
+            register_cancel(should_fail.set)
+            task.add_done_callback(lambda _: should_fail.set())
     return caught.value if task.cancelled() else task.result()
 
 
 async def run_async_scenario(store, scenario):
     """Return the exception that ended the call, or None."""
-    loop, source, progress = asyncio.get_running_loop(), scenario.random, asyncio.Event()
+    loop, rng, progress = asyncio.get_running_loop(), scenario.random, asyncio.Event()
 
     async def generate_slowly():
         items = scenario.generate()
         for _ in range(len(scenario.items) + 1):
             # Like a producer that waits for acknowledgements, this one depends on batches that are not full.
-            if source.random() < 0.1:
-                while len(scenario.reports) < scenario.taken:
+            if rng.random() < 0.1:
+                while len(scenario.reports) < scenario.yielded_count:
                     progress.clear()
                     await progress.wait()
-            for _ in range(source.choice([0, 0, 1, 10])):
+            for _ in range(rng.choice([0, 0, 1, 10])):
                 await wait_one_iteration()
             if (item := next(items, None)) is not None:
                 yield item
 
     async def report(item, outcome):
-        if source.random() < 0.3:
+        if rng.random() < 0.3:
             await wait_one_iteration()
         scenario.report(item, outcome)
         progress.set()
 
     async def call():
-        items = generate_slowly() if source.random() < 0.8 else scenario.generate()
+        items = generate_slowly() if rng.random() < 0.8 else scenario.generate()
         try:
             await getattr(store, scenario.method)(items, **scenario.callbacks(report))
         except (ApplicationError, KeyboardInterrupt, errors.DanubeRaftError) as error:
             return error
         return None
 
-    def arm(cancel):
+    def register_cancel(cancel):
         scenario.interrupt = lambda: loop.call_soon_threadsafe(cancel)
 
-    return await asyncio.create_task(source.choice([cancel_task, expire_timeout, fail_sibling_task])(call, arm))
+    return await asyncio.create_task(
+        rng.choice([cancel_task, expire_timeout, fail_sibling_task])(call, register_cancel)
+    )
 
 
 def test_async_bulk_write_reports_each_item_once(monkeypatch):
     outcomes = Counter()
-    endings = ["input", "callback", "codec", "outage", "cancel", "cancel", "cancel"]
+    stop_causes = ["input", "callback", "codec", "outage", "cancel", "cancel", "cancel"]
 
     async def run(node):
         async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS, codec=FailingCodec(node)) as store:
-            for scenario in scenarios(node, monkeypatch, endings):
+            for scenario in generate_scenarios(node, monkeypatch, stop_causes):
                 async with asyncio.timeout(TIMEOUT_MS / 1000):
-                    raised = await run_async_scenario(store, scenario)
+                    raised_error = await run_async_scenario(store, scenario)
                 # The event loop closes an abandoned input in a task of its own.
                 assert "danube-raft-bulk-input" not in {task.get_name() for task in asyncio.all_tasks()}
-                outcomes.update(count_outcomes(scenario.check(raised)))
+                outcomes.update(count_outcomes(scenario.check(raised_error)))
 
     with CountingNode() as node:
         asyncio.run(run(node))
-    assert outcomes.keys() == OUTCOMES
+    assert outcomes.keys() == EXPECTED_OUTCOME_TYPES

@@ -26,7 +26,7 @@ ITEMS = [(f"/k/{number}", number) for number in range(100)]
 TIMEOUT_MS = 30_000
 
 
-def queue_of(items):
+def make_queue(items):
     queue = asyncio.Queue()
     for item in items:
         queue.put_nowait(item)
@@ -43,50 +43,54 @@ def input_tasks():
 
 
 async def test_put_many_writes_the_items_of_an_idle_queue(node):
-    queue, written, stops = queue_of(ITEMS), asyncio.Queue(), []
+    queue, written_items, incomplete_reports = make_queue(ITEMS), asyncio.Queue(), []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
-        call = store.put_many(drain(queue), on_result=lambda item, _: written.put(item), on_incomplete=stops.append)
+        call = store.put_many(
+            drain(queue), on_result=lambda item, _: written_items.put(item), on_incomplete=incomplete_reports.append
+        )
         task = asyncio.create_task(call)
-        assert [await written.get() for _ in ITEMS] == ITEMS
+        assert [await written_items.get() for _ in ITEMS] == ITEMS
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
     assert len(node.records) == 100
-    assert [(stop.attempted, stop.failures, stop.unsent) for stop in stops] == [(100, [], [])]
+    assert [(incomplete.attempted, incomplete.failures, incomplete.unsent) for incomplete in incomplete_reports] == [
+        (100, [], [])
+    ]
     assert not input_tasks()
 
 
 async def test_put_many_sends_while_the_input_is_never_idle(node, monkeypatch):
     monkeypatch.setattr(reader, "LINGER_MS", 20)
     monkeypatch.setattr(pipeline, "BATCH_ITEMS", 100_000)
-    written = []
+    written_items = []
 
     async def generate():
-        for number in itertools.takewhile(lambda _: not written, itertools.count()):
+        for number in itertools.takewhile(lambda _: not written_items, itertools.count()):
             yield f"/k/{number}", number
 
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
-        assert await store.put_many(generate(), on_result=lambda item, _: written.append(item)) < 100_000
+        assert await store.put_many(generate(), on_result=lambda item, _: written_items.append(item)) < 100_000
 
 
 async def test_wait_for_reports_puts_in_flight_as_uncertain(node):
-    stops = []
+    incomplete_reports = []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         node.script += [OK, *[HOLD] * 10_000]
-        task = asyncio.create_task(store.put_many(ITEMS, on_incomplete=stops.append))
+        task = asyncio.create_task(store.put_many(ITEMS, on_incomplete=incomplete_reports.append))
         await asyncio.to_thread(node.until, lambda: len(node.records) == 64)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(task, 0.001)
-    (stop,) = stops
-    assert [(item, type(error)) for _, item, error in stop.failures] == [
+    (incomplete,) = incomplete_reports
+    assert [(item, type(error)) for _, item, error in incomplete.failures] == [
         (item, errors.Uncertain) for item in ITEMS[:64]
     ]
-    assert stop.unsent == ITEMS[64:]
+    assert incomplete.unsent == ITEMS[64:]
 
 
 async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node, monkeypatch):
     monkeypatch.setattr(reader, "GRACE_MS", 10)
-    queue = queue_of([("", 1)])
+    queue = make_queue([("", 1)])
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with pytest.raises(errors.Incomplete):
             await store.put_many(drain(queue))
@@ -113,35 +117,35 @@ async def test_generator_resumes_after_the_call_has_failed(node, monkeypatch, is
         asyncio.get_running_loop().call_later(0.01, has_failed.set)
         raise OSError
 
-    items, stops = generate(), []
+    items, incomplete_reports = generate(), []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with pytest.raises(OSError):  # noqa: PT011 -- the callback's own error
-            await store.put_many(items, on_result=fail, on_incomplete=stops.append)
-    assert [item for _, item, _ in stops[0].results] == [("/a", 1)]
-    assert [*stops[0].unsent, *[item async for item in items]] == [("/a", 2), *ITEMS]
+            await store.put_many(items, on_result=fail, on_incomplete=incomplete_reports.append)
+    assert [item for _, item, _ in incomplete_reports[0].results] == [("/a", 1)]
+    assert [*incomplete_reports[0].unsent, *[item async for item in items]] == [("/a", 2), *ITEMS]
 
 
 async def test_item_yielded_during_repeated_cancellation_is_reported(node):
-    waiting, stops, closed = asyncio.Queue(), [], []
+    wait_signals, incomplete_reports, close_calls = asyncio.Queue(), [], []
 
     async def flush_on_cancel():
         try:
             for _ in range(2):
-                waiting.put_nowait(None)
+                wait_signals.put_nowait(None)
                 with suppress(asyncio.CancelledError):
                     await asyncio.Future()
             yield ITEMS[0]
         finally:
-            closed.append(True)
+            close_calls.append(True)
 
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store, aclosing(flush_on_cancel()) as items:
-        task = asyncio.create_task(store.put_many(items, on_incomplete=stops.append))
+        task = asyncio.create_task(store.put_many(items, on_incomplete=incomplete_reports.append))
         for _ in range(2):
-            await waiting.get()
+            await wait_signals.get()
             task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-    assert (stops[0].unsent, closed) == ([ITEMS[0]], [True])
+    assert (incomplete_reports[0].unsent, close_calls) == ([ITEMS[0]], [True])
 
 
 async def test_generator_keeps_its_task_and_context(node):
@@ -174,7 +178,7 @@ async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
                 timeouts.append(timeout)
-                async for item in drain(queue_of([("/a", 1), (second_key, 2)])):
+                async for item in drain(make_queue([("/a", 1), (second_key, 2)])):
                     yield item
         yield "/last", 3
 
@@ -188,8 +192,8 @@ async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key
 
 async def test_failed_cleanup_of_the_input_is_logged(node, monkeypatch):
     monkeypatch.setattr(reader, "GRACE_MS", 10)
-    logged = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["exception"]))
+    logged_errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged_errors.append(context["exception"]))
 
     async def generate():
         try:
@@ -201,7 +205,7 @@ async def test_failed_cleanup_of_the_input_is_logged(node, monkeypatch):
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with pytest.raises(errors.Incomplete):
             await store.put_many(generate())
-    assert [str(error) for error in logged] == ["cleanup"]
+    assert [str(error) for error in logged_errors] == ["cleanup"]
 
 
 async def test_get_many_yields_while_the_queue_is_idle_and_closes(node):
@@ -219,33 +223,33 @@ async def test_get_many_yields_while_the_queue_is_idle_and_closes(node):
 
 
 async def test_abandoned_get_many_stops_its_input_task(node):
-    logged = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+    logged_errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged_errors.append(context))
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
-        cycle = [store.get_many(drain(queue_of(["/a"])))]
+        cycle = [store.get_many(drain(make_queue(["/a"])))]
         cycle.append(cycle)
         await anext(cycle[0])
         tasks = input_tasks()
         del cycle
         gc.collect()
         await asyncio.wait(tasks)
-    assert not logged
+    assert not logged_errors
 
 
 def test_closed_get_many_releases_its_input(node):
-    released = []
+    release_calls = []
 
     def keys():
         try:
             yield from itertools.repeat("")
         finally:
-            released.append(True)
+            release_calls.append(True)
 
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with closing(store.get_many(itertools.chain(["/a"], keys()))) as records:
             assert next(records) is None
-            assert not released
-        assert released
+            assert not release_calls
+        assert release_calls
 
 
 def test_incomplete_lists_the_items_that_were_read_ahead(store):
@@ -279,7 +283,7 @@ def test_async_on_incomplete_is_rejected(store):
         store.put_many(ITEMS, on_incomplete=on_incomplete)
 
 
-PROGRAM = """
+TYPED_SCRIPT = """
 from contextlib import aclosing, closing
 from typing import assert_type
 
@@ -302,8 +306,8 @@ async def read_async(store: AsyncMetadataStore) -> None:
 
 
 def test_closing_a_public_generator_passes_mypy(tmp_path):
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM)
-    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", program]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    script = tmp_path / "program.py"
+    script.write_text(TYPED_SCRIPT)
+    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", script]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr

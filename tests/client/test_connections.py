@@ -13,17 +13,17 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.wire import client as wire
 
 
-def test_the_state_follows_the_nodes(danube_node, monkeypatch):
+def test_connection_state_follows_node_stop_and_restart(danube_node, monkeypatch):
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", 20)
     monkeypatch.setattr(async_mirror, "FAILOVER_GRACE_MS", 60)
-    told = []
+    states = []
     config = danube_node.config
     with MetadataStore(danube_node.endpoint) as store, store.connection() as connection:
-        connection.add_listener(told.append)
+        connection.add_listener(states.append)
         assert connection.state.value == "connected"
         danube_node.stop()
-        until(lambda: told == [State.SUSPENDED], "the loss of the node")
-        again = Node(
+        until(lambda: states == [State.SUSPENDED], "the loss of the node")
+        restarted_node = Node(
             data_dir=config.data_dir,
             threads=True,
             client_listen=config.client_listen,
@@ -31,45 +31,45 @@ def test_the_state_follows_the_nodes(danube_node, monkeypatch):
             ballast_bytes=0,
             low_space_bytes=0,
         )
-        with again:
-            until(lambda: told == [State.SUSPENDED, State.CONNECTED], "the node to be back")
+        with restarted_node:
+            until(lambda: states == [State.SUSPENDED, State.CONNECTED], "the node to be back")
             store.put("/a", 1)
     assert connection.state is State.LOST
 
 
-def test_a_store_goes_on_with_members_that_it_was_not_given(node, monkeypatch):
+def test_store_fails_over_to_discovered_member(node, monkeypatch):
     """All nodes that a program was started with may be replaced one day, one by one."""
     monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
-    with FakeNode() as other, MetadataStore(node.endpoint, timeout_ms=2_000) as store:
+    with FakeNode() as other_node, MetadataStore(node.endpoint, timeout_ms=2_000) as store:
         monkeypatch.setattr(
             node,
             "_members",
-            lambda: ([{**MEMBER, "client_addr": each.endpoint} for each in (node, other)], True),
+            lambda: ([{**MEMBER, "client_addr": member.endpoint} for member in (node, other_node)], True),
         )
         store.put("/a", 1)
         until(lambda: store.put("/a", 2) and node.requests_for("members"), "a look at the members")
         node.run_on_thread(node._close_port)
         assert store.put("/b", 1).version == 1
-        assert other.requests_for("put")
+        assert other_node.requests_for("put")
 
 
-def test_a_found_endpoint_never_leads_to_another_cluster(node, monkeypatch):
+def test_discovered_endpoint_of_other_cluster_is_not_used(node, monkeypatch):
     """The nodes may know each other as 127.0.0.1, where this host has a node of its own."""
     monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
-    with FakeNode() as stranger, MetadataStore(node.endpoint, timeout_ms=500) as store:
-        stranger.cluster_id = CLUSTER_ID + 1
-        monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": stranger.endpoint}], True))
+    with FakeNode() as foreign_node, MetadataStore(node.endpoint, timeout_ms=500) as store:
+        foreign_node.cluster_id = CLUSTER_ID + 1
+        monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": foreign_node.endpoint}], True))
         until(lambda: store.put("/a", 1) and node.requests_for("members"), "a look at the members")
         node.close_port()
         for request in (lambda: store.put("/a", 2), lambda: store.get("/a")):
             with pytest.raises(errors.DanubeRaftError):
                 request()
-        assert stranger.records == {}
+        assert foreign_node.records == {}
         node.open_port()
         assert store.put("/a", 3)
 
 
-def test_a_mirror_of_a_store_that_reads_stale_records_never_lists_older_ones(node):
+def test_mirror_of_stale_store_lists_with_session_consistency(node):
     with (
         MetadataStore(node.endpoint, consistency="stale") as store,
         store.mirror("/"),
@@ -77,13 +77,13 @@ def test_a_mirror_of_a_store_that_reads_stale_records_never_lists_older_ones(nod
         assert [request[wire.CONSISTENCY] for request in node.requests_for("range")] == ["session"]
 
 
-@pytest.mark.parametrize("given", ['"a:1,b:1"', "'a:1, b:1'", "\"a:1\",'b:1',"])
-def test_endpoints_may_have_quotes(given):
+@pytest.mark.parametrize("endpoint_list", ['"a:1,b:1"', "'a:1, b:1'", "\"a:1\",'b:1',"])
+def test_endpoint_parsing_strips_quotes(endpoint_list):
     """`docker --env-file` passes those in the file on."""
-    assert Endpoints.parse(given).addresses == ("a:1", "b:1")
+    assert Endpoints.parse(endpoint_list).addresses == ("a:1", "b:1")
 
 
-def test_given_endpoints_stay_and_former_members_go():
+def test_discovery_keeps_configured_and_replaces_removed_endpoints():
     endpoints = Endpoints.parse("a:1,b:1")
     endpoints.add_members(["b:1", "c:1", "d:1", "not an address"])
     assert endpoints.addresses == ("a:1", "b:1", "c:1", "d:1")
@@ -93,7 +93,7 @@ def test_given_endpoints_stay_and_former_members_go():
     assert endpoints.next_available(2, 0.0) == 2, "the new one is not down"
 
 
-def test_a_silent_endpoint_is_left_by_later_requests():
+def test_unresponsive_endpoint_loses_preference():
     endpoints = Endpoints.parse("a:1,b:1")
     endpoints.deprioritize(1)
     assert endpoints.preferred_index == 0
@@ -101,17 +101,17 @@ def test_a_silent_endpoint_is_left_by_later_requests():
     assert endpoints.preferred_index == 1
 
 
-def test_nobody_has_to_hurry_without_a_connection():
+def test_opening_resources_without_node_raises_no_connection():
     """A store without a node fails within its timeout, also when it opens something in the background."""
     with MetadataStore("127.0.0.1:1", timeout_ms=100) as store:
-        for kept in (store.mirror("/a"), store.lease(), store.lock("/a")):
+        for resource in (store.mirror("/a"), store.lease(), store.lock("/a")):
             with pytest.raises(errors.NoConnection):
-                kept.open()
+                resource.open()
         with store.connection() as connection:
             assert connection.state is State.SUSPENDED
 
 
-UNCLOSED = """
+UNCLOSED_STORES_SCRIPT = """
 import asyncio, gc, sys
 from danube_raft import AsyncMetadataStore, MetadataStore
 
@@ -132,7 +132,7 @@ print("goes on")
 
 
 @pytest.mark.process
-def test_a_store_that_was_never_closed_does_not_stop_the_program(danube_node):
+def test_unclosed_store_does_not_block_garbage_collection(danube_node):
     """The collector of garbage waited for its sockets, for ever."""
-    done = run_command(sys.executable, "-c", UNCLOSED, danube_node.endpoint)
-    assert (done.stdout, done.returncode) == ("goes on\n", 0)
+    process = run_command(sys.executable, "-c", UNCLOSED_STORES_SCRIPT, danube_node.endpoint)
+    assert (process.stdout, process.returncode) == ("goes on\n", 0)

@@ -19,7 +19,15 @@ def documented_edges():
         ancestors[depth + 1 :] = [branch["names"]]
 
 
-def test_the_tree_lists_every_error_once_under_its_parent():
-    classes = {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
-    actual = [(each.__name__, each.__base__.__name__) for each in classes if each is not errors.DanubeRaftError]
+def test_docstring_tree_matches_error_hierarchy():
+    classes = {
+        error_class
+        for error_class in vars(errors).values()
+        if isinstance(error_class, type) and issubclass(error_class, Exception)
+    }
+    actual = [
+        (error_class.__name__, error_class.__base__.__name__)
+        for error_class in classes
+        if error_class is not errors.DanubeRaftError
+    ]
     assert sorted(documented_edges()) == sorted(actual)

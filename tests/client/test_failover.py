@@ -16,59 +16,59 @@ TIMEOUT_MS = 10_000
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch):
+def disabled_timeouts(monkeypatch):
     """No timer helps: the end of a connection must be noticed when it happens."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(watch_connection, "CONNECT_TIMEOUT_MS", 600_000)
 
 
-def by_tasks(endpoints, count, strike):
+def put_from_tasks(endpoints, count, kill_node):
     """So many puts at once from one asynchronous store."""
 
-    async def work():
+    async def put_all():
         async with AsyncMetadataStore(endpoints, TIMEOUT_MS) as store:
             puts = [store.put(f"/k/{number}", number) for number in range(count)]
-            await asyncio.gather(asyncio.to_thread(strike), *puts)
+            await asyncio.gather(asyncio.to_thread(kill_node), *puts)
 
-    asyncio.run(work())
+    asyncio.run(put_all())
 
 
-def by_threads(endpoints, count, strike):
+def put_from_threads(endpoints, count, kill_node):
     """The same from one synchronous store."""
     with MetadataStore(endpoints, TIMEOUT_MS) as store, ThreadPoolExecutor(count) as pool:
         puts = [pool.submit(store.put, f"/k/{number}", number) for number in range(count)]
-        strike()
+        kill_node()
         for put in puts:
             put.result()
 
 
-@pytest.mark.parametrize(("write", "count"), [(by_tasks, 250), (by_threads, 100)])
-def test_what_is_in_flight_when_a_node_dies_succeeds_at_the_next(node, other, write, count):
+@pytest.mark.parametrize(("write", "count"), [(put_from_tasks, 250), (put_from_threads, 100)])
+def test_writes_in_flight_fail_over_when_node_dies(node, other_node, write, count):
     """Silence was the only sign once: every writer stood still for a second."""
     node.script += [DROP] * count
 
-    def strike():
+    def kill_node():
         node.until(lambda: len(node.requests_for("put")) == count)
         node.close_port()
 
-    write([node.endpoint, other.endpoint], count, strike)
-    serials = sorted(put[wire.SERIAL] for put in other.requests_for("put"))
+    write([node.endpoint, other_node.endpoint], count, kill_node)
+    serials = sorted(put[wire.SERIAL] for put in other_node.requests_for("put"))
     assert serials == sorted(put[wire.SERIAL] for put in node.requests_for("put")) == list(range(1, count + 1))
     node.open_port()
 
 
-def test_endpoints_that_refuse_are_passed_over(node, make):
-    with make(["127.0.0.1:1", "127.0.0.1:2", node.endpoint], TIMEOUT_MS) as store:
+def test_refusing_endpoints_are_skipped(node, open_store):
+    with open_store(["127.0.0.1:1", "127.0.0.1:2", node.endpoint], TIMEOUT_MS) as store:
         assert store.put("/a", 1).version == 1
         with store.watch("/a", from_revision=2) as watch:
             assert watch.changes(20) == []
             node.until(lambda: node.streams)
 
 
-def test_a_node_that_restarts_is_found_again(node, make):
+def test_store_reconnects_to_restarted_node(node, open_store):
     """With a request in flight, and without."""
-    with make(node.endpoint, TIMEOUT_MS) as store:
+    with open_store(node.endpoint, TIMEOUT_MS) as store:
         store.put("/a", 1)
         node.script.append(DISCONNECT)
         assert store.put("/a", 2).version == 2
@@ -77,35 +77,35 @@ def test_a_node_that_restarts_is_found_again(node, make):
         assert store.put("/a", 3).version == 3
 
 
-def test_waiting_for_a_dead_cluster_takes_no_processor_time(make, monkeypatch):
+def test_waiting_for_dead_cluster_does_not_spin(open_store, monkeypatch):
     """A poller without sockets returns at once, whatever it is told."""
-    decisions = 0
-    following = call.Call.next_attempt
+    call_count = 0
+    original_next_attempt = call.Call.next_attempt
 
-    def count(self, now):
-        nonlocal decisions
-        decisions += 1
-        return following(self, now)
+    def counting_next_attempt(self, now):
+        nonlocal call_count
+        call_count += 1
+        return original_next_attempt(self, now)
 
-    monkeypatch.setattr(call.Call, "next_attempt", count)
-    with make("127.0.0.1:1", timeout_ms=500) as store, pytest.raises(errors.NoConnection):
+    monkeypatch.setattr(call.Call, "next_attempt", counting_next_attempt)
+    with open_store("127.0.0.1:1", timeout_ms=500) as store, pytest.raises(errors.NoConnection):
         store.put("/a", 1)
-    assert 3 <= decisions < 50
+    assert 3 <= call_count < 50
 
 
-def test_idle_threads_keep_one_connection_each(node, other):
+def test_idle_threads_keep_one_connection_each(node, other_node):
     """Else a hundred of them use up the descriptors of their process as they meet one node after the other."""
-    with MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
-        for endpoint in (node.endpoint, other.endpoint):
+    with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
+        for endpoint in (node.endpoint, other_node.endpoint):
             store.status(endpoint)
             (channel,) = store._pool._idle_channels
             assert list(channel._links) == [endpoint]
 
 
-def test_threads_that_take_turns_do_not_connect_again_for_each_request(node, other, monkeypatch):
+def test_alternating_threads_reuse_connections(node, other_node, monkeypatch):
     """Some writes then begin while there is no other request, and go to the leader; the others do not."""
     monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MS", math.inf)
-    with MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
+    with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)
         store._endpoints.leader_index = 1
 
@@ -117,5 +117,5 @@ def test_threads_that_take_turns_do_not_connect_again_for_each_request(node, oth
         for number in range(5):
             store.put("/a", number)
             run_claimed(put_beside_another_request, number)
-        assert len(other.requests_for("put")) == 5
-        assert len(node.connections) + len(other.connections) <= 4
+        assert len(other_node.requests_for("put")) == 5
+        assert len(node.connections) + len(other_node.connections) <= 4

@@ -14,24 +14,24 @@ from danube_raft import AsyncMetadataStore, State, errors
 LIMIT_S = 10
 
 
-def in_child(*steps):
+def run_in_child(*steps):
     """What each step returns in a forked process, or how its error begins. A step that hangs ends the process."""
     reader, writer = os.pipe()
     child = os.fork()
     if not child:
         signal.alarm(LIMIT_S)
         try:
-            os.write(writer, json.dumps([outcome(step) for step in steps]).encode())
+            os.write(writer, json.dumps([run_step(step) for step in steps]).encode())
         finally:
             os._exit(0)
     os.close(writer)
     with os.fdopen(reader) as results:
-        found = json.loads(results.read() or "[]")
+        outcomes = json.loads(results.read() or "[]")
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "it hung"
-    return found
+    return outcomes
 
 
-def outcome(step):
+def run_step(step):
     """What it returns, or its error."""
     try:
         return step()
@@ -42,23 +42,23 @@ def outcome(step):
 
 
 @contextmanager
-def held(lock):
+def held_by_other_thread(lock):
     """Another thread has this lock. In a forked process it has it for ever."""
-    has, over = threading.Event(), threading.Event()
+    is_acquired, should_release = threading.Event(), threading.Event()
 
     def hold():
-        has.set()
-        over.wait(LIMIT_S)
+        is_acquired.set()
+        should_release.wait(LIMIT_S)
 
     thread = threading.Thread(target=lock.run, args=(hold,))
     thread.start()
-    assert has.wait(LIMIT_S)
+    assert is_acquired.wait(LIMIT_S)
     yield
-    over.set()
+    should_release.set()
     thread.join(LIMIT_S)
 
 
-def test_what_a_forked_process_has_inherited_says_at_once_that_it_is_the_parents(danube_store):
+def test_inherited_objects_fail_fast_in_forked_child(danube_store):
     danube_store.put("/a/1", 1)
     with (
         danube_store.mirror("/a/") as mirror,
@@ -93,67 +93,71 @@ def test_what_a_forked_process_has_inherited_says_at_once_that_it_is_the_parents
             lambda: leadership.wait(1_000),
             lambda: next(leadership.changes()),
         ]
-        with held(mirror._contents.lock), held(watch._receiver._lock):
-            assert in_child(*steps) == ["before a fork"] * len(steps)
-            states = in_child(*[lambda kept=kept: kept.state.value for kept in (mirror, lease, lock, connection)])
+        with held_by_other_thread(mirror._contents.lock), held_by_other_thread(watch._receiver._lock):
+            assert run_in_child(*steps) == ["before a fork"] * len(steps)
+            states = run_in_child(
+                *[lambda resource=resource: resource.state.value for resource in (mirror, lease, lock, connection)]
+            )
             assert states == [State.LOST.value] * 4
-            closing = [each.close for each in (mirror, lease, lock, connection, watch, leadership, danube_store)]
-            assert in_child(*closing) == [None] * len(closing)
+            close_steps = [
+                resource.close for resource in (mirror, lease, lock, connection, watch, leadership, danube_store)
+            ]
+            assert run_in_child(*close_steps) == [None] * len(close_steps)
         assert mirror["/a/1"].value == next(watch).value == 1
         assert lock.state is lease.state is State.CONNECTED
 
 
-def test_a_block_that_ends_in_a_forked_process_releases_nothing(danube_store):
+def test_exiting_lock_block_in_forked_child_keeps_lock(danube_store):
     with danube_store.lock("/l") as lock:
 
-        def leave():
+        def exit_block():
             lock.__exit__(None, None, None)
 
-        assert in_child(leave) == [None]
+        assert run_in_child(exit_block) == [None]
         assert danube_store.keys("/l") == [lock.key]
 
 
-def test_asyncio_in_a_forked_process(danube_node):
+def test_inherited_async_objects_fail_fast_in_forked_child(danube_node):
     thread = LoopThread()
     store = AsyncMetadataStore(danube_node.endpoint)
     mirror, lease, lock = store.mirror("/a/"), store.lease(), store.lock("/l")
 
-    async def begin():
+    async def open_resources():
         await store.put("/a/1", 1)
-        for kept in (mirror, lease, lock):
-            await kept.open()
+        for resource in (mirror, lease, lock):
+            await resource.open()
         return await store.watch("/a/", from_revision=1), store.leadership()
 
-    watch, leadership = thread.run(begin())
+    watch, leadership = thread.run(open_resources())
 
-    def run(function, *arguments):
-        async def work():
+    def as_step(function, *arguments):
+        async def call():
             return await function(*arguments)
 
-        return lambda: asyncio.run(work())
+        return lambda: asyncio.run(call())
 
     steps = [
-        run(store.get, "/a/1"),
-        run(store.allocate_monotonic_id, "ids"),
+        as_step(store.get, "/a/1"),
+        as_step(store.allocate_monotonic_id, "ids"),
         lambda: mirror["/a/1"],
         lambda: len(mirror),
-        run(mirror.wait, 1),
-        run(mirror.wait, 1_000),
+        as_step(mirror.wait, 1),
+        as_step(mirror.wait, 1_000),
         lease.check,
         lock.check,
-        run(store.lease().open),
-        run(watch.__anext__),
-        run(watch.changes, 1_000),
-        run(leadership.wait, 1_000),
-        run(leadership.changes().__anext__),
+        as_step(store.lease().open),
+        as_step(watch.__anext__),
+        as_step(watch.changes, 1_000),
+        as_step(leadership.wait, 1_000),
+        as_step(leadership.changes().__anext__),
     ]
-    assert in_child(*steps) == ["before a fork"] * len(steps)
-    closing = [run(each.aclose) for each in (mirror, lease, lock, watch, leadership, store)]
-    assert in_child(*closing) == [None] * len(closing)
-    states = in_child(*[lambda kept=kept: kept.state.value for kept in (mirror, lease, lock)])
+    assert run_in_child(*steps) == ["before a fork"] * len(steps)
+    close_steps = [as_step(resource.aclose) for resource in (mirror, lease, lock, watch, leadership, store)]
+    assert run_in_child(*close_steps) == [None] * len(close_steps)
+    states = run_in_child(*[lambda resource=resource: resource.state.value for resource in (mirror, lease, lock)])
     assert states == [State.LOST.value] * 3
     assert thread.run(watch.__anext__()).value == 1
     assert lock.state is State.CONNECTED
-    for each in (mirror, lease, lock, store):
-        thread.run(each.aclose())
+    for resource in (mirror, lease, lock, store):
+        thread.run(resource.aclose())
     thread.stop()

@@ -11,24 +11,24 @@ from danube_raft.client.core.link import ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import Record
 from danube_raft.wire import client as wire
 
-KEYS = 10 * ITEMS_PER_YIELD
-MOST = 3 * ITEMS_PER_YIELD
+KEY_COUNT = 10 * ITEMS_PER_YIELD
+MAX_STEPS_PER_ITERATION = 3 * ITEMS_PER_YIELD
 """A key costs a few steps, and the end of one part of the work may be followed at once by the beginning of the next."""
 LIMIT_MS = 20_000
 
 
-class Turns:
+class StepCounter:
     """Counts the steps between two turns of the event loop. A step decodes a record, or takes the lock of a mirror."""
 
     def __init__(self, monkeypatch):
-        self.most = self._steps = 0
-        of = Record.of
+        self.max_steps = self._steps = 0
+        decode_record = Record.of
 
-        def counted(*fields):
+        def counting_decode(*fields):
             self._steps += 1
-            return of(*fields)
+            return decode_record(*fields)
 
-        monkeypatch.setattr(Record, "of", staticmethod(counted))
+        monkeypatch.setattr(Record, "of", staticmethod(counting_decode))
 
     def run(self, function):
         """As a lock. There is only one thread."""
@@ -42,69 +42,69 @@ class Turns:
         return True
 
     @asynccontextmanager
-    async def counting(self, look=int):
-        """Take every turn meanwhile, and call `look` in it."""
+    async def counting(self, on_iteration=int):
+        """Take every turn meanwhile, and call `on_iteration` in it."""
 
-        async def take():
+        async def sample_iterations():
             while True:
-                look()
+                on_iteration()
                 self._steps = 0
                 await yield_control()
-                self.most = max(self.most, self._steps)
+                self.max_steps = max(self.max_steps, self._steps)
 
-        task = asyncio.create_task(take())
+        task = asyncio.create_task(sample_iterations())
         try:
             yield
             await yield_control()
         finally:
             task.cancel()
-        assert 0 < self.most <= MOST
+        assert 0 < self.max_steps <= MAX_STEPS_PER_ITERATION
 
 
 @pytest.fixture
-def turns(monkeypatch):
+def step_counter(monkeypatch):
     """The steps of this test."""
-    return Turns(monkeypatch)
+    return StepCounter(monkeypatch)
 
 
-def names():
+def all_keys():
     """All keys."""
-    return [f"/a/{number:06}" for number in range(KEYS)]
+    return [f"/a/{number:06}" for number in range(KEY_COUNT)]
 
 
 @pytest.mark.parametrize("one_by_one", [True, False])
-async def test_a_watch_lets_others_have_their_turns(node, turns, one_by_one):
+async def test_watch_yields_to_event_loop_during_large_revision(node, step_counter, one_by_one):
     async with AsyncMetadataStore(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         assert await watch.changes(timeout_ms=20) == []
         await asyncio.to_thread(node.until, lambda: node.streams)
-        events = [put_event(name, b"1", 2) for name in names()]
+        events = [put_event(key, b"1", 2) for key in all_keys()]
         await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, events, 2, False)
-        async with turns.counting():
+        async with step_counter.counting():
             if one_by_one:
-                found = [await anext(watch) for _ in events]
+                received = [await anext(watch) for _ in events]
             else:
-                found = await watch.changes(LIMIT_MS)
-        assert [event.key for event in found] == names()
+                received = await watch.changes(LIMIT_MS)
+        assert [event.key for event in received] == all_keys()
         assert watch.revision == 2
 
 
-async def test_a_mirror_lets_others_have_their_turns_and_they_see_whole_revisions(node, turns):
+async def test_mirror_applies_large_revision_atomically_and_yields(node, step_counter):
     node.page_size = ITEMS_PER_YIELD
-    node.records = {name: put_event(name, b"1", 1)[1] for name in names()}
-    seen = set()
+    node.records = {key: put_event(key, b"1", 1)[1] for key in all_keys()}
+    observed_sizes = set()
 
-    def look(mirror):
-        seen.add((len(mirror), len(list(mirror))))
+    def on_iteration(mirror):
+        observed_sizes.add((len(mirror), len(list(mirror))))
 
     async with AsyncMetadataStore(node.endpoint) as store:
         mirror = store.mirror("/a/", on_change=len)
-        mirror.contents.lock = turns
-        async with turns.counting(lambda: look(mirror)):
+        mirror.contents.lock = step_counter
+        async with step_counter.counting(lambda: on_iteration(mirror)):
             await mirror.open()
         await asyncio.to_thread(node.until, lambda: node.streams)
-        events = [delete_event(name, 2) for name in names()]
-        async with turns.counting(lambda: look(mirror)):
+        events = [delete_event(key, 2) for key in all_keys()]
+        async with step_counter.counting(lambda: on_iteration(mirror)):
             await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, events, 2, False)
             await mirror.wait(2, LIMIT_MS)
         await mirror.aclose()
-    assert seen == {(0, 0), (KEYS, KEYS)}
+    assert observed_sizes == {(0, 0), (KEY_COUNT, KEY_COUNT)}

@@ -23,13 +23,13 @@ from danube_raft.client.core.link import OwnerProcess
 LIMIT_S = 20.0
 
 
-def test_a_lease_is_kept_alive_and_ends_with_its_block(danube_store):
+def test_lease_is_renewed_and_revoked_on_block_exit(danube_store):
     assert danube_store.lease().left_ms == 0
     with danube_store.lease(ttl_ms=500) as lease:
         danube_store.put("/brokers/b1", "up", lease=lease)
         danube_store.txn(when(Key("/brokers/b1").has(lease=lease.id)).then(Key("/brokers/b1/port").put(1, lease=lease)))
-        begun = time.monotonic()
-        until(lambda: time.monotonic() > begun + 1.2, "more than twice the TTL")
+        started_at = time.monotonic()
+        until(lambda: time.monotonic() > started_at + 1.2, "more than twice the TTL")
         assert danube_store.keys("/brokers/") == ["/brokers/b1", "/brokers/b1/port"]
         assert 0 < lease.left_ms <= 500 == lease.ttl_ms
         lease.check()
@@ -38,31 +38,31 @@ def test_a_lease_is_kept_alive_and_ends_with_its_block(danube_store):
     assert lease.state is State.LOST
 
 
-async def test_a_closed_lock_leaves_no_task(danube_node):
+async def test_closed_lock_leaves_no_task(danube_node):
     """Not even if no request to a node is left to wait for. A program may end right after it."""
-    before = asyncio.all_tasks()
+    tasks_before = asyncio.all_tasks()
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         lock = await store.lock("/locks/a").open()
     await lock.aclose()
-    assert asyncio.all_tasks() == before
+    assert asyncio.all_tasks() == tasks_before
 
 
-def test_the_owner_is_told_in_time(danube_node, monkeypatch):
+def test_lease_reports_suspended_and_lost_before_expiry(danube_node, monkeypatch):
     """SUSPENDED and LOST come by the clock, before the nodes can end the lease."""
     with MetadataStore(danube_node.endpoint, timeout_ms=200) as store:
-        told = []
+        notifications = []
         with (
             pytest.raises(errors.LeaseNotFound, match=r"it was not renewed for 0\.6"),
             store.lease(ttl_ms=900) as lease,
         ):
-            lease.add_listener(lambda state: told.append((state, lease.left_ms)))
+            lease.add_listener(lambda state: notifications.append((state, lease.left_ms)))
             danube_node.stop()
-            until(lambda: len(told) == 2, "two reports")
+            until(lambda: len(notifications) == 2, "two reports")
             with pytest.raises(errors.LeaseNotFound):
                 lease.check()
-    assert [state for state, _ in told] == [State.SUSPENDED, State.LOST]
-    assert 900 * 0.4 < told[0][1] <= 900 * 0.6, "a little more than half of the time is left"
-    assert 0 < told[1][1] <= 300, "a third is left to stop everything"
+    assert [state for state, _ in notifications] == [State.SUSPENDED, State.LOST]
+    assert 900 * 0.4 < notifications[0][1] <= 900 * 0.6, "a little more than half of the time is left"
+    assert 0 < notifications[1][1] <= 300, "a third is left to stop everything"
 
 
 class SlowStore:
@@ -85,7 +85,7 @@ class SlowStore:
         self.renewed.set()
 
 
-async def test_the_time_of_a_lease_counts_from_when_its_renewal_was_sent():
+async def test_lease_ttl_counts_from_sending_of_renewal():
     """The nodes may have counted from then. With the time of the answer, the owner would believe in it for too long."""
     store = SlowStore()
     async with async_lease.AsyncLease(store, 1_500) as lease:
@@ -94,7 +94,7 @@ async def test_the_time_of_a_lease_counts_from_when_its_renewal_was_sent():
         assert lease.left_ms <= 1_200
 
 
-def test_a_lease_that_somebody_ends_is_lost(danube_store):
+def test_revoked_lease_becomes_lost(danube_store):
     with (
         pytest.raises(errors.LeaseNotFound, match="it expired or was revoked"),
         danube_store.lease(ttl_ms=300) as lease,
@@ -103,104 +103,104 @@ def test_a_lease_that_somebody_ends_is_lost(danube_store):
         until(lambda: lease.state is State.LOST, "the news")
 
 
-def test_locks_are_held_by_one_thread_at_a_time_in_their_order(danube_store, threads):
+def test_lock_is_exclusive_and_tokens_increase(danube_store, threads):
     """Twenty threads share a store, and count in a way that loses counts when two do it at the same time."""
     tokens = []
 
-    def count(_):
+    def increment(_):
         with danube_store.lock("/locks/count") as lock:
             tokens.append(lock.token)
             record = danube_store.get("/count")
             danube_store.put("/count", 1 if record is None else record.value + 1)
 
-    list(threads.map(count, range(20), timeout=LIMIT_S))
+    list(threads.map(increment, range(20), timeout=LIMIT_S))
     assert danube_store.get("/count").value == 20
     assert tokens == sorted(tokens)
     assert danube_store.keys("/locks/") == []
 
 
-def test_a_lock_that_is_not_free_in_time_leaves_no_place_in_the_queue(danube_store):
-    with danube_store.lock("/locks/a") as held:
+def test_lock_timeout_leaves_no_queue_entry(danube_store):
+    with danube_store.lock("/locks/a") as held_lock:
         for wait_ms in (0, 100):
             with (
                 pytest.raises(errors.Timeout, match=f"/locks/a was not free within {wait_ms} ms"),
                 danube_store.lock("/locks/a", wait_ms=wait_ms),
             ):
                 pass
-        assert danube_store.keys("/locks/a/") == [held.key]
+        assert danube_store.keys("/locks/a/") == [held_lock.key]
 
 
-def test_an_election_tells_who_leads(danube_store):
+def test_election_reports_current_leader(danube_store):
     election = danube_store.election("/leader/broker")
     assert election.leader() is None
-    with election.campaign("b1") as lead:
+    with election.campaign("b1") as leader_lock:
         leader = election.leader()
-        assert (leader.value, leader.key, leader.create_revision) == ("b1", lead.key, lead.token)
+        assert (leader.value, leader.key, leader.create_revision) == ("b1", leader_lock.key, leader_lock.token)
         with pytest.raises(errors.Timeout), election.campaign("b2", wait_ms=50):
             pass
     assert election.leader() is None
 
 
-def test_nobody_takes_a_lock_for_his_own_before_he_holds_it(danube_store, threads):
+def test_waiting_lock_has_no_fence_and_fails_check(danube_store, threads):
     """The fence of a lock without a token was that its key does not exist, so the transaction went through."""
-    told = []
-    waiting = danube_store.lock("/locks/a")
-    waiting.add_listener(told.append)
+    notifications = []
+    waiter = danube_store.lock("/locks/a")
+    waiter.add_listener(notifications.append)
     with pytest.raises(errors.LeaseNotFound, match="not held yet"):
-        assert waiting.fence
+        assert waiter.fence
     with danube_store.lock("/locks/a"):
-        opened = threads.submit(waiting.open)
+        acquisition = threads.submit(waiter.open)
         until(lambda: len(danube_store.keys("/locks/a/")) == 2, "a place in the queue")
-        assert waiting.state is State.SUSPENDED
-        for use in (waiting.check, lambda: waiting.fence):
+        assert waiter.state is State.SUSPENDED
+        for access in (waiter.check, lambda: waiter.fence):
             with pytest.raises(errors.LeaseNotFound, match="/locks/a is not held yet"):
-                use()
-    opened.result(LIMIT_S)
-    waiting.check()
-    assert waiting.fence
-    assert (waiting.state, told) == (State.CONNECTED, [])
-    waiting.close()
+                access()
+    acquisition.result(LIMIT_S)
+    waiter.check()
+    assert waiter.fence
+    assert (waiter.state, notifications) == (State.CONNECTED, [])
+    waiter.close()
 
 
-async def test_a_lock_is_lost_although_somebody_has_put_its_key_back(danube_node):
+async def test_lock_is_lost_if_its_key_is_recreated(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
             async with store.lock("/locks/plan") as lock:
                 # This blocks the event loop, so the lock has not begun to watch its key.
-                with MetadataStore(danube_node.endpoint) as other:
-                    other.delete(lock.key)
-                    other.put(lock.key, "theirs")
+                with MetadataStore(danube_node.endpoint) as other_store:
+                    other_store.delete(lock.key)
+                    other_store.put(lock.key, "theirs")
                 await asyncio.Event().wait()
 
 
-async def test_whoever_loses_a_lock_is_cancelled_and_can_change_nothing(danube_node):
-    ended = []
+async def test_lost_lock_cancels_block_and_fences_writes(danube_node):
+    cleanups = []
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
             async with store.lock("/locks/plan") as lock:
-                fenced = when(lock.fence).then(Key("/plan").put("mine"))
-                assert await store.txn(fenced)
+                fenced_txn = when(lock.fence).then(Key("/plan").put("mine"))
+                assert await store.txn(fenced_txn)
                 try:
                     await store.delete(lock.key)
                     await asyncio.Event().wait()
                 finally:
-                    ended.append("cleaned up")
-        assert not await store.txn(fenced)
-    assert ended == ["cleaned up"]
+                    cleanups.append("cleaned up")
+        assert not await store.txn(fenced_txn)
+    assert cleanups == ["cleaned up"]
 
 
-async def test_cancelling_a_task_that_waits_for_a_lock_leaves_its_place(danube_node):
-    async with AsyncMetadataStore(danube_node.endpoint) as store, store.lock("/locks/a") as held:
-        waiting = asyncio.create_task(store.lock("/locks/a").open())
+async def test_cancelled_lock_waiter_leaves_queue(danube_node):
+    async with AsyncMetadataStore(danube_node.endpoint) as store, store.lock("/locks/a") as held_lock:
+        waiter = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:
             pass
-        waiting.cancel()
+        waiter.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await waiting
-        assert await store.keys("/locks/a/") == [held.key]
+            await waiter
+        assert await store.keys("/locks/a/") == [held_lock.key]
 
 
-async def test_whoever_closes_a_lock_ends_the_block_of_its_owner(danube_node):
+async def test_closing_lock_cancels_owners_block(danube_node):
     async def hold(lock):
         async with lock:
             await asyncio.Event().wait()
@@ -215,46 +215,46 @@ async def test_whoever_closes_a_lock_ends_the_block_of_its_owner(danube_node):
             await owner
 
 
-async def test_waits_for_locks_leave_room_for_other_requests(danube_node, monkeypatch):
+async def test_lock_waits_do_not_use_read_permits(danube_node, monkeypatch):
     """A program that waited for a thousand locks could not renew those that it had."""
     monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
     async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=300) as store, store.lock("/locks/a"):
-        waiting = asyncio.create_task(store.lock("/locks/a").open())
+        waiter = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:
             pass
-        waiting.cancel()
-        await asyncio.wait([waiting])
+        waiter.cancel()
+        await asyncio.wait([waiter])
 
 
-def test_closing_a_store_ends_the_waits_for_locks(danube_store, danube_node, threads):
+def test_closing_store_rejects_lock_waiters(danube_store, danube_node, threads):
     """They lasted for another twenty seconds, and so did `close`. Their places in the queue stayed even longer."""
-    with danube_store.lock("/locks/a") as held:
+    with danube_store.lock("/locks/a") as held_lock:
         with MetadataStore(danube_node.endpoint) as store:
-            waiting = threads.submit(store.lock("/locks/a").open)
+            waiter = threads.submit(store.lock("/locks/a").open)
             until(lambda: len(danube_store.keys("/locks/a/")) == 2, "a place in the queue")
         with pytest.raises(errors.Rejected, match="/locks/a was closed before it was acquired"):
-            waiting.result(LIMIT_S)
-        assert danube_store.keys("/locks/a/") == [held.key]
+            waiter.result(LIMIT_S)
+        assert danube_store.keys("/locks/a/") == [held_lock.key]
 
 
-def test_a_listener_that_exits_does_not_end_other_locks(danube_store):
+def test_sys_exit_in_listener_keeps_other_locks(danube_store):
     """It ended the thread that keeps them alive."""
-    told = threading.Event()
+    was_notified = threading.Event()
 
-    def leave(_state):
-        told.set()
+    def exit_in_listener(_state):
+        was_notified.set()
         sys.exit(1)
 
-    with danube_store.lock("/locks/a") as kept:
+    with danube_store.lock("/locks/a") as other_lock:
         with pytest.raises(errors.LeaseNotFound), danube_store.lease(ttl_ms=300) as lease:
-            lease.add_listener(leave)
+            lease.add_listener(exit_in_listener)
             danube_store.lease_revoke(lease)
-            assert told.wait(LIMIT_S)
+            assert was_notified.wait(LIMIT_S)
         with danube_store.lock("/locks/b"):
-            kept.check()
+            other_lock.check()
 
 
-LATE = """
+ATEXIT_SCRIPT = """
 import atexit, sys
 from danube_raft import MetadataStore
 
@@ -265,13 +265,13 @@ atexit.register(store.lock("/locks/a").open().close)
 
 
 @pytest.mark.process
-def test_a_program_may_close_its_store_when_it_exits(danube_node):
+def test_store_and_lock_close_in_atexit_handler(danube_node):
     """Python runs no executors then."""
-    done = run_command(sys.executable, "-W", "error", "-c", LATE, danube_node.endpoint)
-    assert (done.stderr, done.returncode) == ("", 0)
+    process = run_command(sys.executable, "-W", "error", "-c", ATEXIT_SCRIPT, danube_node.endpoint)
+    assert (process.stderr, process.returncode) == ("", 0)
 
 
-async def test_an_error_of_the_block_is_not_hidden_and_a_cancellation_stays_one(danube_node):
+async def test_block_propagates_exception_and_cancellation(danube_node):
     async def hold(store):
         async with store.lock("/locks/a"):
             await asyncio.Event().wait()
@@ -289,7 +289,7 @@ async def test_an_error_of_the_block_is_not_hidden_and_a_cancellation_stays_one(
         assert await store.keys("/locks/a/") == []
 
 
-OWNER = """
+LOCK_OWNER_SCRIPT = """
 import sys, time
 from danube_raft import Key, MetadataStore, errors, when
 
@@ -307,10 +307,10 @@ with MetadataStore(sys.argv[1]) as store:
 
 
 @pytest.mark.process
-def test_an_owner_that_was_stopped_does_no_harm(danube_store, danube_node):
+def test_paused_lock_owner_is_fenced_off(danube_store, danube_node):
     """SIGSTOP for longer than the lock lasts. Another one gets it and writes, and then the old owner goes on."""
     owner = subprocess.Popen(
-        [sys.executable, "-c", OWNER, danube_node.endpoint],
+        [sys.executable, "-c", LOCK_OWNER_SCRIPT, danube_node.endpoint],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -331,88 +331,91 @@ def test_an_owner_that_was_stopped_does_no_harm(danube_store, danube_node):
         owner.communicate()
 
 
-async def test_waiting_for_a_lock_outlasts_a_lost_lease(danube_node, monkeypatch):
+async def test_lock_waiter_requeues_after_losing_lease(danube_node, monkeypatch):
     """The place in the queue goes with the lease. Whoever still waits gets another one."""
     monkeypatch.setattr(async_lease, "LOCK_POLL_MS", 100)
     async with AsyncMetadataStore(danube_node.endpoint) as store:
-        held = await store.lock("/locks/a").open()
-        told = []
-        later = store.lock("/locks/a")
-        later.add_listener(told.append)
-        waiting = asyncio.create_task(later.open())
-        while len(places := await store.keys("/locks/a/")) < 2:
+        held_lock = await store.lock("/locks/a").open()
+        notifications = []
+        waiting_lock = store.lock("/locks/a")
+        waiting_lock.add_listener(notifications.append)
+        waiter = asyncio.create_task(waiting_lock.open())
+        while len(queue_keys := await store.keys("/locks/a/")) < 2:
             pass
-        await store.lease_revoke(int(next(key for key in places if key != held.key).rpartition("/")[2]))
+        await store.lease_revoke(int(next(key for key in queue_keys if key != held_lock.key).rpartition("/")[2]))
         while len(await store.keys("/locks/a/")) < 2:
             pass
-        await held.aclose()
-        lock = await waiting
+        await held_lock.aclose()
+        lock = await waiter
         assert lock.state is State.CONNECTED
-        assert told == [], "what is LOST has ended for good"
+        assert notifications == [], "what is LOST has ended for good"
         await lock.aclose()
 
 
-@pytest.mark.parametrize("closes", [True, False], ids=["closed", "left open"])
-def test_leases_lost_in_an_outage_are_revoked_when_the_node_is_back(tmp_path, threads, closes):
+@pytest.mark.parametrize("should_close", [True, False], ids=["closed", "left open"])
+def test_leases_lost_in_outage_are_revoked_on_recovery(tmp_path, threads, should_close):
     """The holder's lease and the waiter's first lease would both block the queue for the rest of their TTL."""
     node = RealNode(tmp_path / "data")
-    with node, node.store(timeout_ms=2_000) as store, node.store(timeout_ms=20_000) as patient:
-        held = store.lock("/locks/a", ttl_ms=8_000).open()
-        later = store.lock("/locks/a", ttl_ms=8_000)
-        waiting = threads.submit(later.open)
-        until(lambda: len(patient.keys("/locks/a/")) == 2, "the waiter")
-        old = {held.id, later.id}
+    with node, node.store(timeout_ms=2_000) as store, node.store(timeout_ms=20_000) as long_timeout_store:
+        held_lock = store.lock("/locks/a", ttl_ms=8_000).open()
+        waiting_lock = store.lock("/locks/a", ttl_ms=8_000)
+        waiter = threads.submit(waiting_lock.open)
+        until(lambda: len(long_timeout_store.keys("/locks/a/")) == 2, "the waiter")
+        old_lease_ids = {held_lock.id, waiting_lock.id}
         node.kill_all()
-        until(lambda: held.state is later.state is State.LOST, "the loss of both leases")
-        if closes:
-            held.close()
-        until(lambda: not held.left_ms, "the end of the TTL")
+        until(lambda: held_lock.state is waiting_lock.state is State.LOST, "the loss of both leases")
+        if should_close:
+            held_lock.close()
+        until(lambda: not held_lock.left_ms, "the end of the TTL")
         node.start()
-        patient.put("/back", 1)
-        back = time.monotonic()
-        assert waiting.result(LIMIT_S).id not in old
-        assert time.monotonic() - back < 5.5, "the leases had at least 6.4 s left"
-        assert patient.keys("/locks/a/") == [later.key]
-        later.close()
-        held.close()
+        long_timeout_store.put("/back", 1)
+        recovered_at = time.monotonic()
+        assert waiter.result(LIMIT_S).id not in old_lease_ids
+        assert time.monotonic() - recovered_at < 5.5, "the leases had at least 6.4 s left"
+        assert long_timeout_store.keys("/locks/a/") == [waiting_lock.key]
+        waiting_lock.close()
+        held_lock.close()
 
 
-async def test_closing_the_store_cancels_a_pending_revocation(danube_node):
-    before = asyncio.all_tasks()
+async def test_closing_store_cancels_pending_revocation(danube_node):
+    tasks_before = asyncio.all_tasks()
     async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=2_000) as store:
         lease = await store.lease(ttl_ms=20_000).open()
         await asyncio.to_thread(danube_node.stop)
         await lease.aclose()
-        assert [task.get_name() for task in asyncio.all_tasks() - before] == ["danube-raft-revoke"]
-    assert asyncio.all_tasks() == before
+        assert [task.get_name() for task in asyncio.all_tasks() - tasks_before] == ["danube-raft-revoke"]
+    assert asyncio.all_tasks() == tasks_before
 
 
-def test_a_forked_process_neither_holds_nor_releases(danube_store):
+def test_forked_child_neither_holds_nor_releases_lock(danube_store):
     """It must not even wait for a lock of the threads that it has left behind: they never release it."""
     with (
         danube_store.lock("/locks/a") as lock,
         danube_store.mirror("/locks/") as mirror,
         danube_store.lease() as lease,
     ):
-        refused = [
+        rejected_calls = [
             danube_store.lease,
             lock.check,
             lock.open,
             danube_store.revision,
         ]
-        told = mirror._contents.lock.run(
-            lambda: _in_child(
-                lambda: [lock.state, mirror.state, lease.state] == [State.LOST] * 3 and all(map(_refused, refused)),
+        exit_code = mirror._contents.lock.run(
+            lambda: _run_in_child(
+                lambda: (
+                    [lock.state, mirror.state, lease.state] == [State.LOST] * 3
+                    and all(map(_is_rejected_after_fork, rejected_calls))
+                ),
                 lock.close,
                 danube_store.close,
             )
         )
-        assert told == 0
+        assert exit_code == 0
         assert danube_store.keys("/locks/") == [lock.key]
         assert lock.state is State.CONNECTED
 
 
-def _refused(call):
+def _is_rejected_after_fork(call):
     try:
         call()
     except errors.Rejected as error:
@@ -420,19 +423,19 @@ def _refused(call):
     return False
 
 
-def _in_child(check, *then):
+def _run_in_child(check, *later_steps):
     """0 if the check holds in a forked process, which then takes more steps."""
     child = os.fork()
     if not child:
         signal.alarm(int(LIMIT_S))
-        holds = check()
-        for step in then:
+        is_ok = check()
+        for step in later_steps:
             step()
-        os._exit(0 if holds else 1)
+        os._exit(0 if is_ok else 1)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-async def test_a_lock_that_was_lost_says_so_whatever_failed_with_it(danube_node):
+async def test_lost_lock_raises_lease_not_found_from_task_group(danube_node):
     """Else only `except*` would find out, and only if the program knows which error is a consequence of what."""
 
     async def fail_when_cancelled():
@@ -448,34 +451,34 @@ async def test_a_lock_that_was_lost_says_so_whatever_failed_with_it(danube_node)
                 await store.delete(lock.key)
 
 
-def test_a_time_in_seconds_is_noticed(danube_store):
+def test_lease_rejects_ttl_below_minimum(danube_store):
     """Other stores count a lease in seconds."""
     with pytest.raises(errors.InvalidArgument, match="ttl_ms = 60: expected at least 100 milliseconds"):
         danube_store.lease(60)
 
 
-async def test_what_is_closed_while_it_opens_stays_closed(danube_node):
+async def test_resource_closed_while_opening_stays_closed(danube_node):
     """Its tasks went on, and nobody could end them."""
     async with AsyncMetadataStore(danube_node.endpoint) as store:
-        before = asyncio.all_tasks()
-        for kept in (store.lease(), store.lock("/locks/a"), store.mirror("/"), store.connection()):
-            opening = asyncio.create_task(kept.open())
+        tasks_before = asyncio.all_tasks()
+        for resource in (store.lease(), store.lock("/locks/a"), store.mirror("/"), store.connection()):
+            opening = asyncio.create_task(resource.open())
             await asyncio.wait({opening}, timeout=0)  # it has begun
-            await kept.aclose()
+            await resource.aclose()
             with pytest.raises(errors.Rejected, match="was closed while it was opening"):
                 await opening
-            assert kept.state is State.LOST
+            assert resource.state is State.LOST
         assert await store.lease_list() == []
-        assert asyncio.all_tasks() == before
+        assert asyncio.all_tasks() == tasks_before
 
 
-@pytest.mark.parametrize("highest", [2**63 - 1, 2**63, 2**64 - 1])
-def test_the_list_of_leases_ends_at_the_highest_id(danube_node, danube_store, highest):
-    danube_store.lease_grant(60_000, lease=highest)
+@pytest.mark.parametrize("highest_id", [2**63 - 1, 2**63, 2**64 - 1])
+def test_lease_list_includes_highest_id(danube_node, danube_store, highest_id):
+    danube_store.lease_grant(60_000, lease=highest_id)
 
-    async def listed():
+    async def list_leases():
         async with AsyncMetadataStore(danube_node.endpoint) as store:
             return await store.lease_list()
 
-    assert danube_store.lease_list()[-1].lease == asyncio.run(listed())[-1].lease == highest
-    danube_store.lease_revoke(highest)
+    assert danube_store.lease_list()[-1].lease == asyncio.run(list_leases())[-1].lease == highest_id
+    danube_store.lease_revoke(highest_id)

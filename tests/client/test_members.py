@@ -10,17 +10,17 @@ from danube_raft.wire.entry import MemberChangeRecord
 
 
 @pytest.fixture(autouse=True)
-def at_once(monkeypatch):
+def fast_change_polling(monkeypatch):
     """Requests for the same change follow each other at once."""
     monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
-def test_the_request_is_repeated_until_the_change_is_done(store, node):
+def test_member_change_is_polled_until_done(store, node):
     node.member_change_waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
-    seen = []
-    answer = store.add_member("h:1", replace=9, progress=seen.append)
-    assert answer == {"node_id": 3, "raft_addr": "host3:7650", "done": True, "kind": "voter"}
-    assert [(each["waiting"], each["entries"], each["bytes"]) for each in seen] == [
+    progress_reports = []
+    result = store.add_member("h:1", replace=9, progress=progress_reports.append)
+    assert result == {"node_id": 3, "raft_addr": "host3:7650", "done": True, "kind": "voter"}
+    assert [(report["waiting"], report["entries"], report["bytes"]) for report in progress_reports] == [
         ("fetches the log", 7, 700),
         ("fetches the log", 1, 100),
     ]
@@ -29,7 +29,7 @@ def test_the_request_is_repeated_until_the_change_is_done(store, node):
     ] * 3
 
 
-def test_every_change_names_the_node_by_address_or_id(store, node):
+def test_member_changes_accept_address_or_node_id(store, node):
     store.promote_member(9)
     store.demote_member("9", force=True)
     store.remove_member("h:1")
@@ -39,41 +39,41 @@ def test_every_change_names_the_node_by_address_or_id(store, node):
     ]  # fmt: skip
 
 
-def test_a_transfer_stays_with_the_node_that_the_leader_has_chosen(store, node):
+def test_transfer_keeps_target_chosen_by_leader(store, node):
     """The new leader gets the next request. Without a name it would choose again, and hand over at once."""
     node.member_change_waits.append(("host3:7650 to win its election", None, None))
     store.transfer_leadership()
     assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]
 
 
-def test_a_change_that_may_still_be_made_is_uncertain_with_the_last_reason(store, node):
+def test_member_change_timeout_is_uncertain_with_last_reason(store, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)
     with pytest.raises(errors.Uncertain, match="not done within 100 ms: host3:7650: it does not answer"):
         store.add_member("h:1", timeout_ms=100)
 
 
-def test_a_change_without_any_answer_is_uncertain(store, node):
+def test_member_change_without_response_is_uncertain(store, node):
     node.script.extend([DROP] * 100)
     with pytest.raises(errors.Uncertain, match="no response to change_members"):
         store.remove_member("h:1", timeout_ms=100)
 
 
-def test_a_change_outlasts_the_loss_of_the_leader(node, make):
+def test_member_change_survives_leader_loss(node, open_store):
     node.member_change_waits.append(("fetches the log", 7, 700))
     node.script.extend([OK, DROP, DROP])
-    with make(node.endpoint, timeout_ms=400) as store:
+    with open_store(node.endpoint, timeout_ms=400) as store:
         assert store.add_member("h:1", timeout_ms=20_000)["done"]
     assert len(node.requests_for("change_members")) >= 4
 
 
-def test_a_refusal_ends_the_wait(store, node):
+def test_member_not_found_ends_member_change(store, node):
     node.member_change_waits.append(("fetches the log", 7, 700))
     node.script.extend([OK, errors.MemberNotFound("h:1 is no member")])
     with pytest.raises(errors.MemberNotFound):
         store.promote_member("h:1")
 
 
-def test_the_history_lists_what_the_configuration_keeps(store):
+def test_member_history_decodes_changes(store):
     assert store.member_history() == [MemberChangeRecord(1_700_000_000_000, "added", 3, "host3:7650", "members add")]
 
 
@@ -101,8 +101,8 @@ def test_rejection_after_a_lost_attempt_is_uncertain(store, node):
     ],
 )
 def test_rejection_before_any_invitation_stays_a_rejection(store, node, monkeypatch, script, error):
-    silent = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
-    monkeypatch.setattr(type(node), "_change_members", lambda *_: (silent,))
+    pending_progress = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
+    monkeypatch.setattr(type(node), "_change_members", lambda *_: (pending_progress,))
     node.script.extend([*script, errors.MemberExists("another cluster")])
     with pytest.raises(error, match="another cluster"):
         store.add_member("h:1")

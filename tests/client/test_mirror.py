@@ -38,7 +38,7 @@ def topics(danube_store):
         yield topics
 
 
-def test_a_mirror_is_a_mapping_in_key_order(danube_store, topics):
+def test_mirror_is_mapping_in_key_order(danube_store, topics):
     assert list(topics) == ["/topics/a", "/topics/b", "/topics/c/1"]
     assert topics["/topics/a"] == danube_store.get("/topics/a")
     assert topics["/topics/a"].value == "a"
@@ -54,12 +54,12 @@ def test_a_mirror_is_a_mapping_in_key_order(danube_store, topics):
     assert "3 keys" in repr(topics)
 
 
-def test_a_program_waits_for_its_own_write_wherever_it_was(danube_store, topics):
+def test_mirror_wait_reaches_writes_inside_and_outside_prefix(danube_store, topics):
     topics.wait(danube_store.put("/topics/d", 1).revision)
     assert topics["/topics/d"].value == 1
-    written = danube_store.put("/elsewhere", 1)
-    topics.wait(written.revision)
-    assert topics.revision >= written.revision, "no event came: a progress mark was requested"
+    result = danube_store.put("/elsewhere", 1)
+    topics.wait(result.revision)
+    assert topics.revision >= result.revision, "no event came: a progress mark was requested"
     danube_store.delete("/topics/d")
     topics.wait(danube_store.revision())
     assert "/topics/d" not in topics
@@ -67,42 +67,42 @@ def test_a_program_waits_for_its_own_write_wherever_it_was(danube_store, topics)
         topics.wait(9_999, timeout_ms=50)
 
 
-def test_a_wait_for_the_far_future_delays_no_other(danube_store, topics, monkeypatch, threads):
+def test_wait_for_future_revision_does_not_delay_other_waits(danube_store, topics, monkeypatch, threads):
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", LIMIT_MS)
-    patient = threads.submit(topics.wait, 9_999)
+    far_waiter = threads.submit(topics.wait, 9_999)
     until(lambda: topics._inner._revision_waiters, "the patient one")
     topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=2_000)
     topics.close()
     with pytest.raises(errors.Rejected, match="closed"):
-        patient.result()
+        far_waiter.result()
 
 
-def test_changes_are_reported_by_revision_with_what_they_replace(danube_store):
+def test_on_change_gets_revisions_with_previous_records(danube_store):
     danube_store.put("/c/a", 1)
-    seen = []
-    with danube_store.mirror("/c/", on_change=seen.append) as mirror:
-        assert [(e.key, e.value, e.previous) for e in seen[0]] == [("/c/a", 1, None)]
+    reports = []
+    with danube_store.mirror("/c/", on_change=reports.append) as mirror:
+        assert [(event.key, event.value, event.previous) for event in reports[0]] == [("/c/a", 1, None)]
         danube_store.txn(when().then(Key("/c/a").put(2), Key("/c/b").put(3)))
         danube_store.delete_prefix("/c/")
         mirror.wait(danube_store.revision())
-        until(lambda: len(seen) == 3, "all reports")
-    assert [(e.key, e.value, e.previous and e.previous.value) for e in seen[1]] == [
+        until(lambda: len(reports) == 3, "all reports")
+    assert [(event.key, event.value, event.previous and event.previous.value) for event in reports[1]] == [
         ("/c/a", 2, 1),
         ("/c/b", 3, None),
     ]
-    assert {(e.kind, e.key) for e in seen[2]} == {(DELETE, "/c/a"), (DELETE, "/c/b")}
+    assert {(event.kind, event.key) for event in reports[2]} == {(DELETE, "/c/a"), (DELETE, "/c/b")}
 
 
-def finished(work):
+def run_coroutine(coroutine):
     """What it returns, when nobody else wants a turn."""
     try:
         while True:
-            work.send(None)
-    except StopIteration as end:
-        return end.value
+            coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
 
 
-class HeldError(Exception):
+class LockHeldError(Exception):
     """Another thread would wait for the lock here."""
 
 
@@ -114,7 +114,7 @@ class OneThreadLock:
 
     def run(self, function):
         if self._held:
-            raise HeldError
+            raise LockHeldError
         self._held = True
         try:
             return function()
@@ -126,73 +126,73 @@ class OneThreadLock:
         return True
 
 
-def test_whoever_reads_in_the_middle_of_a_change_sees_a_whole_revision(monkeypatch):
+def test_read_during_update_sees_whole_revision(monkeypatch):
     """Another thread may read after any line of a change.
 
     So this one does, after each: a trace function is called there.
     """
     contents = MirrorContents("", 1 << 20)
     monkeypatch.setattr(contents, "lock", OneThreadLock())
-    finished(contents.apply([_record(key, 2) for key in ("/a", "/b", "/old")], 2))
-    mirrored = MirrorMapping(contents)
-    found = []
-    counted = set()
+    run_coroutine(contents.apply([_record(key, 2) for key in ("/a", "/b", "/old")], 2))
+    mapping = MirrorMapping(contents)
+    observed_revisions = []
+    observed_lengths = set()
 
-    def look(*_):
-        records = [mirrored.get(key) for key in ("/a", "/b", "/old", "/new")]
-        found.append(tuple(None if record is None else record.mod_revision for record in records))
-        with suppress(HeldError):
-            counted.add(len(mirrored))
-        return look
+    def read_mirror(*_):
+        records = [mapping.get(key) for key in ("/a", "/b", "/old", "/new")]
+        observed_revisions.append(tuple(None if record is None else record.mod_revision for record in records))
+        with suppress(LockHeldError):
+            observed_lengths.add(len(mapping))
+        return read_mirror
 
-    changed = [*[_record(key, 3) for key in ("/a", "/b", "/new")], _deleted("/old", 3)]
-    before = sys.gettrace()
-    sys.settrace(look)
+    changed_records = [*[_record(key, 3) for key in ("/a", "/b", "/new")], _tombstone("/old", 3)]
+    previous_trace = sys.gettrace()
+    sys.settrace(read_mirror)
     try:
-        finished(contents.apply(changed, 3))
+        run_coroutine(contents.apply(changed_records, 3))
     finally:
-        sys.settrace(before)
-    assert list(dict.fromkeys(found)) == [(2, 2, 2, None), (3, 3, None, 3)]
-    assert counted == {3}
+        sys.settrace(previous_trace)
+    assert list(dict.fromkeys(observed_revisions)) == [(2, 2, 2, None), (3, 3, None, 3)]
+    assert observed_lengths == {3}
 
 
-async def test_a_mirror_lists_again_after_a_compaction_and_reports_only_what_is_different(danube_node, monkeypatch):
+async def test_mirror_relists_after_compaction_and_reports_diff(danube_node, monkeypatch):
     """The watch is cut, and the history goes on without it."""
-    seen = []
+    reports = []
     with MetadataStore(danube_node.endpoint) as store:
         store.put("/m/gone", 1)
         store.put("/m/kept", 1)
         async with (
-            AsyncMetadataStore(danube_node.endpoint) as own,
-            own.mirror("/m/", on_change=seen.extend) as m,
+            AsyncMetadataStore(danube_node.endpoint) as async_store,
+            async_store.mirror("/m/", on_change=reports.extend) as mirror,
         ):
-            watch = m._watch
-            await watch.changes(timeout_ms=1, up_to=m.revision)
+            watch = mirror._watch
+            await watch.changes(timeout_ms=1, up_to=mirror.revision)
             # Nobody drives the watch while the loop is blocked here.
             store.put("/m/new", 1)
             store.delete("/m/gone")
             store.compact(store.revision())
             watch._connection._protocol.next_revision = 2
             watch._connection._protocol.on_disconnect(0.0)
-            await m.wait(store.revision(), LIMIT_MS)
-            assert list(m) == ["/m/kept", "/m/new"]
-    assert [(e.kind, e.key) for e in seen] == [
+            await mirror.wait(store.revision(), LIMIT_MS)
+            assert list(mirror) == ["/m/kept", "/m/new"]
+    assert [(event.kind, event.key) for event in reports] == [
         (PUT, "/m/gone"), (PUT, "/m/kept"), (DELETE, "/m/gone"), (PUT, "/m/new")
     ]  # fmt: skip
 
 
-def test_a_mirror_that_would_need_too_much_memory_ends_and_leaves_nothing_out(danube_store):
+def test_mirror_over_max_bytes_fails_every_read(danube_store):
     danube_store.put("/m/a", "x" * 1_000)
     with (
         pytest.raises(errors.RequestTooLarge, match="'/m/' need more than 1000 bytes"),
         danube_store.mirror("/m/", max_bytes=1_000),
     ):
         pass
-    told = []
+    notifications = []
     with danube_store.mirror("/m/", max_bytes=5_000) as mirror:
-        mirror.add_listener(told.append)
+        mirror.add_listener(notifications.append)
         danube_store.put("/m/b", "x" * 5_000)
-        until(lambda: told == [State.LOST], "the end of the mirror")
+        until(lambda: notifications == [State.LOST], "the end of the mirror")
         assert mirror.state is State.LOST
         for read in (
             lambda: mirror["/m/a"],
@@ -206,7 +206,7 @@ def test_a_mirror_that_would_need_too_much_memory_ends_and_leaves_nothing_out(da
             mirror.wait(1)
 
 
-def test_a_closed_mirror_does_not_pretend_to_be_empty(danube_store):
+def test_closed_mirror_rejects_reads_and_reopening(danube_store):
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/") as mirror:
         pass
@@ -217,7 +217,7 @@ def test_a_closed_mirror_does_not_pretend_to_be_empty(danube_store):
         mirror.open()
 
 
-def test_a_store_that_is_closed_ends_its_mirrors(danube_node):
+def test_closing_store_closes_its_mirrors(danube_node):
     store = MetadataStore(danube_node.endpoint)
     mirror = store.mirror("/m/").open()
     store.close()
@@ -227,7 +227,7 @@ def test_a_store_that_is_closed_ends_its_mirrors(danube_node):
         store.mirror("/m/")
 
 
-def test_an_error_of_the_first_report_is_for_whoever_opens_the_mirror(danube_store):
+def test_error_in_first_on_change_is_raised_by_open(danube_store):
     danube_store.put("/m/a", 1)
 
     def fail(_):
@@ -237,63 +237,67 @@ def test_an_error_of_the_first_report_is_for_whoever_opens_the_mirror(danube_sto
         pass
 
 
-def test_a_listener_that_would_wait_for_its_own_thread_is_told_so(danube_store):
-    told = []
+def test_blocking_call_in_on_change_is_rejected(danube_store):
+    notifications = []
 
     def wait(_):
         try:
             danube_store.lease().open()
         except errors.Rejected as error:
-            told.append(error)
+            notifications.append(error)
 
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/", on_change=wait):
-        assert "make it from another thread" in str(told[0])
+        assert "make it from another thread" in str(notifications[0])
 
 
 def _record(key, revision):
     return Record(key, b"%d" % revision, revision, revision, 1, 0, 0, RAW)
 
 
-def _deleted(key, revision):
+def _tombstone(key, revision):
     return Record(key, None, 0, revision, 0, 0, 0, RAW)
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
-def test_contents_follow_any_changes_and_listings(steps):
+def test_mirror_contents_match_dict_model(steps):
     """Compared with a plain dictionary: what is there, in which order, how much memory it takes, and what was reported."""
     contents = MirrorContents("", 1 << 20)
-    mirrored = MirrorMapping(contents)
+    mapping = MirrorMapping(contents)
     model = {}
-    told = {}
-    for revision, (lists, changes) in enumerate(steps, 2):
-        changed = []
-        for key, puts in changes.items():
-            if puts:
+    reported_records = {}
+    for revision, (is_listing, changes) in enumerate(steps, 2):
+        changed_records = []
+        for key, is_put in changes.items():
+            if is_put:
                 model[key] = _record(key, revision)
-                changed.append(model[key])
+                changed_records.append(model[key])
             elif model.pop(key, None) is not None:
-                changed.append(_deleted(key, revision))
-        work = contents.replace(list(model.values()), revision) if lists else contents.apply(changed, revision)
-        for event in finished(work):
-            assert event.previous == told.pop(event.key, None)
+                changed_records.append(_tombstone(key, revision))
+        coroutine = (
+            contents.replace(list(model.values()), revision)
+            if is_listing
+            else contents.apply(changed_records, revision)
+        )
+        for event in run_coroutine(coroutine):
+            assert event.previous == reported_records.pop(event.key, None)
             if event.kind == PUT:
-                told[event.key] = event.record
-        assert told == model == mirrored.copy()
-        assert list(mirrored) == sorted(model)
+                reported_records[event.key] = event.record
+        assert reported_records == model == mapping.copy()
+        assert list(mapping) == sorted(model)
         assert contents.size_bytes == sum(record.memory_bytes for record in model.values())
         assert contents.revision == revision
 
 
-def test_a_prefix_without_an_end_is_listed_too(danube_store):
+def test_mirror_copies_prefix_of_highest_code_point(danube_store):
     danube_store.put("\U0010ffff", 1)
-    with danube_store.mirror("") as everything:
-        assert list(everything.copy("\U0010ffff")) == ["\U0010ffff"]
+    with danube_store.mirror("") as mirror:
+        assert list(mirror.copy("\U0010ffff")) == ["\U0010ffff"]
     assert danube_store.txn(when(Prefix("/nothing").is_empty()).then())
 
 
-async def test_a_mirror_whose_task_is_cancelled_with_its_store_names_the_store(danube_node):
+async def test_mirror_cancelled_with_store_reports_closed_store(danube_node):
     store = AsyncMetadataStore(danube_node.endpoint)
     mirror = await store.mirror("/").open()
     await store.revision()  # meanwhile the task begins
@@ -305,7 +309,7 @@ async def test_a_mirror_whose_task_is_cancelled_with_its_store_names_the_store(d
     await store.aclose()
 
 
-def test_a_mirror_takes_bytes_as_a_prefix_and_as_a_key(danube_store):
+def test_mirror_accepts_bytes_prefix_and_key(danube_store):
     for key in ("/t/a", b"/t/\xff"):
         danube_store.put(key, 1)
     with danube_store.mirror(b"/t/") as mirror:

@@ -19,17 +19,17 @@ TTL_MS = 600
 LIMIT_S = 20
 
 
-def block(seconds):
+def block_thread(seconds):
     """Keep the thread busy, as a callback does that waits for something else."""
     select.select([], [], [], seconds)
 
 
-def test_the_error_of_a_lock_that_a_slow_on_change_has_lost_names_it(danube_store):
+def test_lost_lock_error_names_slow_on_change(danube_store):
     """It suspected the network."""
 
     def slow_report(changes):
         if changes:
-            block(TTL_MS / 1_000)
+            block_thread(TTL_MS / 1_000)
 
     lock = danube_store.lock("/l", ttl_ms=TTL_MS).open()
     with danube_store.mirror("/m/", on_change=slow_report):
@@ -44,27 +44,27 @@ def test_the_error_of_a_lock_that_a_slow_on_change_has_lost_names_it(danube_stor
             danube_store.connection().open().close()  # the background thread does this when it goes on
 
 
-async def test_the_error_of_a_lease_names_a_slow_listener(danube_node):
+async def test_lost_lease_error_names_slow_listener(danube_node):
     def slow_listener(seconds, _):
-        block(seconds)
+        block_thread(seconds)
 
     with pytest.raises(errors.LeaseNotFound, match=r"slow_listener \(test_misbehaving_callbacks.py:\d+\) ran for"):
         async with AsyncMetadataStore(danube_node.endpoint) as store, store.lease(ttl_ms=TTL_MS):
-            ended = await store.lease().open()
-            ended.add_listener(partial(slow_listener, TTL_MS / 1_000))
-            await store.lease_revoke(ended)
-            ended._mark_lost("it has ended")
+            revoked_lease = await store.lease().open()
+            revoked_lease.add_listener(partial(slow_listener, TTL_MS / 1_000))
+            await store.lease_revoke(revoked_lease)
+            revoked_lease._mark_lost("it has ended")
             await asyncio.Event().wait()
 
 
-async def test_a_task_that_blocks_the_event_loop_is_not_taken_for_the_network(danube_node):
+async def test_lost_lease_error_names_blocked_event_loop(danube_node):
     with pytest.raises(errors.LeaseNotFound, match="a task blocked it, or the process was paused"):
         async with AsyncMetadataStore(danube_node.endpoint) as store, store.lease(ttl_ms=TTL_MS):
-            block(TTL_MS / 1_000)
+            block_thread(TTL_MS / 1_000)
             await asyncio.Event().wait()
 
 
-def test_if_no_node_renews_a_lease_the_error_tells_why(danube_node):
+def test_lost_lease_error_names_missing_renewals(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=100) as store:
         lease = store.lease(ttl_ms=TTL_MS).open()
         danube_node.stop()
@@ -91,16 +91,16 @@ def test_short_callbacks_are_not_blamed():
     assert callbacks.find_slowest(0.0) == ("", 0.0)
 
 
-def broken(*_):
+def raise_bug(*_):
     """What a bug does."""
     raise ZeroDivisionError("the bug")
 
 
-def test_a_bug_in_a_mirrors_task_is_its_error(danube_store, monkeypatch, caplog):
+def test_bug_in_mirror_task_is_raised_by_reads(danube_store, monkeypatch, caplog):
     """The mirror said that its task was cancelled."""
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/") as mirror:
-        monkeypatch.setattr(MirrorContents, "apply", broken)
+        monkeypatch.setattr(MirrorContents, "apply", raise_bug)
         danube_store.put("/m/a", 2)
         until(lambda: mirror.state is State.LOST, "the end")
         reads = [
@@ -113,12 +113,12 @@ def test_a_bug_in_a_mirrors_task_is_its_error(danube_store, monkeypatch, caplog)
                 read()
             cause = caught.value.__cause__
             assert isinstance(cause, ZeroDivisionError)
-            assert "in broken" in "".join(traceback.format_tb(cause.__traceback__))
+            assert "in raise_bug" in "".join(traceback.format_tb(cause.__traceback__))
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_a_bug_in_what_renews_a_lease_is_its_error(danube_store, monkeypatch):
-    monkeypatch.setattr(AsyncLease, "_renew", broken)
+def test_bug_in_lease_renewal_is_cause_of_loss(danube_store, monkeypatch):
+    monkeypatch.setattr(AsyncLease, "_renew", raise_bug)
     with (
         pytest.raises(errors.LeaseNotFound, match="the bug") as caught,
         danube_store.lease(ttl_ms=TTL_MS) as lease,
@@ -127,52 +127,52 @@ def test_a_bug_in_what_renews_a_lease_is_its_error(danube_store, monkeypatch):
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
-def test_a_listener_that_comes_late_gets_the_present_state(danube_store):
+def test_late_listener_receives_current_state(danube_store):
     """A lock can be lost before there is a listener, which would never have been called."""
-    told = []
+    states = []
     lease = danube_store.lease(ttl_ms=2_000).open()
-    lease.add_listener(told.append)
+    lease.add_listener(states.append)
     danube_store.lease_revoke(lease)
-    until(lambda: State.LOST in told, "the loss")
-    assert State.CONNECTED not in told, "that is what a listener assumes"
-    late = []
-    lease.add_listener(late.append)
-    until(lambda: late == [State.LOST], "the state")
+    until(lambda: State.LOST in states, "the loss")
+    assert State.CONNECTED not in states, "that is what a listener assumes"
+    late_states = []
+    lease.add_listener(late_states.append)
+    until(lambda: late_states == [State.LOST], "the state")
     lease.close()
-    assert (told.count(State.LOST), late) == (1, [State.LOST])
+    assert (states.count(State.LOST), late_states) == (1, [State.LOST])
 
 
-def test_a_listener_learns_at_once_that_no_node_can_be_reached():
-    early = []
-    late = []
+def test_listener_gets_suspended_without_reachable_node():
+    early_states = []
+    late_states = []
     with MetadataStore("127.0.0.1:1", timeout_ms=100) as store:
         connection = store.connection()
-        connection.add_listener(early.append)
+        connection.add_listener(early_states.append)
         with connection:
-            connection.add_listener(late.append)
-            until(lambda: early and late, "both", 2)
-    assert early == late == [State.SUSPENDED]
+            connection.add_listener(late_states.append)
+            until(lambda: early_states and late_states, "both", 2)
+    assert early_states == late_states == [State.SUSPENDED]
 
 
-def test_a_lock_that_no_node_could_give_is_not_called_taken(danube_node):
+def test_lock_timeout_without_node_reports_unknown_state(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=100) as store:
         lock = store.lock("/l", wait_ms=300)
-        lock._inner._send = unreachable
+        lock._inner._send = raise_no_connection
         with pytest.raises(errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"):
             lock.open()
 
 
-async def unreachable(*_, **_named):
+async def raise_no_connection(*_, **_kwargs):
     """What a store raises without a node."""
     raise errors.NoConnection("nothing there")
 
 
-async def test_the_error_of_a_request_names_a_slow_callback(node, monkeypatch):
+async def test_request_timeout_names_slow_callback(node, monkeypatch):
     """The event loop sends nothing and receives nothing meanwhile."""
 
     def slow_report(changes):
         if changes:
-            block(0.3)
+            block_thread(0.3)
 
     with pytest.raises(errors.Timeout, match=r"; .*slow_report \(.*\) ran for 0\.3\d* s during the wait"):
         async with (
@@ -185,37 +185,37 @@ async def test_the_error_of_a_request_names_a_slow_callback(node, monkeypatch):
             await store.get("/m/a")
 
 
-def test_a_mirror_whose_first_report_fails_leaves_nothing_open(danube_store):
+def test_failed_first_on_change_leaves_no_open_watch(danube_store):
     background = BackgroundThread.get_or_start(danube_store)
     for _ in range(3):
         with pytest.raises(ZeroDivisionError):
-            danube_store.mirror("/m/", on_change=broken).open()
+            danube_store.mirror("/m/", on_change=raise_bug).open()
     assert not background.store._pool._open_handles
 
 
-def test_a_mirror_that_was_closed_before_it_was_opened_stays_closed(danube_store):
+def test_mirror_closed_before_open_stays_closed(danube_store):
     mirror = danube_store.mirror("/m/")
     mirror.close()
     with pytest.raises(errors.Rejected, match="before: create a new"):
         mirror.open()
 
 
-def test_a_wait_ends_in_time_though_a_callback_blocks_the_background_thread(danube_store):
-    goes_on = threading.Event()
+def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
+    unblock = threading.Event()
 
     def stuck_report(changes):
         if changes:
-            goes_on.wait(LIMIT_S)
+            unblock.wait(LIMIT_S)
 
     with danube_store.mirror("/m/", on_change=stuck_report) as mirror:
         danube_store.put("/m/a", 1)
         until(lambda: "/m/a" in mirror, "the change")
         with pytest.raises(errors.Timeout, match=r"stuck_report \(.*\) ran for"):
             mirror.wait(99, timeout_ms=0)
-        goes_on.set()
+        unblock.set()
 
 
-def test_a_listener_that_nobody_would_await_is_refused(danube_store):
+def test_async_listener_is_rejected(danube_store):
     async def listener(_):
         """It would never run."""
 

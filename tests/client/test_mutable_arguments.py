@@ -39,39 +39,41 @@ class Application:
         self.prefix = f"/{seed}/"
         self.keys = [f"{self.prefix}{name}" for name in "abcdef"]
         self.model = {}
-        self.lent = []
+        self.mutable_args = []
         send = store._call
 
-        def overwrite_and_send(*args, **named):
+        def overwrite_and_send(*args, **kwargs):
             self.overwrite()
-            return send(*args, **named)
+            return send(*args, **kwargs)
 
         monkeypatch.setattr(store, "_call", overwrite_and_send)
 
-    def lend(self, number):
+    def new_mutable_value(self, number):
         inner = [number]
-        self.lent.append(inner)
+        self.mutable_args.append(inner)
         return {"n": inner}
 
     def overwrite(self):
-        while self.lent:
-            self.lent.pop()[:] = ["/overwritten"]
+        while self.mutable_args:
+            self.mutable_args.pop()[:] = ["/overwritten"]
 
-    def choose(self):
+    def choose_key_and_number(self):
         return self.random.choice(self.keys), self.random.randrange(3)
 
     def build_txn(self, key, other_key):
         """Return a transaction on two keys, and apply it to the model."""
         expected, *numbers = (self.random.randrange(3) for _ in range(4))
-        held = self.model.get(key) == expected
-        nested = when().then(Key(other_key).put(self.lend(numbers[1])))
-        txn = when(Key(key).has(value=self.lend(expected))).then(Key(key).put(self.lend(numbers[0])), nested)
-        if held:
+        should_succeed = self.model.get(key) == expected
+        nested = when().then(Key(other_key).put(self.new_mutable_value(numbers[1])))
+        txn = when(Key(key).has(value=self.new_mutable_value(expected))).then(
+            Key(key).put(self.new_mutable_value(numbers[0])), nested
+        )
+        if should_succeed:
             self.model |= {key: numbers[0], other_key: numbers[1]}
         if self.random.random() < 0.6:
-            step = Key(key).put(self.lend(numbers[2]))
+            step = Key(key).put(self.new_mutable_value(numbers[2]))
             txn = txn.otherwise(self.random.choice([step, when().then(step)]))
-            if not held:
+            if not should_succeed:
                 self.model[key] = numbers[2]
         return txn
 
@@ -81,18 +83,20 @@ class Application:
             self.raw.put(key, b'{ "n": [%d.0] }' % self.model[key])
 
     async def put(self):
-        key, number = self.choose()
+        key, number = self.choose_key_and_number()
         self.model[key] = number
         if self.random.random() < 0.5:
-            await resolve(self.store.put(key, self.lend(number)))
+            await resolve(self.store.put(key, self.new_mutable_value(number)))
         else:
-            await resolve(self.store.put_with_ttl(key, self.lend(number), 3_600_000))
+            await resolve(self.store.put_with_ttl(key, self.new_mutable_value(number), 3_600_000))
 
     async def compare_and_swap(self):
-        (key, expected), new = self.choose(), self.random.randrange(3)
-        swapped = await resolve(self.store.compare_and_swap(key, self.lend(expected), self.lend(new)))
-        assert bool(swapped) == (self.model.get(key) == expected)
-        if swapped:
+        (key, expected), new = self.choose_key_and_number(), self.random.randrange(3)
+        result = await resolve(
+            self.store.compare_and_swap(key, self.new_mutable_value(expected), self.new_mutable_value(new))
+        )
+        assert bool(result) == (self.model.get(key) == expected)
+        if result:
             self.model[key] = new
 
     async def txn(self):
@@ -102,7 +106,7 @@ class Application:
         """After its last round, the client lets the nodes compare bytes."""
         key, other_key = self.random.sample(self.keys, 2)
         self.model[key] = self.random.randrange(3)
-        await resolve(self.store.put(key, self.lend(self.model[key])))
+        await resolve(self.store.put(key, self.new_mutable_value(self.model[key])))
         with self.monkeypatch.context() as patch:
             patch.setattr(comparison, "OPTIMISTIC_ATTEMPTS_MAX", 1)
             await resolve(self.store.txn(self.build_txn(key, other_key)))
@@ -112,18 +116,18 @@ class Application:
 
         def pairs():
             for _ in range(8):
-                key, number = self.choose()
+                key, number = self.choose_key_and_number()
                 self.model[key] = number
-                pair[:] = key, self.lend(number)
+                pair[:] = key, self.new_mutable_value(number)
                 yield pair
 
-        await resolve(self.store.put_many(self.overwriting(pairs())))
+        await resolve(self.store.put_many(self.overwrite_after_each(pairs())))
 
     async def txn_many(self):
         keys = self.random.sample(self.keys, 6)
-        await resolve(self.store.txn_many(self.overwriting(map(self.build_txn, keys[:3], keys[3:]))))
+        await resolve(self.store.txn_many(self.overwrite_after_each(map(self.build_txn, keys[:3], keys[3:]))))
 
-    def overwriting(self, items):
+    def overwrite_after_each(self, items):
         def generate():
             for item in items:
                 yield item
@@ -139,9 +143,9 @@ class Application:
     async def lock(self):
         name, number = f"/locks{self.prefix}", self.random.randrange(3)
         if self.random.random() < 0.5:
-            lock = self.store.lock(name, value=self.lend(number))
+            lock = self.store.lock(name, value=self.new_mutable_value(number))
         else:
-            lock = self.store.election(name).campaign(self.lend(number))
+            lock = self.store.election(name).campaign(self.new_mutable_value(number))
         self.overwrite()
         await resolve(lock.open())
         assert json.loads(self.raw.get(lock.key).value) == {"n": [number]}
@@ -149,16 +153,16 @@ class Application:
 
     async def set_user(self):
         paths = self.random.sample(self.keys, 2)
-        self.lent.append(list(paths))
-        await resolve(self.store.set_user("reader", read=self.lent[-1]))
+        self.mutable_args.append(list(paths))
+        await resolve(self.store.set_user("reader", read=self.mutable_args[-1]))
         assert sorted(self.raw.users("reader")["reader"]["read"]) == sorted(paths)
 
     async def watch(self):
-        key, number = self.choose()
+        key, number = self.choose_key_and_number()
         self.model[key] = number
         revision = self.raw.put(key, b'{"n":[%d]}' % number).revision
-        self.lent.append([key])
-        watch = self.store.watch(self.lent[-1], from_revision=revision)
+        self.mutable_args.append([key])
+        watch = self.store.watch(self.mutable_args[-1], from_revision=revision)
         self.overwrite()
         self.raw.put("/overwritten", b"0")
         event = await anext(watch) if hasattr(watch, "__anext__") else next(watch)
@@ -167,8 +171,8 @@ class Application:
 
     async def run(self):
         comparisons = [self.write_other_encoding, self.compare_and_swap, self.txn, self.txn_many]
-        others = [self.put, self.put_many, self.contended_txn, self.lock, self.set_user, self.watch]
-        for operation in self.random.choices(2 * comparisons + others, k=OPERATIONS):
+        other_operations = [self.put, self.put_many, self.contended_txn, self.lock, self.set_user, self.watch]
+        for operation in self.random.choices(2 * comparisons + other_operations, k=OPERATIONS):
             await operation()
             stored = {record.key: json.loads(record.value) for record in self.raw.get_prefix(self.prefix)}
             assert stored == {key: {"n": [number]} for key, number in self.model.items()}, operation.__name__
@@ -187,10 +191,10 @@ async def test_modified_arguments_do_not_change_what_is_stored(danube_node, clie
         await close(store)
 
 
-def test_reused_transaction_takes_its_values_at_each_run(make, danube_node):
+def test_reused_transaction_takes_its_values_at_each_run(open_store, danube_node):
     row = {"n": 0}
     txn = when().then(Key("/a").put(row))
-    with make(danube_node.endpoint, TIMEOUT_MS) as store:
+    with open_store(danube_node.endpoint, TIMEOUT_MS) as store:
         pickled = pickle.dumps(txn)
         for row["n"] in (1, 2):
             store.txn(txn)
@@ -199,14 +203,14 @@ def test_reused_transaction_takes_its_values_at_each_run(make, danube_node):
         assert store.get("/a").value == {"n": 0}
 
 
-def test_raw_buffer_is_copied_when_it_is_yielded(make, node):
+def test_raw_buffer_is_copied_when_it_is_yielded(open_store, node):
     buffer = bytearray(1)
 
     def pairs():
         for buffer[0] in range(4):
             yield f"/k/{buffer[0]}", memoryview(buffer) if buffer[0] % 2 else buffer
 
-    with make(node.endpoint, raw=True) as store:
+    with open_store(node.endpoint, raw=True) as store:
         store.put_many(pairs())
     assert [record[1] for record in node.records.values()] == [b"\0", b"\1", b"\2", b"\3"]
 
@@ -216,15 +220,17 @@ class IdentityCodec:
 
 
 @pytest.mark.parametrize("buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"])
-def test_mutable_key_or_codec_result_is_never_sent(make, node, buffer):
+def test_mutable_key_or_codec_result_is_never_sent(open_store, node, buffer):
     """A request keeps its arguments for retries, so it accepts only immutable ones."""
-    with make(node.endpoint, codec=IdentityCodec()) as store:
+    with open_store(node.endpoint, codec=IdentityCodec()) as store:
         for key, value in ((buffer, b"1"), ("/a", buffer)):
             txns = [when().then(Key(key).put(value)), when(Key(key).has(value=value))]
-            rejected = []
-            store.put_many([(key, value)], on_error=lambda _, error, found=rejected: found.append(type(error)))
-            store.txn_many(txns, on_error=lambda _, error, found=rejected: found.append(type(error)))
-            assert rejected == [errors.InvalidArgument] * 3
+            error_types = []
+            store.put_many(
+                [(key, value)], on_error=lambda _, error, rejections=error_types: rejections.append(type(error))
+            )
+            store.txn_many(txns, on_error=lambda _, error, rejections=error_types: rejections.append(type(error)))
+            assert error_types == [errors.InvalidArgument] * 3
             for method, *args in (("put", key, value), ("compare_and_swap", key, value, b"2")):
                 with pytest.raises(errors.InvalidArgument):
                     getattr(store, method)(*args)

@@ -7,7 +7,7 @@ from real_node import run_command
 
 import danube_raft
 
-NAMES = [
+PUBLIC_NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
     "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal", "Key",
     "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
@@ -16,7 +16,7 @@ NAMES = [
     "__version__", "errors", "when",
 ]  # fmt: skip
 
-METHODS = [
+STORE_METHODS = [
     "add_member", "add_role", "add_user_key", "allocate_monotonic_id", "auth_status", "close", "compact",
     "compare_and_swap", "connection", "count", "create_user", "delete", "delete_prefix", "demote_member", "diagnostics",
     "digest", "digest_reports", "disable_auth", "disable_user_copies", "election", "enable_auth",
@@ -30,26 +30,26 @@ METHODS = [
 ]  # fmt: skip
 
 
-def test_the_public_names_are_these():
-    assert sorted(danube_raft.__all__) == NAMES
-    for name in NAMES:
+def test_package_exports_expected_names():
+    assert sorted(danube_raft.__all__) == PUBLIC_NAMES
+    for name in PUBLIC_NAMES:
         assert getattr(danube_raft, name) is not None
-    assert dir(danube_raft) == NAMES
+    assert dir(danube_raft) == PUBLIC_NAMES
 
 
-def test_the_store_offers_these_and_each_says_what_it_does():
+def test_store_has_expected_documented_methods():
     store = danube_raft.MetadataStore
-    assert sorted(name for name in dir(store) if not name.startswith("_")) == METHODS
-    assert all(getattr(store, name).__doc__ for name in METHODS)
+    assert sorted(name for name in dir(store) if not name.startswith("_")) == STORE_METHODS
+    assert all(getattr(store, name).__doc__ for name in STORE_METHODS)
 
 
-def test_an_unknown_name_is_an_attribute_error():
+def test_unknown_package_attribute_raises_attribute_error():
     with pytest.raises(AttributeError, match="nothing_like_it"):
         danube_raft.nothing_like_it  # noqa: B018 -- the access is the test
 
 
 @pytest.mark.parametrize(
-    ("statement", "heavy"),
+    ("statement", "heavy_modules"),
     [
         ("import danube_raft", ("zmq", "msgpack", "rocksdict", "pydantic")),
         ("from danube_raft import DanubeRaftError", ("zmq", "msgpack", "importlib.metadata")),
@@ -61,6 +61,6 @@ def test_an_unknown_name_is_an_attribute_error():
         ),
     ],
 )
-def test_an_import_loads_nothing_heavy_that_it_does_not_need(statement, heavy):
-    code = f"import sys; {statement}; print([m for m in {heavy} if m in sys.modules])"
+def test_import_loads_no_unneeded_heavy_modules(statement, heavy_modules):
+    code = f"import sys; {statement}; print([m for m in {heavy_modules} if m in sys.modules])"
     assert run_command(sys.executable, "-c", code).stdout.strip() == "[]"

@@ -34,12 +34,12 @@ RECORD = Record("/a", b'{"n":1}', create_revision=5, mod_revision=7, version=2, 
     ],
     ids=["Record", "Event", "Leadership"],
 )
-def test_a_released_pickle_loads(data, expected):
+def test_released_pickle_loads(data, expected):
     loaded = pickle.loads(data)
     assert type(loaded) is type(expected)
     assert loaded == expected
 
 
-def test_an_unpickled_record_decodes_its_value():
+def test_unpickled_record_decodes_its_value():
     assert pickle.loads(RECORD_PICKLE).value == {"n": 1}
     assert pickle.loads(EVENT_PICKLE).previous.value == {"n": 1}

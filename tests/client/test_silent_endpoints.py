@@ -11,7 +11,7 @@ import pytest
 from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft.errors import NoConnection
 
-REQUESTS = 20
+REQUEST_COUNT = 20
 TIMEOUT_MS = 500
 LIMIT_S = 5.0
 """A search for each request would take 12 s."""
@@ -19,26 +19,26 @@ LIMIT_S = 5.0
 
 @pytest.fixture
 def endpoints():
-    with ExitStack() as opened:
-        ports = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
         yield ",".join(f"127.0.0.1:{port.getsockname()[1]}" for port in ports)
 
 
-def test_many_requests_of_threads_end_at_their_deadline(endpoints):
+def test_threads_time_out_together_on_silent_endpoints(endpoints):
     def read(_):
         with pytest.raises(NoConnection) as raised:
             store.get("/k")
         return raised.value
 
-    with MetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store, ThreadPoolExecutor(REQUESTS) as threads:
-        began = time.monotonic()
-        assert len(list(threads.map(read, range(REQUESTS)))) == REQUESTS
-    assert time.monotonic() - began < LIMIT_S
+    with MetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store, ThreadPoolExecutor(REQUEST_COUNT) as threads:
+        started_at = time.monotonic()
+        assert len(list(threads.map(read, range(REQUEST_COUNT)))) == REQUEST_COUNT
+    assert time.monotonic() - started_at < LIMIT_S
 
 
-async def test_many_requests_of_tasks_end_at_their_deadline(endpoints):
-    began = time.monotonic()
+async def test_tasks_time_out_together_on_silent_endpoints(endpoints):
+    started_at = time.monotonic()
     async with AsyncMetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store:
-        found = await asyncio.gather(*(store.get("/k") for _ in range(REQUESTS)), return_exceptions=True)
-    assert {type(error) for error in found} == {NoConnection}
-    assert time.monotonic() - began < LIMIT_S
+        results = await asyncio.gather(*(store.get("/k") for _ in range(REQUEST_COUNT)), return_exceptions=True)
+    assert {type(error) for error in results} == {NoConnection}
+    assert time.monotonic() - started_at < LIMIT_S

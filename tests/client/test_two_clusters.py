@@ -10,32 +10,32 @@ from danube_raft import MetadataStore, errors
 from danube_raft.client.core import watch_protocol
 from danube_raft.wire import client as wire
 
-OTHER = CLUSTER_ID + 1
+OTHER_CLUSTER_ID = CLUSTER_ID + 1
 
 
 @pytest.fixture
-def other():
+def other_node():
     """A node of another cluster, which has no leader yet."""
-    with FakeNode() as other:
-        other.cluster_id, other.leader = OTHER, 0
-        other._put("/k", b'"other"', prev=False)
-        yield other
+    with FakeNode() as other_node:
+        other_node.cluster_id, other_node.leader = OTHER_CLUSTER_ID, 0
+        other_node._put("/k", b'"other"', prev=False)
+        yield other_node
 
 
 @pytest.fixture
-def store(node, other, make):
+def store(node, other_node, open_store):
     """A store with endpoints of both clusters."""
-    with make([node.endpoint, other.endpoint], timeout_ms=1_000) as store:
+    with open_store([node.endpoint, other_node.endpoint], timeout_ms=1_000) as store:
         yield store
 
 
-def succeed(node, other):
+def switch_clusters(node, other_node):
     """The first cluster stops, and the second one has a leader."""
     node.close_port()
-    other.set_leader(NODE_ID, 2)
+    other_node.set_leader(NODE_ID, 2)
 
 
-def serve(node, watch):
+def wait_for_subscription(node, watch):
     """Wait until the watch is at this node."""
     deadline = time.monotonic() + TIMEOUT_S
     while not node.streams:
@@ -43,9 +43,9 @@ def serve(node, watch):
         watch.changes(timeout_ms=10)
 
 
-def test_if_two_clusters_have_leaders_every_request_names_the_endpoints_of_each(node, other, store):
-    other.set_leader(NODE_ID, 2)
-    expected = f"cluster {CLUSTER_ID} at {node.endpoint}; cluster {OTHER} at {other.endpoint}"
+def test_two_clusters_with_leaders_raise_cluster_id_mismatch(node, other_node, store):
+    other_node.set_leader(NODE_ID, 2)
+    expected = f"cluster {CLUSTER_ID} at {node.endpoint}; cluster {OTHER_CLUSTER_ID} at {other_node.endpoint}"
     requests = [
         lambda: store.put("/k", 1),
         lambda: store.get("/k"),
@@ -57,115 +57,117 @@ def test_if_two_clusters_have_leaders_every_request_names_the_endpoints_of_each(
     for request in requests:
         with pytest.raises(errors.ClusterIdMismatch, match=expected):
             request()
-    assert {request[wire.OP] for request in node.requests + other.requests} == {"leadership_poll"}
-    assert store.status(other.endpoint)["node_id"] == NODE_ID, "to look at one node is still possible"
-    other.set_leader(0, 3)
+    assert {request[wire.OP] for request in node.requests + other_node.requests} == {"leadership_poll"}
+    assert store.status(other_node.endpoint)["node_id"] == NODE_ID, "to look at one node is still possible"
+    other_node.set_leader(0, 3)
     assert store.put("/k", 1)
 
 
-def test_the_store_changes_to_another_cluster_when_its_own_has_no_leader(node, other, store):
+def test_store_switches_cluster_when_its_own_has_no_leader(node, other_node, store):
     for number in range(9):
         store.put("/k", number)
-    succeed(node, other)
+    switch_clusters(node, other_node)
     assert store.get("/k").value == "other"
-    assert other.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER, 2), "revisions of the old one mean nothing here"
+    assert other_node.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER_CLUSTER_ID, 2), (
+        "revisions of the old one mean nothing here"
+    )
     store.put("/k", "new")
-    assert other.records["/k"][1] == b'"new"'
+    assert other_node.records["/k"][1] == b'"new"'
 
 
-def test_the_store_stays_with_its_cluster_while_no_other_has_a_leader(node, other, store):
+def test_store_keeps_cluster_while_other_has_no_leader(node, other_node, store):
     store.put("/k", "mine")
     node.close_port()
     for request in (lambda: store.get("/k"), lambda: store.put("/k", "lost")):
         with pytest.raises(errors.Rejected):
             request()
-    assert other.records["/k"][1] == b'"other"'
+    assert other_node.records["/k"][1] == b'"other"'
     node.open_port()
     assert store.get("/k").value == "mine"
 
 
-def test_a_write_in_flight_is_uncertain_and_not_made_in_the_other_cluster(node, other, store):
+def test_write_in_flight_is_uncertain_after_cluster_switch(node, other_node, store):
     store.get("/k")
 
-    def stop(_):
+    def stop_first_cluster(_):
         node._close_port()
-        other.set_leader(NODE_ID, 2)
+        other_node.set_leader(NODE_ID, 2)
 
-    node.script.append(stop)
+    node.script.append(stop_first_cluster)
     with pytest.raises(errors.Uncertain):
         store.put("/k", "in flight")
-    assert other.records["/k"][1] == b'"other"'
+    assert other_node.records["/k"][1] == b'"other"'
     assert store.get("/k").value == "other"
 
 
-def test_a_watch_ends_when_only_another_cluster_is_left(node, other, store):
+def test_watch_fails_when_only_other_cluster_remains(node, other_node, store):
     with store.watch("/") as watch:
-        serve(node, watch)
-        succeed(node, other)
+        wait_for_subscription(node, watch)
+        switch_clusters(node, other_node)
         with pytest.raises(errors.ClusterIdMismatch, match="list and watch again"):
             next(watch)
 
 
-def test_a_watch_passes_over_the_nodes_of_another_cluster(node, other, make):
+def test_watch_skips_nodes_of_other_cluster(node, other_node, open_store):
     with (
-        FakeNode() as second,
-        make([node.endpoint, other.endpoint, second.endpoint]) as store,
+        FakeNode() as second_node,
+        open_store([node.endpoint, other_node.endpoint, second_node.endpoint]) as store,
         store.watch("/") as watch,
     ):
-        serve(node, watch)
+        wait_for_subscription(node, watch)
         node.close_port()
-        serve(second, watch)
-        assert other.requests_for("watch"), "it came by this one"
-        second.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 9),), 9, False)
+        wait_for_subscription(second_node, watch)
+        assert other_node.requests_for("watch"), "it came by this one"
+        second_node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 9),), 9, False)
         assert next(watch).key == "/a"
 
 
-def test_a_listing_never_has_pages_of_two_clusters(node, other, store):
+def test_listing_never_mixes_pages_of_two_clusters(node, other_node, store):
     """`list_and_watch` lists again; the other listings raise an error."""
     for number in range(5):
         store.put(f"/a/{number}", number)
-        other._put(f"/a/{number}", b'"other"', prev=False)
+        other_node._put(f"/a/{number}", b'"other"', prev=False)
 
-    def stop(_):
+    def stop_first_cluster(_):
         node._close_port()
-        other.set_leader(NODE_ID, 2)
+        other_node.set_leader(NODE_ID, 2)
 
-    node.script += [OK, stop]
+    node.script += [OK, stop_first_cluster]
     listing = store.list_and_watch("/a/")
     with listing.watch:
         assert [record.value for record in listing.records] == ["other"] * 5
-    other.script += [OK, lambda _: other._close_port()]
+    other_node.script += [OK, lambda _: other_node._close_port()]
     node.open_port()
     with pytest.raises(errors.ClusterIdMismatch, match="the client has switched to cluster"):
         store.get_prefix("/a/")
 
 
-@pytest.mark.parametrize("answers", [0, 1])
-def test_a_change_of_the_members_never_continues_in_another_cluster(node, other, store, answers):
+@pytest.mark.parametrize("response_count", [0, 1])
+def test_member_change_never_continues_in_other_cluster(node, other_node, store, response_count):
     """Whether its own cluster has stopped before its first answer or after it."""
     store.get("/k")
 
-    def stop(_):
+    def stop_first_cluster(_):
         node._close_port()
-        other.set_leader(NODE_ID, 2)
+        other_node.set_leader(NODE_ID, 2)
 
     node.member_change_waits.extend([("fetches the log", 7, 700)] * 2)
-    node.script += [OK] * answers + [stop]
+    node.script += [OK] * response_count + [stop_first_cluster]
     with pytest.raises(errors.Uncertain):
         store.remove_member("host1:7650")
-    assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other.requests_for("change_members"))
+    assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other_node.requests_for("change_members"))
 
 
-def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_answer_reads(node, other, monkeypatch):
+def test_mirror_leaves_leaderless_cluster_that_serves_reads(node, other_node, monkeypatch):
     """A node of the old cluster is left beside the recovered one.
 
     It sends no progress marks, since it has no leader.
     """
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)
     node._put("/k", b'"old"', prev=False)
-    with MetadataStore([node.endpoint, other.endpoint]) as store, store.mirror("/") as mirror:
+    with MetadataStore([node.endpoint, other_node.endpoint]) as store, store.mirror("/") as mirror:
         assert mirror["/k"].value == "old"
         node.sends_initial_progress = False
         node.set_leader(0, 2)
-        other.set_leader(NODE_ID, 2)
+        other_node.set_leader(NODE_ID, 2)
         until(lambda: mirror["/k"].value == "other", "the records of the other cluster")

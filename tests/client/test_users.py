@@ -8,19 +8,19 @@ from danube_raft.wire.client import check_call
 from danube_raft.wire.passwords import verify_password
 
 
-def test_one_path_is_no_list_of_its_characters():
+def test_single_path_is_not_split_into_characters():
     """`("/", "a")` would be a right to every key."""
     request = operation.user_set("u", "/a", ["/b", "/c"], admin=False)
     assert request.args == ("u", ("/a",), ("/b", "/c"), False)
     check_call(request.op, request.args)
 
 
-def test_a_wrong_key_is_refused_before_it_is_sent():
+def test_malformed_public_key_is_rejected_before_sending():
     with pytest.raises(InvalidArgument, match="Z85"):
         check_call("user_key_add", ("u", "h", "secret"))
 
 
-def test_only_the_hash_of_a_password_is_sent():
+def test_password_request_carries_only_hash():
     first, second = (operation.password_request("user_password", "u", "größe") for _ in range(2))
     check_call(first.op, first.args)
     assert verify_password("größe".encode(), first.args[1])
@@ -28,13 +28,13 @@ def test_only_the_hash_of_a_password_is_sent():
 
 
 @pytest.mark.parametrize("password", ["", b"x" * 73, "\udc80", 5])
-def test_a_bad_password_is_rejected(password):
+def test_invalid_password_is_rejected(password):
     with pytest.raises(InvalidArgument, match="the password"):
         operation.password_request("user_create", "u", password)
 
 
 @pytest.mark.parametrize(
-    ("given", "sent"),
+    ("arguments", "expected_range"),
     [
         (("/a", None, False), (b"/a", b"")),
         (("/a", "/c", False), (b"/a", b"/c")),
@@ -44,5 +44,5 @@ def test_a_bad_password_is_rejected(password):
         (("", None, True), (b"\0", b"\0")),
     ],
 )
-def test_the_keys_of_a_permission_are_encoded_as_by_etcdctl(given, sent):
-    assert operation.permission_range(*given) == sent
+def test_permission_range_is_encoded_like_etcdctl(arguments, expected_range):
+    assert operation.permission_range(*arguments) == expected_range

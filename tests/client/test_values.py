@@ -44,14 +44,14 @@ VALUES = [
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
 def test_values_can_be_copied_and_pickled(value):
-    for same in (copy.copy(value), copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
-        assert same == value
-        assert type(same) is type(value)
+    for clone in (copy.copy(value), copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
+        assert clone == value
+        assert type(clone) is type(value)
 
 
-def test_a_copied_record_still_knows_how_to_read_its_value():
-    for same in (copy.deepcopy(RECORD), pickle.loads(pickle.dumps(RECORD))):
-        assert same.value == {"n": 1}
+def test_copied_record_decodes_its_value():
+    for clone in (copy.deepcopy(RECORD), pickle.loads(pickle.dumps(RECORD))):
+        assert clone.value == {"n": 1}
     assert dataclasses.asdict(Event("put", RECORD))["record"]["raw"] == b'{"n":1}'
 
 
@@ -59,27 +59,27 @@ def test_outcomes_and_transactions_can_be_copied_and_pickled():
     copied = copy.deepcopy(OUTCOME)
     assert copied[GET] == RECORD
     assert copied[PUT].previous == RECORD
-    pickled = pickle.loads(pickle.dumps(OUTCOME))
-    assert (pickled.held, pickled.results) == (True, OUTCOME.results)
-    for same in (copy.deepcopy(TXN), pickle.loads(pickle.dumps(TXN))):
-        assert [step.name for step in same.steps] == ["get", "put", "range", "delete"]
-        assert same.conditions == TXN.conditions
+    unpickled = pickle.loads(pickle.dumps(OUTCOME))
+    assert (unpickled.held, unpickled.results) == (True, OUTCOME.results)
+    for clone in (copy.deepcopy(TXN), pickle.loads(pickle.dumps(TXN))):
+        assert [step.name for step in clone.steps] == ["get", "put", "range", "delete"]
+        assert clone.conditions == TXN.conditions
 
 
-def test_a_store_says_that_it_cannot_be_pickled():
+def test_pickling_store_raises_clear_error():
     with MetadataStore("127.0.0.1:1") as store:
-        for held in (store, store.mirror("/a"), store.lock("/a"), store.lease()):
+        for unpicklable in (store, store.mirror("/a"), store.lock("/a"), store.lease()):
             with pytest.raises(TypeError, match="a store cannot be pickled: open a new store"):
-                pickle.dumps(held)
+                pickle.dumps(unpicklable)
         assert isinstance(copy.copy(store), MetadataStore)
 
 
-def test_an_error_keeps_its_details_when_it_is_pickled():
+def test_pickled_error_keeps_details():
     error = pickle.loads(pickle.dumps(errors.Compacted("gone", 5)))
     assert (type(error), error.message, error.details) == (errors.Compacted, "gone", 5)
 
 
-def test_records_and_events_are_frozen_and_take_these_arguments():
+def test_records_and_events_are_frozen_with_stable_fields():
     fields = ["key", "raw", "create_revision", "mod_revision", "version", "lease", "created_at_ms", "codec"]
     assert list(inspect.signature(Record).parameters) == fields
     assert list(inspect.signature(Event).parameters) == ["kind", "record", "previous"]
@@ -88,7 +88,7 @@ def test_records_and_events_are_frozen_and_take_these_arguments():
             setattr(value, field, 0)
 
 
-def test_a_misspelt_field_of_a_condition_is_an_error_at_once():
+def test_has_rejects_unknown_or_missing_field():
     with pytest.raises(errors.InvalidArgument, match=r"takes one or more of value, version"):
         Key("/a").has(valu=1)
     with pytest.raises(errors.InvalidArgument):
@@ -99,8 +99,8 @@ def test_a_misspelt_field_of_a_condition_is_an_error_at_once():
     assert [condition.field for condition in Key("/a").has(**fields)] == ["value", "lease"]
 
 
-def test_keys_prefixes_and_counters_tell_their_names():
-    assert [kind("/a").name for kind in (Key, Prefix, Counter)] == ["/a"] * 3
+def test_key_prefix_and_counter_expose_name():
+    assert [builder_class("/a").name for builder_class in (Key, Prefix, Counter)] == ["/a"] * 3
 
 
 @pytest.mark.parametrize(
@@ -108,6 +108,6 @@ def test_keys_prefixes_and_counters_tell_their_names():
     [datetime.now(UTC), Decimal(1), uuid4(), {1}, b"a", RECORD, {"a": [datetime.now(UTC)]}, float("nan"), {1: 1, "a": 1}],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
-def test_a_value_that_json_cannot_hold_is_refused_with_the_way_out(value):
+def test_non_json_value_is_rejected_with_remedy(value):
     with pytest.raises(errors.InvalidArgument, match=r"Convert it first, .*codec="):
         JSON.encode(value)

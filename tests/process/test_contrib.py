@@ -17,7 +17,7 @@ from real_node import run_command, until
 
 from danube_raft.errors import LeaseNotFound
 from danube_raft.wire.status import JobFailures, MemberStatus, NodeDiagnostics, NodeStatus
-from scripts.reference.metrics import declared, exported
+from scripts.reference.metrics import list_declared_metrics, parse_metrics
 
 CONTRIB = Path(__file__).parent.parent.parent / "contrib"
 ALERTS = CONTRIB / "prometheus-alerts.yaml"
@@ -88,8 +88,8 @@ def samples(reports):
 
 @pytest.mark.process
 def test_node_exports_exactly_the_declared_metrics(reports):
-    """The reference page lists `declared()`. A metric whose key no process reports would be missing here."""
-    actual, expected = exported(reports.page_size), declared()
+    """The reference page lists `list_declared_metrics()`. A metric whose key no process reports would be missing here."""
+    actual, expected = parse_metrics(reports.page_size), list_declared_metrics()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
     actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]
     assert actual == expected

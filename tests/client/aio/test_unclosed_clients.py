@@ -16,7 +16,7 @@ LIMIT_S = 30
 
 
 @pytest.fixture
-def messages():
+def resource_warnings():
     """Return a function that lists the warnings so far."""
     gc.collect()
     with warnings.catch_warnings(record=True) as records:
@@ -30,9 +30,9 @@ async def collect_until(condition):
             await asyncio.to_thread(gc.collect)
 
 
-async def use_randomly(store, source):
+async def use_randomly(store, rng):
     """Use the client in one of several ways, and return an object that depends on it, if any."""
-    match source.randrange(6):
+    match rng.randrange(6):
         case 0:
             await store.put("/a", 1)
         case 1:
@@ -53,50 +53,50 @@ async def use_randomly(store, source):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_dropped_clients_are_released_after_random_use(danube_node, messages, seed):
-    source = random.Random(seed)
-    references, contexts, unclosed = [], [], 0
+async def test_dropped_clients_are_released_after_random_use(danube_node, resource_warnings, seed):
+    rng = random.Random(seed)
+    references, contexts, unclosed_count = [], [], 0
     for _ in range(15):
         store = AsyncMetadataStore(danube_node.endpoint)
         contexts.append(store._pool.channel.context)
-        references += [store, *[await use_randomly(store, source) for _ in range(source.randrange(4))]]
-        if source.random() < 0.3:
+        references += [store, *[await use_randomly(store, rng) for _ in range(rng.randrange(4))]]
+        if rng.random() < 0.3:
             await store.aclose()
         else:
-            unclosed += 1
-        if source.random() < 0.3:
+            unclosed_count += 1
+        if rng.random() < 0.3:
             store.cycle = store
     del store
-    assert not messages()
-    source.shuffle(references)
+    assert not resource_warnings()
+    rng.shuffle(references)
     while references:
         references.pop()
         await sleep_ms(0)
     await collect_until(lambda: all(context.closed for context in contexts))
-    assert len(messages()) == unclosed
+    assert len(resource_warnings()) == unclosed_count
 
 
-async def test_dropped_clients_hold_no_descriptors(node, messages):
+async def test_dropped_clients_hold_no_descriptors(node, resource_warnings):
     process = psutil.Process()
     descriptors = process.num_fds()
     for _ in range(30):
         await AsyncMetadataStore(node.endpoint).put("/a", 1)
     await collect_until(lambda: process.num_fds() <= descriptors)
-    assert len(messages()) == 30
+    assert len(resource_warnings()) == 30
 
 
-async def test_dropped_client_needs_no_cycle_collection(node, messages):
+async def test_dropped_client_needs_no_cycle_collection(node, resource_warnings):
     store = AsyncMetadataStore(node.endpoint)
     await store.put("/a", 1)
     gc.disable()
     try:
         del store
-        assert len(messages()) == 1
+        assert len(resource_warnings()) == 1
     finally:
         gc.enable()
 
 
-async def test_watch_and_handle_outlive_dropped_client(danube_node, messages):
+async def test_watch_and_handle_outlive_dropped_client(danube_node, resource_warnings):
     watch = await AsyncMetadataStore(danube_node.endpoint).watch("/a")
     leadership = AsyncMetadataStore(danube_node.endpoint).leadership()
     gc.collect()
@@ -105,14 +105,14 @@ async def test_watch_and_handle_outlive_dropped_client(danube_node, messages):
         assert (await anext(watch)).value == 1
         while leadership.state.current_leader is None:
             await leadership.wait(100)
-    assert not messages()
+    assert not resource_warnings()
     await watch.aclose()
     await leadership.aclose()
     del watch, leadership
-    await collect_until(lambda: len(messages()) == 2)
+    await collect_until(lambda: len(resource_warnings()) == 2)
 
 
-async def test_dropped_client_without_connection_is_released(messages):
+async def test_dropped_client_without_connection_is_released(resource_warnings):
     with socket.socket() as closed_port:
         closed_port.bind(("127.0.0.1", 0))
         store = AsyncMetadataStore(f"127.0.0.1:{closed_port.getsockname()[1]}", timeout_ms=100)
@@ -121,14 +121,14 @@ async def test_dropped_client_without_connection_is_released(messages):
     context = store._pool.channel.context
     del store
     await collect_until(lambda: context.closed)
-    assert len(messages()) == 1
+    assert len(resource_warnings()) == 1
 
 
-def test_client_dropped_after_its_loop_closed_is_released(danube_node, messages):
+def test_client_dropped_after_its_loop_closed_is_released(danube_node, resource_warnings):
     store = AsyncMetadataStore(danube_node.endpoint)
     asyncio.run(store.put("/a", 1))
     context = store._pool.channel.context
     del store
     gc.collect()
     assert context.closed
-    assert len(messages()) == 1
+    assert len(resource_warnings()) == 1

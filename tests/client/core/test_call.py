@@ -12,26 +12,26 @@ from danube_raft.wire.limits import REQUEST_BYTES, REQUEST_MS, SESSION_SERIALS, 
 
 
 @pytest.fixture(autouse=True)
-def impatient():
+def short_attempt_timeout():
     """Real values here: time is only a number."""
 
 
-class Dialogue:
+class CallDriver:
     """A call and its clock."""
 
-    def __init__(self, op="put", *args, names="a:1,b:2,c:3", **settings):
+    def __init__(self, op="put", *args, addresses="a:1,b:2,c:3", **settings):
         self.session = settings.pop("session", None) or ClientSession(client_id=5)
-        self.endpoints = Endpoints.parse(names)
+        self.endpoints = Endpoints.parse(addresses)
         self.now = 0.0
         self.call = Call(self.session, self.endpoints, op, args or ("/k", b"v"), now=0.0, **settings)
-        self.sends = []
+        self.attempts = []
 
     def send(self):
         """The request that goes out now."""
-        send = self.call.next_attempt(self.now)
-        assert isinstance(send, Attempt)
-        request = wire.check(codec.unpack(send.body))
-        self.sends.append((send.endpoint, request))
+        attempt = self.call.next_attempt(self.now)
+        assert isinstance(attempt, Attempt)
+        request = wire.check(codec.unpack(attempt.body))
+        self.attempts.append((attempt.endpoint, request))
         self.call.on_sent(self.now)
         return request
 
@@ -40,7 +40,7 @@ class Dialogue:
         fields = (wire.VERSION, request[wire.REQUEST_ID], status, cluster, 1, 1, revision, *result)
         self.call.receive(fields, self.now)
 
-    def refuse(self, request, error):
+    def reject(self, request, error):
         """An error as answer."""
         self.reply(request, error.code, error.message, error.details)
 
@@ -48,7 +48,7 @@ class Dialogue:
         """Time goes on to what is waited for."""
         self.now = self.call.wait_until
 
-    def outcome(self):
+    def run_until_error(self):
         """Let everything be lost until the call gives up."""
         for _ in range(1000):
             self.wait()
@@ -60,67 +60,69 @@ class Dialogue:
         raise AssertionError("the call does not end")
 
 
-def test_a_lost_answer_leads_to_the_next_endpoint_with_the_same_serial():
-    talk = Dialogue()
-    talk.send()
-    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS
-    talk.wait()
-    talk.send()
-    talk.wait()
-    talk.send()
-    assert [endpoint for endpoint, _ in talk.sends] == ["a:1", "b:2", "c:3"]
-    assert {(r[wire.CLIENT_ID], r[wire.SERIAL], r[wire.LOW_WATER]) for _, r in talk.sends} == {(5, 1, 1)}
-    assert len({r[wire.REQUEST_ID] for _, r in talk.sends}) == 3
+def test_timeout_fails_over_with_same_serial():
+    driver = CallDriver()
+    driver.send()
+    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS
+    driver.wait()
+    driver.send()
+    driver.wait()
+    driver.send()
+    assert [endpoint for endpoint, _ in driver.attempts] == ["a:1", "b:2", "c:3"]
+    assert {
+        (request[wire.CLIENT_ID], request[wire.SERIAL], request[wire.LOW_WATER]) for _, request in driver.attempts
+    } == {(5, 1, 1)}
+    assert len({request[wire.REQUEST_ID] for _, request in driver.attempts}) == 3
 
 
-def test_a_silent_node_does_not_keep_a_request_for_a_lock_for_longer_than_a_node_would():
-    talk = Dialogue("lock", "/l", 1, 3_600_000)
-    talk.send()
-    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS + REQUEST_MS
+def test_lock_attempt_timeout_is_capped_at_node_limit():
+    driver = CallDriver("lock", "/l", 1, 3_600_000)
+    driver.send()
+    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + REQUEST_MS
 
 
-def test_after_a_lost_connection_a_lock_is_waited_for_as_long_as_was_left():
+def test_lock_retry_sends_remaining_wait_time():
     """Otherwise the next node would answer after the deadline, and the caller would get an error."""
-    talk = Dialogue("lock", "/l", 1, 20_000)
-    assert talk.send()[-3] == 20_000
-    talk.now = 15_000
-    talk.call.on_unreachable("a:1", talk.now)
-    again = talk.send()
-    assert again[-3] == 5_000
-    assert talk.call.wait_until == 20_000 + ATTEMPT_TIMEOUT_MS
+    driver = CallDriver("lock", "/l", 1, 20_000)
+    assert driver.send()[-3] == 20_000
+    driver.now = 15_000
+    driver.call.on_unreachable("a:1", driver.now)
+    retry = driver.send()
+    assert retry[-3] == 5_000
+    assert driver.call.wait_until == 20_000 + ATTEMPT_TIMEOUT_MS
 
 
-def test_a_late_answer_counts_whichever_attempt_it_belongs_to():
-    talk = Dialogue()
-    first = talk.send()
-    talk.wait()
-    talk.send()
-    talk.reply(first, 0, 4, 1, None)
-    assert talk.call.result == (4, 1, None)
-    assert talk.endpoints.preferred_index == 0
+def test_late_success_of_earlier_attempt_completes_call():
+    driver = CallDriver()
+    first = driver.send()
+    driver.wait()
+    driver.send()
+    driver.reply(first, 0, 4, 1, None)
+    assert driver.call.result == (4, 1, None)
+    assert driver.endpoints.preferred_index == 0
 
 
-def test_answers_to_other_requests_change_nothing():
-    talk = Dialogue()
-    request = talk.send()
-    stranger = (wire.VERSION, wire.OP, request[wire.REQUEST_ID] + 100)
-    talk.reply(stranger, 0, 4, 1, None)
-    assert talk.call.result is None
+def test_reply_to_other_request_is_ignored():
+    driver = CallDriver()
+    request = driver.send()
+    unrelated_request = (wire.VERSION, wire.OP, request[wire.REQUEST_ID] + 100)
+    driver.reply(unrelated_request, 0, 4, 1, None)
+    assert driver.call.result is None
 
 
 def test_low_water_is_the_oldest_write_in_flight():
     session = ClientSession(client_id=5)
-    one, two = Dialogue(session=session), Dialogue(session=session)
-    assert one.send()[wire.LOW_WATER] == 1
-    assert two.send()[wire.LOW_WATER] == 1
-    one.call.close()
-    two.wait()
-    assert two.send()[wire.LOW_WATER] == 2
-    two.call.close()
-    assert Dialogue(session=session).send()[wire.SERIAL : wire.LOW_WATER + 1] == (3, 3)
+    first, second = CallDriver(session=session), CallDriver(session=session)
+    assert first.send()[wire.LOW_WATER] == 1
+    assert second.send()[wire.LOW_WATER] == 1
+    first.call.close()
+    second.wait()
+    assert second.send()[wire.LOW_WATER] == 2
+    second.call.close()
+    assert CallDriver(session=session).send()[wire.SERIAL : wire.LOW_WATER + 1] == (3, 3)
 
 
-def test_writes_begin_only_within_the_distance_that_nodes_accept():
+def test_writes_start_only_within_serial_window():
     """Above the lowest one in flight, however few are in flight beside it."""
     session = ClientSession()
     assert session.begin_write() == 1
@@ -135,7 +137,7 @@ def test_writes_begin_only_within_the_distance_that_nodes_accept():
     assert session.begin_write() == session.low_water == SESSION_SERIALS + 1
 
 
-def test_the_end_of_the_lowest_write_frees_its_place_and_those_of_the_ended_ones_after_it():
+def test_ending_oldest_write_frees_contiguous_serials():
     session = ClientSession()
     assert [session.begin_write() for _ in range(6)] == [1, 2, 3, 4, 5, 6]
     assert [session.end_write(serial) for serial in (2, 3, 5, 1, 6, 4)] == [0, 0, 0, 3, 0, 3]
@@ -143,81 +145,81 @@ def test_the_end_of_the_lowest_write_frees_its_place_and_those_of_the_ended_ones
 
 def test_reads_carry_no_serial_and_move_no_low_water():
     session = ClientSession(client_id=5)
-    read = Dialogue("get", "/k", session=session).send()
+    read = CallDriver("get", "/k", session=session).send()
     assert read[wire.CLIENT_ID : wire.LOW_WATER + 1] == (None, None, None)
-    assert Dialogue(session=session).send()[wire.SERIAL] == 1
+    assert CallDriver(session=session).send()[wire.SERIAL] == 1
 
 
 @pytest.mark.parametrize("error", [errors.Overloaded("full"), errors.NotLeader("", 7), errors.NoLeader()])
-def test_a_refusal_that_may_pass_is_retried_after_a_pause_that_grows(error):
-    talk = Dialogue()
-    pauses = []
+def test_retryable_rejection_backs_off_exponentially(error):
+    driver = CallDriver()
+    backoffs = []
     for _ in range(4):
-        talk.refuse(talk.send(), error)
-        pauses.append(talk.call.wait_until - talk.now)
-        assert talk.call.next_attempt(talk.now) is None
-        talk.wait()
-    for number, pause in enumerate(pauses):
-        assert BACKOFF_MIN_MS << number >= pause >= (BACKOFF_MIN_MS << number) / 2
-    talk.reply(talk.send(), 0, 4, 1, None)
-    assert talk.call.result is not None
+        driver.reject(driver.send(), error)
+        backoffs.append(driver.call.wait_until - driver.now)
+        assert driver.call.next_attempt(driver.now) is None
+        driver.wait()
+    for number, backoff_ms in enumerate(backoffs):
+        assert BACKOFF_MIN_MS << number >= backoff_ms >= (BACKOFF_MIN_MS << number) / 2
+    driver.reply(driver.send(), 0, 4, 1, None)
+    assert driver.call.result is not None
 
 
-def test_a_write_that_was_only_refused_ends_with_that_refusal():
-    talk = Dialogue(timeout_ms=300)
-    while talk.now < 300:
-        if talk.call.next_attempt(talk.now) is None:
-            talk.wait()
+def test_write_with_only_rejections_raises_last_rejection():
+    driver = CallDriver(timeout_ms=300)
+    while driver.now < 300:
+        if driver.call.next_attempt(driver.now) is None:
+            driver.wait()
             continue
-        talk.call.on_sent(talk.now)
-        request = (0, 0, talk.call._current_request_id)
-        talk.refuse(request, errors.Overloaded("the queue is full"))
-        talk.wait()
+        driver.call.on_sent(driver.now)
+        request = (0, 0, driver.call._current_request_id)
+        driver.reject(request, errors.Overloaded("the queue is full"))
+        driver.wait()
     with pytest.raises(errors.Overloaded, match="the queue is full"):
-        talk.call.next_attempt(talk.now)
+        driver.call.next_attempt(driver.now)
 
 
-def test_a_write_with_one_unanswered_attempt_ends_uncertain_whatever_the_others_said():
-    talk = Dialogue(timeout_ms=2 * ATTEMPT_TIMEOUT_MS)
-    talk.send()
-    talk.wait()
-    talk.refuse(talk.send(), errors.NoLeader())
-    error = talk.outcome()
+def test_write_with_unanswered_attempt_is_uncertain():
+    driver = CallDriver(timeout_ms=2 * ATTEMPT_TIMEOUT_MS)
+    driver.send()
+    driver.wait()
+    driver.reject(driver.send(), errors.NoLeader())
+    error = driver.run_until_error()
     assert isinstance(error, errors.Uncertain)
     assert error.details == {"client_id": 5, "serial": 1}
 
 
-def test_a_late_refusal_settles_its_own_attempt():
-    talk = Dialogue(timeout_ms=ATTEMPT_TIMEOUT_MS + 100)
-    first = talk.send()
-    talk.wait()
-    second = talk.send()
-    talk.refuse(first, errors.Timeout("never left the node"))
-    assert talk.call.next_attempt(talk.now) is None
-    assert talk.call.wait_until == ATTEMPT_TIMEOUT_MS + 100, "the attempt under way is not disturbed"
-    talk.refuse(second, errors.Overloaded())
-    talk.now = talk.call.wait_until = ATTEMPT_TIMEOUT_MS + 100
+def test_late_rejection_settles_only_its_attempt():
+    driver = CallDriver(timeout_ms=ATTEMPT_TIMEOUT_MS + 100)
+    first = driver.send()
+    driver.wait()
+    second = driver.send()
+    driver.reject(first, errors.Timeout("never left the node"))
+    assert driver.call.next_attempt(driver.now) is None
+    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + 100, "the attempt under way is not disturbed"
+    driver.reject(second, errors.Overloaded())
+    driver.now = driver.call.wait_until = ATTEMPT_TIMEOUT_MS + 100
     with pytest.raises(errors.Overloaded):
-        talk.call.next_attempt(talk.now)
+        driver.call.next_attempt(driver.now)
 
 
 @pytest.mark.parametrize("error", [errors.InvalidArgument("bad"), errors.Compacted("gone", 7), errors.LeaseNotFound()])
-def test_a_refusal_of_the_command_itself_is_final_at_once(error):
-    talk = Dialogue()
-    talk.send()
-    talk.wait()
-    request = talk.send()
+def test_deterministic_rejection_is_final(error):
+    driver = CallDriver()
+    driver.send()
+    driver.wait()
+    request = driver.send()
     with pytest.raises(type(error)) as caught:
-        talk.refuse(request, error)
+        driver.reject(request, error)
     assert caught.value.details == error.details
 
 
-def test_a_refusal_by_one_node_is_not_final_while_another_may_have_taken_the_write():
-    talk = Dialogue(timeout_ms=1_500)
-    talk.send()
-    talk.wait()
-    talk.refuse(talk.send(), errors.NoSpace())
-    assert isinstance(talk.outcome(), errors.Uncertain)
+def test_node_specific_rejection_leaves_write_uncertain():
+    driver = CallDriver(timeout_ms=1_500)
+    driver.send()
+    driver.wait()
+    driver.reject(driver.send(), errors.NoSpace())
+    assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
 @pytest.mark.parametrize(
@@ -228,217 +230,217 @@ def test_a_refusal_by_one_node_is_not_final_while_another_may_have_taken_the_wri
         ("txn", ((), (("delete", "/a"), ("delete", "/a")), ())),
     ],
 )
-def test_a_node_that_does_not_know_the_new_feature_level_yet_settles_no_other_attempt(op, arguments):
+def test_feature_level_rejection_leaves_write_uncertain(op, arguments):
     """Another node may have applied the write."""
-    talk = Dialogue(op, *arguments, timeout_ms=1_500)
-    talk.send()
-    talk.wait()
-    request = talk.send()
-    with pytest.raises(errors.Rejected) as refusal:
+    driver = CallDriver(op, *arguments, timeout_ms=1_500)
+    driver.send()
+    driver.wait()
+    request = driver.send()
+    with pytest.raises(errors.Rejected) as rejection:
         level_1.check(request)
-    talk.refuse(request, refusal.value)
-    assert isinstance(talk.outcome(), errors.Uncertain)
+    driver.reject(request, rejection.value)
+    assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
 @pytest.mark.parametrize(
     "error",
     [errors.NoSpace("the disk is full"), errors.PermissionDenied(), errors.ProtocolVersion()],
 )
-def test_a_refusal_that_may_hold_for_one_node_only_is_final_when_every_node_refuses(error):
-    talk = Dialogue()
+def test_node_specific_rejection_is_final_after_all_nodes(error):
+    driver = CallDriver()
     for _ in range(2):
-        talk.refuse(talk.send(), error)
-        assert talk.call.wait_until == 0, "the next one gets the request at once"
-    last = talk.send()
+        driver.reject(driver.send(), error)
+        assert driver.call.wait_until == 0, "the next one gets the request at once"
+    last = driver.send()
     with pytest.raises(type(error)):
-        talk.refuse(last, error)
-    assert [endpoint for endpoint, _ in talk.sends] == ["a:1", "b:2", "c:3"]
-    assert {request[wire.SERIAL] for _, request in talk.sends} == {1}
+        driver.reject(last, error)
+    assert [endpoint for endpoint, _ in driver.attempts] == ["a:1", "b:2", "c:3"]
+    assert {request[wire.SERIAL] for _, request in driver.attempts} == {1}
 
 
-@pytest.mark.parametrize("lagging", [errors.ProtocolVersion(), errors.NoLeader(), None])
-def test_auth_enable_reports_the_awaited_member_at_the_deadline(lagging):
+@pytest.mark.parametrize("lagging_error", [errors.ProtocolVersion(), errors.NoLeader(), None])
+def test_auth_enable_reports_awaited_member_at_deadline(lagging_error):
     """The awaited member is one of the endpoints. It rejects the request for its own reason, or does not respond."""
-    talk = Dialogue("user_remove", "any write", names="a:1,b:2")
-    while talk.now < TIMEOUT_MS:
-        request = talk.send()
-        if talk.sends[-1][0] == "a:1":
-            talk.refuse(request, errors.Timeout("waiting for b:2", wire.UNCONFIRMED_LEVEL))
-        elif lagging:
-            talk.refuse(request, lagging)
-        talk.wait()
-    error = talk.outcome()
-    assert type(error) is (errors.Timeout if lagging else errors.Uncertain)
+    driver = CallDriver("user_remove", "any write", addresses="a:1,b:2")
+    while driver.now < TIMEOUT_MS:
+        request = driver.send()
+        if driver.attempts[-1][0] == "a:1":
+            driver.reject(request, errors.Timeout("waiting for b:2", wire.UNCONFIRMED_LEVEL))
+        elif lagging_error:
+            driver.reject(request, lagging_error)
+        driver.wait()
+    error = driver.run_until_error()
+    assert type(error) is (errors.Timeout if lagging_error else errors.Uncertain)
     assert "waiting for b:2" in error.message
 
 
-def test_a_revision_that_one_node_does_not_have_yet_is_read_at_the_next():
-    talk = Dialogue("get", "/k", 12)
-    talk.refuse(talk.send(), errors.FutureRevision("the store is at revision 9", 9))
-    talk.reply(talk.send(), 0, None, revision=12)
-    assert talk.call.result == (None,)
+def test_future_revision_read_fails_over():
+    driver = CallDriver("get", "/k", 12)
+    driver.reject(driver.send(), errors.FutureRevision("the store is at revision 9", 9))
+    driver.reply(driver.send(), 0, None, revision=12)
+    assert driver.call.result == (None,)
 
 
-def test_a_node_that_cannot_serve_is_not_asked_first_again():
+def test_rejecting_node_loses_preference():
     """Its refusal may come when the deadline leaves no time for another attempt. Then every request would fail."""
-    talk = Dialogue("get", "/k", timeout_ms=500)
-    request = talk.send()
-    talk.now = 499
-    talk.refuse(request, errors.Timeout("revision 5 did not reach this node in time"))
-    follower = Call(talk.session, talk.endpoints, "get", ("/k",), now=talk.now, timeout_ms=500)
-    send = follower.next_attempt(talk.now)
-    assert send is not None
-    assert send.endpoint == "b:2"
+    driver = CallDriver("get", "/k", timeout_ms=500)
+    request = driver.send()
+    driver.now = 499
+    driver.reject(request, errors.Timeout("revision 5 did not reach this node in time"))
+    next_call = Call(driver.session, driver.endpoints, "get", ("/k",), now=driver.now, timeout_ms=500)
+    attempt = next_call.next_attempt(driver.now)
+    assert attempt is not None
+    assert attempt.endpoint == "b:2"
 
 
-def test_uncertain_from_a_node_is_asked_again_with_the_same_serial():
-    talk = Dialogue()
-    talk.refuse(talk.send(), errors.Uncertain())
-    talk.wait()
-    talk.reply(talk.send(), 0, 4, 1, None)
-    assert [r[wire.SERIAL] for _, r in talk.sends] == [1, 1]
+def test_uncertain_reply_is_retried_with_same_serial():
+    driver = CallDriver()
+    driver.reject(driver.send(), errors.Uncertain())
+    driver.wait()
+    driver.reply(driver.send(), 0, 4, 1, None)
+    assert [request[wire.SERIAL] for _, request in driver.attempts] == [1, 1]
 
 
-def test_a_large_delete_goes_on_as_long_as_more_keys_are_gone_each_time():
+def test_delete_prefix_deadline_extends_on_progress():
     """How long it takes depends on the data, which the caller need not know."""
-    talk = Dialogue("delete_prefix", "/many/")
-    for removed in range(100):
-        request = talk.send()
+    driver = CallDriver("delete_prefix", "/many/")
+    for round_number in range(100):
+        request = driver.send()
         assert request[wire.TIMEOUT_MS] == 2_000
-        talk.now += 2_000
-        talk.refuse(request, errors.Uncertain("not yet", 1_000 * (removed + 1)))
-        talk.now = talk.call.wait_until
-    assert talk.now > WRITE_RETRY_MS
-    last = talk.send()
-    talk.refuse(last, errors.Uncertain("not yet", 100_000))
-    talk.now += TIMEOUT_MS
+        driver.now += 2_000
+        driver.reject(request, errors.Uncertain("not yet", 1_000 * (round_number + 1)))
+        driver.now = driver.call.wait_until
+    assert driver.now > WRITE_RETRY_MS
+    last = driver.send()
+    driver.reject(last, errors.Uncertain("not yet", 100_000))
+    driver.now += TIMEOUT_MS
     with pytest.raises(errors.Uncertain):
-        talk.call.next_attempt(talk.now)
+        driver.call.next_attempt(driver.now)
 
 
-def test_a_write_whose_session_has_forgotten_it_ends_as_uncertain_at_once():
+def test_stale_serial_fails_immediately_as_uncertain():
     """It may have been applied, so it must not count as refused. Another attempt would get the same answer."""
-    talk = Dialogue()
+    driver = CallDriver()
     with pytest.raises(errors.StaleSerial) as caught:
-        talk.refuse(talk.send(), errors.StaleSerial("forgotten"))
+        driver.reject(driver.send(), errors.StaleSerial("forgotten"))
     assert isinstance(caught.value, errors.Uncertain)
 
 
-def test_a_write_is_not_repeated_when_it_is_older_than_its_session_may_remember():
-    talk = Dialogue(timeout_ms=2 * WRITE_RETRY_MS)
-    error = talk.outcome()
+def test_write_is_not_retried_beyond_session_retention():
+    driver = CallDriver(timeout_ms=2 * WRITE_RETRY_MS)
+    error = driver.run_until_error()
     assert isinstance(error, errors.Uncertain)
-    assert WRITE_RETRY_MS < talk.now <= WRITE_RETRY_MS + ATTEMPT_TIMEOUT_MS
+    assert WRITE_RETRY_MS < driver.now <= WRITE_RETRY_MS + ATTEMPT_TIMEOUT_MS
 
 
-def test_a_lost_connection_leads_to_the_next_endpoint_at_once_with_the_same_serial():
-    talk = Dialogue()
-    talk.send()
-    talk.call.on_unreachable("b:2", talk.now)
-    assert talk.call.next_attempt(talk.now) is None, "another connection does not matter"
-    talk.call.on_unreachable("a:1", talk.now)
-    talk.send()
-    assert [(endpoint, request[wire.SERIAL]) for endpoint, request in talk.sends] == [("a:1", 1), ("b:2", 1)]
-    assert isinstance(talk.outcome(), errors.Uncertain)
+def test_disconnect_fails_over_immediately_with_same_serial():
+    driver = CallDriver()
+    driver.send()
+    driver.call.on_unreachable("b:2", driver.now)
+    assert driver.call.next_attempt(driver.now) is None, "another connection does not matter"
+    driver.call.on_unreachable("a:1", driver.now)
+    driver.send()
+    assert [(endpoint, request[wire.SERIAL]) for endpoint, request in driver.attempts] == [("a:1", 1), ("b:2", 1)]
+    assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
-def test_a_connection_that_is_lost_after_a_refusal_does_not_cut_the_pause_short():
-    talk = Dialogue(names="a:1")
-    talk.refuse(talk.send(), errors.Overloaded("full"))
-    talk.call.on_unreachable("a:1", talk.now)
-    assert talk.call.next_attempt(talk.now) is None
+def test_disconnect_does_not_shorten_backoff():
+    driver = CallDriver(addresses="a:1")
+    driver.reject(driver.send(), errors.Overloaded("full"))
+    driver.call.on_unreachable("a:1", driver.now)
+    assert driver.call.next_attempt(driver.now) is None
 
 
-def test_an_endpoint_that_is_down_is_known_to_all_requests_of_the_store():
-    talk = Dialogue()
-    talk.send()
-    talk.call.on_unreachable("a:1", talk.now)
-    following = Call(talk.session, talk.endpoints, "get", ("/k",), now=0.0)
-    send = following.next_attempt(0.0)
-    assert send is not None
-    assert send.endpoint == "b:2"
+def test_down_endpoint_is_skipped_by_other_requests():
+    driver = CallDriver()
+    driver.send()
+    driver.call.on_unreachable("a:1", driver.now)
+    next_call = Call(driver.session, driver.endpoints, "get", ("/k",), now=0.0)
+    attempt = next_call.next_attempt(0.0)
+    assert attempt is not None
+    assert attempt.endpoint == "b:2"
 
 
-def test_one_request_at_a_time_tries_a_dead_cluster_again_and_the_others_follow_its_success():
+def test_down_endpoint_is_probed_by_one_request_with_backoff():
     endpoints = Endpoints.parse("a:1")
     endpoints.mark_down(0, 0.0)
-    now, pauses = 0.0, []
+    now, backoffs = 0.0, []
     for _ in range(6):
         assert endpoints.next_available(0, now) is None
-        pauses.append(endpoints.retry_at - now)
+        backoffs.append(endpoints.retry_at - now)
         now = endpoints.retry_at
         assert endpoints.next_available(0, now) == 0
-    assert pauses == [RETRY_MIN_MS, 40, 80, 160, RETRY_MAX_MS, RETRY_MAX_MS]
+    assert backoffs == [RETRY_MIN_MS, 40, 80, 160, RETRY_MAX_MS, RETRY_MAX_MS]
     endpoints.mark_up(0)
     assert [endpoints.next_available(0, now) for _ in range(3)] == [0, 0, 0]
 
 
-def test_a_request_with_one_attempt_has_all_the_time_for_it_and_ends_with_its_connection():
-    talk = Dialogue("get", "/k", names="a:1", timeout_ms=3_000, single_attempt=True)
-    assert talk.send()[wire.TIMEOUT_MS] == talk.call.wait_until == 3_000
-    talk.call.on_unreachable("a:1", talk.now)
+def test_single_attempt_gets_full_timeout_and_no_retry():
+    driver = CallDriver("get", "/k", addresses="a:1", timeout_ms=3_000, single_attempt=True)
+    assert driver.send()[wire.TIMEOUT_MS] == driver.call.wait_until == 3_000
+    driver.call.on_unreachable("a:1", driver.now)
     with pytest.raises(errors.Timeout):
-        talk.call.next_attempt(talk.now)
+        driver.call.next_attempt(driver.now)
 
 
-def test_nothing_ever_sent_is_no_connection():
-    talk = Dialogue()
-    tried = []
-    while talk.now < TIMEOUT_MS:
-        send = talk.call.next_attempt(talk.now)
-        if send is None:
-            talk.wait()
+def test_unsent_request_raises_no_connection():
+    driver = CallDriver()
+    tried_endpoints = []
+    while driver.now < TIMEOUT_MS:
+        attempt = driver.call.next_attempt(driver.now)
+        if attempt is None:
+            driver.wait()
             continue
-        tried.append(send.endpoint)
-        talk.now = send.connect_deadline
-        talk.call.on_unreachable(send.endpoint, talk.now)
+        tried_endpoints.append(attempt.endpoint)
+        driver.now = attempt.connect_deadline
+        driver.call.on_unreachable(attempt.endpoint, driver.now)
     with pytest.raises(errors.NoConnection):
-        talk.call.next_attempt(talk.now)
-    assert tried[:4] == ["a:1", "b:2", "c:3", "a:1"]
+        driver.call.next_attempt(driver.now)
+    assert tried_endpoints[:4] == ["a:1", "b:2", "c:3", "a:1"]
 
 
-def test_a_read_without_an_answer_is_a_timeout_and_surely_not_uncertain():
-    assert isinstance(Dialogue("get", "/k").outcome(), errors.Timeout)
+def test_unanswered_read_raises_timeout():
+    assert isinstance(CallDriver("get", "/k").run_until_error(), errors.Timeout)
 
 
-def test_the_token_goes_with_reads_and_only_grows():
+def test_reads_carry_highest_seen_revision():
     session = ClientSession()
-    assert Dialogue("get", "/k", session=session).send()[wire.MIN_REVISION] is None
+    assert CallDriver("get", "/k", session=session).send()[wire.MIN_REVISION] is None
     session.observe(9, 10)
     session.observe(9, 8)
-    assert Dialogue("get", "/k", session=session).send()[wire.MIN_REVISION] == (9, 10)
+    assert CallDriver("get", "/k", session=session).send()[wire.MIN_REVISION] == (9, 10)
 
 
-def test_what_a_read_has_shown_is_the_least_that_the_next_one_sees():
-    talk = Dialogue("get", "/k")
-    talk.reply(talk.send(), 0, None, revision=12)
-    assert talk.session.token == (9, 12)
+def test_read_reply_advances_session_token():
+    driver = CallDriver("get", "/k")
+    driver.reply(driver.send(), 0, None, revision=12)
+    assert driver.session.token == (9, 12)
 
 
-def test_a_lock_that_is_older_than_the_last_delete_is_sent_again_with_what_the_refusal_shows():
+def test_lock_retry_carries_revision_from_rejection():
     session = ClientSession()
     session.observe(9, 10)
-    talk = Dialogue("lock", "/l", 1, 0, session=session)
-    talk.reply(talk.send(), errors.Timeout.code, "", None, revision=15)
-    talk.wait()
-    assert talk.send()[wire.MIN_REVISION] == (9, 15)
+    driver = CallDriver("lock", "/l", 1, 0, session=session)
+    driver.reply(driver.send(), errors.Timeout.code, "", None, revision=15)
+    driver.wait()
+    assert driver.send()[wire.MIN_REVISION] == (9, 15)
 
 
-def test_a_refusal_by_another_cluster_makes_the_store_check_its_endpoints():
+def test_cluster_id_mismatch_resets_cluster_selection():
     session = ClientSession()
     session.observe(9, 10)
-    talk = Dialogue("get", "/k", session=session)
-    talk.endpoints.is_cluster_selected = True
+    driver = CallDriver("get", "/k", session=session)
+    driver.endpoints.is_cluster_selected = True
     with pytest.raises(errors.ClusterIdMismatch):
-        talk.refuse(talk.send(), errors.ClusterIdMismatch())
-    assert not talk.endpoints.is_cluster_selected
+        driver.reject(driver.send(), errors.ClusterIdMismatch())
+    assert not driver.endpoints.is_cluster_selected
     assert session.token == (9, 10)
 
 
-def test_an_answer_from_another_cluster_is_no_result():
+def test_success_from_other_cluster_is_an_error():
     """The request was sent before the store knew its cluster."""
     session = ClientSession()
-    read, write = Dialogue("get", "/k", session=session), Dialogue(session=session)
+    read, write = CallDriver("get", "/k", session=session), CallDriver(session=session)
     requests = read.send(), write.send()
     session.observe(9, 10)
     with pytest.raises(errors.ClusterIdMismatch):
@@ -448,10 +450,10 @@ def test_an_answer_from_another_cluster_is_no_result():
     assert session.token == (9, 10)
 
 
-def test_a_write_in_flight_is_never_repeated_in_another_cluster():
+def test_write_in_flight_is_not_retried_in_other_cluster():
     session = ClientSession()
     session.observe(9, 10)
-    read, write = Dialogue("get", "/k", session=session), Dialogue(session=session)
+    read, write = CallDriver("get", "/k", session=session), CallDriver(session=session)
     read.send(), write.send()
     session.select_cluster(11)
     assert session.token == (11, 0)
@@ -462,73 +464,73 @@ def test_a_write_in_flight_is_never_repeated_in_another_cluster():
         read.call.next_attempt(write.now)
 
 
-def test_a_node_that_cannot_be_used_is_passed_over_once():
-    talk = Dialogue("get", "/k", names="a:1,b:2")
-    talk.refuse(talk.send(), errors.Corrupt("the odd replica"))
-    request = talk.send()
-    assert [endpoint for endpoint, _ in talk.sends] == ["a:1", "b:2"]
+def test_fatal_error_tries_each_endpoint_once():
+    driver = CallDriver("get", "/k", addresses="a:1,b:2")
+    driver.reject(driver.send(), errors.Corrupt("the odd replica"))
+    request = driver.send()
+    assert [endpoint for endpoint, _ in driver.attempts] == ["a:1", "b:2"]
     with pytest.raises(errors.Corrupt):
-        talk.refuse(request, errors.Corrupt("so is this one"))
+        driver.reject(request, errors.Corrupt("so is this one"))
 
 
-def test_the_endpoint_that_answered_is_asked_first_next_time():
-    talk = Dialogue()
-    talk.send()
-    talk.wait()
-    talk.reply(talk.send(), 0, 4, 1, None)
-    following = Call(talk.session, talk.endpoints, "get", ("/k",), now=0.0)
-    send = following.next_attempt(0.0)
-    assert send is not None
-    assert send.endpoint == "b:2"
+def test_responding_endpoint_becomes_preferred():
+    driver = CallDriver()
+    driver.send()
+    driver.wait()
+    driver.reply(driver.send(), 0, 4, 1, None)
+    next_call = Call(driver.session, driver.endpoints, "get", ("/k",), now=0.0)
+    attempt = next_call.next_attempt(0.0)
+    assert attempt is not None
+    assert attempt.endpoint == "b:2"
 
 
-def test_a_short_timeout_leaves_time_for_a_second_endpoint():
+def test_short_timeout_leaves_time_for_second_endpoint():
     """The first one may be frozen."""
-    talk = Dialogue(timeout_ms=500)
-    talk.send()
-    talk.wait()
-    talk.reply(talk.send(), 0, 4, 1, None)
-    assert talk.call.result is not None
-    assert (talk.now, talk.sends[1][0]) == (250, "b:2")
-    alone = Dialogue(timeout_ms=500, names="a:1")
-    alone.send()
-    assert alone.call.wait_until == 500, "another attempt there would only be in the way"
+    driver = CallDriver(timeout_ms=500)
+    driver.send()
+    driver.wait()
+    driver.reply(driver.send(), 0, 4, 1, None)
+    assert driver.call.result is not None
+    assert (driver.now, driver.attempts[1][0]) == (250, "b:2")
+    single_endpoint = CallDriver(timeout_ms=500, addresses="a:1")
+    single_endpoint.send()
+    assert single_endpoint.call.wait_until == 500, "another attempt there would only be in the way"
 
 
-def test_an_endpoint_that_is_silent_is_not_asked_first_again():
+def test_unresponsive_endpoint_is_not_tried_first_again():
     """Every request would begin with a node that is stuck."""
-    talk = Dialogue("get", "/k", timeout_ms=500)
-    talk.send()
-    talk.wait()
-    talk.send()
-    follower = Call(talk.session, talk.endpoints, "get", ("/k",), now=talk.now, timeout_ms=500)
-    send = follower.next_attempt(talk.now)
-    assert send is not None
-    assert send.endpoint == "b:2"
+    driver = CallDriver("get", "/k", timeout_ms=500)
+    driver.send()
+    driver.wait()
+    driver.send()
+    next_call = Call(driver.session, driver.endpoints, "get", ("/k",), now=driver.now, timeout_ms=500)
+    attempt = next_call.next_attempt(driver.now)
+    assert attempt is not None
+    assert attempt.endpoint == "b:2"
 
 
-def test_hosts_that_are_off_do_not_use_up_the_time_of_every_request():
+def test_short_requests_advance_past_unreachable_hosts():
     """Each takes a while to prove unreachable. Requests with little time get one host further each time."""
     endpoints = Endpoints.parse("a:1,b:2,c:3")
-    for now, name in ((0.0, "a:1"), (1_000.0, "b:2"), (2_000.0, "c:3")):
-        send = Call(ClientSession(), endpoints, "get", ("/k",), now, timeout_ms=100).next_attempt(now)
-        assert send is not None
-        assert send.endpoint == name
-        endpoints.mark_down(endpoints.addresses.index(name), send.connect_deadline)
+    for now, address in ((0.0, "a:1"), (1_000.0, "b:2"), (2_000.0, "c:3")):
+        attempt = Call(ClientSession(), endpoints, "get", ("/k",), now, timeout_ms=100).next_attempt(now)
+        assert attempt is not None
+        assert attempt.endpoint == address
+        endpoints.mark_down(endpoints.addresses.index(address), attempt.connect_deadline)
 
 
-def test_the_deadline_that_a_node_is_told_is_what_is_left():
+def test_attempt_carries_remaining_timeout():
     """For a write a little less: its client must still learn that it was not applied."""
-    talk = Dialogue(timeout_ms=3_000)
-    assert talk.send()[wire.TIMEOUT_MS] == 2_950
-    talk.wait()
-    assert talk.send()[wire.TIMEOUT_MS] == 2_950 - ATTEMPT_TIMEOUT_MS
-    assert Dialogue(timeout_ms=20).send()[wire.TIMEOUT_MS] == 18
-    assert Dialogue("get", "/k").send()[wire.TIMEOUT_MS] == ATTEMPT_TIMEOUT_MS
+    driver = CallDriver(timeout_ms=3_000)
+    assert driver.send()[wire.TIMEOUT_MS] == 2_950
+    driver.wait()
+    assert driver.send()[wire.TIMEOUT_MS] == 2_950 - ATTEMPT_TIMEOUT_MS
+    assert CallDriver(timeout_ms=20).send()[wire.TIMEOUT_MS] == 18
+    assert CallDriver("get", "/k").send()[wire.TIMEOUT_MS] == ATTEMPT_TIMEOUT_MS
 
 
 @pytest.mark.parametrize(
-    ("op", "args", "kind"),
+    ("op", "args", "error_class"),
     [
         ("put", ("", b"v"), errors.KeyEmpty),
         ("put", (7, b"v"), errors.InvalidArgument),
@@ -536,20 +538,20 @@ def test_the_deadline_that_a_node_is_told_is_what_is_left():
         ("get", ("/k", -1), errors.InvalidArgument),
     ],
 )
-def test_what_a_node_would_refuse_anyway_is_refused_before_it_is_sent(op, args, kind):
+def test_invalid_request_is_rejected_without_using_serial(op, args, error_class):
     session = ClientSession()
-    with pytest.raises(kind):
-        Dialogue(op, *args, session=session)
+    with pytest.raises(error_class):
+        CallDriver(op, *args, session=session)
     assert session.begin_write() == 1
 
 
-def test_a_request_over_the_limit_is_refused_before_it_is_sent():
-    talk = Dialogue("put", "/k", b"v" * REQUEST_BYTES)
+def test_oversized_request_is_rejected_before_sending():
+    driver = CallDriver("put", "/k", b"v" * REQUEST_BYTES)
     with pytest.raises(errors.RequestTooLarge):
-        talk.call.next_attempt(0.0)
+        driver.call.next_attempt(0.0)
 
 
-def test_a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt():
+def test_oversized_retry_leaves_write_uncertain():
     """The second attempt is longer by one byte, that of its request id.
 
     The write may have been applied, so it must not count as refused.
@@ -557,50 +559,52 @@ def test_a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt()
     session = ClientSession(client_id=5)
     while session.next_request_id() < 125:
         pass
-    around = len(codec.pack(Dialogue("put", "/k", b"v" * 70_000, False, session=session).send())) - 70_000
-    talk = Dialogue("put", "/k", b"v" * (REQUEST_BYTES - around), False, session=session)
-    assert len(codec.pack(talk.send())) == REQUEST_BYTES
-    assert isinstance(talk.outcome(), errors.Uncertain)
+    overhead_bytes = len(codec.pack(CallDriver("put", "/k", b"v" * 70_000, False, session=session).send())) - 70_000
+    driver = CallDriver("put", "/k", b"v" * (REQUEST_BYTES - overhead_bytes), False, session=session)
+    assert len(codec.pack(driver.send())) == REQUEST_BYTES
+    assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", "host:0", ":7750", "host:70000", "a:1,b"])
-def test_bad_endpoints_are_named(text):
+def test_malformed_endpoint_raises_invalid_argument(text):
     with pytest.raises(errors.InvalidArgument, match="endpoint"):
         Endpoints.parse(text)
 
 
-def refused(talk):
+def run_with_rejected_key(driver):
     """Drive a request to its error: the first endpoint is down, and the second one refuses the key."""
     while True:
-        send = talk.call.next_attempt(talk.now)
-        if send is None:
-            talk.now = talk.call.wait_until
+        attempt = driver.call.next_attempt(driver.now)
+        if attempt is None:
+            driver.now = driver.call.wait_until
         else:
-            talk.call.on_unreachable(send.endpoint, talk.now, "b:2 needs a key" if send.endpoint == "b:2" else "")
+            driver.call.on_unreachable(
+                attempt.endpoint, driver.now, "b:2 needs a key" if attempt.endpoint == "b:2" else ""
+            )
 
 
-@pytest.mark.parametrize("answered", [False, True])
-def test_a_refused_key_ends_a_request_unless_an_endpoint_may_come_back(answered):
+@pytest.mark.parametrize("has_responded", [False, True])
+def test_rejected_key_fails_fast_unless_it_worked_before(has_responded):
     """If the store has never had an answer, there is no reason to wait for one."""
-    talk = Dialogue(names="a:1,b:2")
-    talk.endpoints.has_responded = answered
+    driver = CallDriver(addresses="a:1,b:2")
+    driver.endpoints.has_responded = has_responded
     with pytest.raises(errors.Unauthenticated, match="b:2 needs a key"):
-        refused(talk)
-    assert (talk.now >= TIMEOUT_MS) == answered
+        run_with_rejected_key(driver)
+    assert (driver.now >= TIMEOUT_MS) == has_responded
 
 
 # ---------------------------------------------------------------- the leader
 
 
-def endpoints_with_leader(place):
+def endpoints_with_leader(leader_index):
     endpoints = Endpoints(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"))
-    endpoints.leader_index = place
+    endpoints.leader_index = leader_index
     return endpoints
 
 
-def sent_to(endpoints, op, now, is_quiet=True):
+def route_request(endpoints, op, now, is_idle=True):
     """Where a request goes. It is answered 2 ms later."""
-    call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_idle=is_quiet)
+    call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_idle=is_idle)
     attempt = call.next_attempt(now)
     call.on_sent(now)
     call.receive((1, attempt.request_id, 0, 77, 1, 1, 5, 5, 1, None), now + 2)
@@ -608,33 +612,35 @@ def sent_to(endpoints, op, now, is_quiet=True):
     return endpoints.addresses.index(attempt.endpoint)
 
 
-def test_a_quiet_client_writes_at_the_leader_and_reads_at_its_own_node():
+def test_idle_client_writes_to_leader_and_reads_preferred_node():
     """A read right after the write goes to the leader, too: the other nodes may not have the write yet."""
     endpoints = endpoints_with_leader(1)
-    sent = [(now, op, sent_to(endpoints, op, now)) for now, op in [(0, "get"), (0, "put"), (5, "get"), (40, "get")]]
-    assert sent == [(0, "get", 0), (0, "put", 1), (5, "get", 1), (40, "get", 0)]
+    routes = [
+        (now, op, route_request(endpoints, op, now)) for now, op in [(0, "get"), (0, "put"), (5, "get"), (40, "get")]
+    ]
+    assert routes == [(0, "get", 0), (0, "put", 1), (5, "get", 1), (40, "get", 0)]
 
 
-def test_the_search_for_members_always_asks_the_node_that_reads_go_to():
+def test_member_discovery_queries_preferred_endpoint():
     """It may have been cut off. A write at the leader a moment ago says nothing about that."""
     endpoints = endpoints_with_leader(1)
-    assert sent_to(endpoints, "put", 0) == 1
+    assert route_request(endpoints, "put", 0) == 1
     call = Call(ClientSession(), endpoints, "members", (), 5.0)
     assert call.next_attempt(5.0).endpoint == endpoints.addresses[0]
 
 
-def test_a_client_that_is_not_quiet_leaves_the_leader_its_time():
+def test_busy_client_writes_to_preferred_endpoint():
     endpoints = endpoints_with_leader(1)
-    assert sent_to(endpoints, "put", 0, is_quiet=False) == 0
+    assert route_request(endpoints, "put", 0, is_idle=False) == 0
     endpoints.record_success(0, False, True, 30, 0)
-    assert sent_to(endpoints, "put", 0) == 0, "the last write took 30 ms"
-    assert sent_to(endpoints, "put", 0) == 1, "and this one 2 ms"
+    assert route_request(endpoints, "put", 0) == 0, "the last write took 30 ms"
+    assert route_request(endpoints, "put", 0) == 1, "and this one 2 ms"
 
 
-def test_a_leader_that_does_not_answer_gets_no_more_writes_first():
+def test_unresponsive_leader_is_not_tried_first_again():
     endpoints = endpoints_with_leader(1)
     call = Call(ClientSession(), endpoints, "put", ("/k", b"v"), 0.0, is_idle=True)
     assert call.next_attempt(0.0).endpoint == endpoints.addresses[1]
     call.on_sent(0.0)
     assert call.next_attempt(call.wait_until).endpoint == endpoints.addresses[2]
-    assert sent_to(endpoints, "put", 2_000) == 0
+    assert route_request(endpoints, "put", 2_000) == 0

@@ -15,7 +15,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.declarations import WRITE
 
-SPELLED = b'{ "n" : 1.0, "a": [true, "\\u20ac"] }'
+NONCANONICAL_JSON = b'{ "n" : 1.0, "a": [true, "\\u20ac"] }'
 VALUE = {"a": [True, "€"], "n": 1}
 
 
@@ -24,30 +24,30 @@ def driver():
     return Driver()
 
 
-def follow(driver, plan, between=lambda op: None):
-    """Do what a store does with a plan. `between` is called before each request: others write then."""
-    proceed = partial(next, plan)
+def run_sequence(driver, sequence, before_request=lambda op: None):
+    """Do what a store does with a plan. `before_request` is called before each request: others write then."""
+    next_request = partial(next, sequence)
     while True:
         try:
-            request = proceed()
-        except StopIteration as end:
-            return end.value
-        between(request.op)
+            request = next_request()
+        except StopIteration as stop:
+            return stop.value
+        before_request(request.op)
         try:
-            answer = driver.execute if wire.operation_kind(request.op) == WRITE else driver.read
-            fields = answer(request.op, *request.args)
+            execute = driver.execute if wire.operation_kind(request.op) == WRITE else driver.read
+            fields = execute(request.op, *request.args)
         except Compacted as error:
-            proceed = partial(plan.throw, error)
+            next_request = partial(sequence.throw, error)
         else:
-            proceed = partial(plan.send, (request.decode(fields), driver.machine.revision))
+            next_request = partial(sequence.send, (request.decode(fields), driver.machine.revision))
 
 
-def swap(driver, expected, new="new", **named):
-    return follow(driver, comparison.compare_and_swap(JSON, "/k", expected, new, None), **named)
+def swap(driver, expected, new="new", **kwargs):
+    return run_sequence(driver, comparison.compare_and_swap(JSON, "/k", expected, new, None), **kwargs)
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "equal"),
+    ("left", "right", "is_equal"),
     [
         ('{"a":1,"b":2}', ' {"b": 2,\n "a": 1}\n', True),
         ('"€"', r'"\u20ac"', True),
@@ -74,29 +74,29 @@ def swap(driver, expected, new="new", **named):
         ("[" * 100_000, " " + "[" * 100_000, False),
     ],
 )
-def test_json_values_are_equal_if_python_reads_the_same(one, other, equal):
-    for kind in (JSON, JSON_TEXT):
-        assert are_equal(kind, one.encode(), other.encode()) is equal
-        assert are_equal(kind, other.encode(), one.encode()) is equal
-        assert are_equal(kind, one.encode(), one.encode())
-    assert not are_equal(RAW, one.encode(), b" " + one.encode())
+def test_json_equality_ignores_encoding(left, right, is_equal):
+    for value_codec in (JSON, JSON_TEXT):
+        assert are_equal(value_codec, left.encode(), right.encode()) is is_equal
+        assert are_equal(value_codec, right.encode(), left.encode()) is is_equal
+        assert are_equal(value_codec, left.encode(), left.encode())
+    assert not are_equal(RAW, left.encode(), b" " + left.encode())
 
 
-def test_what_was_read_can_be_swapped_whoever_wrote_it(store, node):
+def test_swap_matches_value_in_any_json_encoding(store, node):
     store.put("/p", dict.fromkeys(range(11), "b"))  # written as 0, 1, 2, …, and read as "0", "1", "10", …
     (record,) = store.get_prefix("/p")
     assert store.compare_and_swap("/p", record.value, "new")
     assert not store.compare_and_swap("/p", record.value, "newer")
-    node.records["/p"] = ("/p", SPELLED, 9, 9, 1, 0, 0)
+    node.records["/p"] = ("/p", NONCANONICAL_JSON, 9, 9, 1, 0, 0)
     assert not store.compare_and_swap("/p", {**VALUE, "n": True}, "new")
-    assert node.records["/p"][1] == SPELLED
+    assert node.records["/p"][1] == NONCANONICAL_JSON
     assert store.compare_and_swap("/p", VALUE, "new")
     assert node.records["/p"][1] == b'"new"'
 
 
-def test_a_swap_expects_what_it_has_compared(driver):
+def test_swap_retry_fails_if_value_changed(driver):
     """Between two attempts, others may write a value that is not equal."""
-    driver.execute("put", "/k", SPELLED)
+    driver.execute("put", "/k", NONCANONICAL_JSON)
     attempts = []
 
     def write(op):
@@ -104,104 +104,104 @@ def test_a_swap_expects_what_it_has_compared(driver):
         if len(attempts) == 2:
             driver.execute("put", "/k", b'"theirs"')
 
-    assert swap(driver, VALUE, between=write).current.value == "theirs"
+    assert swap(driver, VALUE, before_request=write).current.value == "theirs"
     assert len(attempts) == 2
 
 
-def test_a_swap_that_is_refused_for_good_takes_one_request(driver):
+def test_swap_with_real_mismatch_takes_one_request(driver):
     driver.execute("put", "/k", b"1")
     for expected in (2, None, Revision(1)):
         attempts = []
-        assert not swap(driver, expected, between=attempts.append)
+        assert not swap(driver, expected, before_request=attempts.append)
         assert len(attempts) == 1
 
 
-def test_a_swap_reads_the_record_that_its_answer_could_not_bring():
-    plan = comparison.compare_and_swap(JSON, "/k", VALUE, "new", None)
-    first = next(plan)
-    read = plan.send((first.decode((False, 5, 1, None)), 7))
+def test_swap_reads_record_missing_from_reply():
+    sequence = comparison.compare_and_swap(JSON, "/k", VALUE, "new", None)
+    first = next(sequence)
+    read = sequence.send((first.decode((False, 5, 1, None)), 7))
     assert (read.op, read.args) == ("get", ("/k", 7))
-    again = plan.send((read.decode((("/k", SPELLED, 5, 5, 1, 0, 0),)), 7))
-    assert again.args == ("/k", SPELLED, b'"new"', None)
+    retry = sequence.send((read.decode((("/k", NONCANONICAL_JSON, 5, 5, 1, 0, 0),)), 7))
+    assert retry.args == ("/k", NONCANONICAL_JSON, b'"new"', None)
 
 
-def test_a_swap_ends_when_others_are_always_faster(node, make):
+def test_swap_times_out_under_constant_contention(node, open_store):
     """Each time they have written the same value with one more blank."""
 
-    def refuse(request):
-        blanks = b" " * len(node.requests)
-        record = ("/k", SPELLED + blanks, 5, 5, 1, 0, 0)
+    def fail_comparison(request):
+        padding = b" " * len(node.requests)
+        record = ("/k", NONCANONICAL_JSON + padding, 5, 5, 1, 0, 0)
         return codec.pack(node._reply(request[wire.REQUEST_ID], 0, False, 5, 1, record))
 
-    node.script += [refuse] * 10_000
-    with make(node.endpoint, timeout_ms=100) as store, pytest.raises((Rejected, Uncertain)):
+    node.script += [fail_comparison] * 10_000
+    with open_store(node.endpoint, timeout_ms=100) as store, pytest.raises((Rejected, Uncertain)):
         store.compare_and_swap("/k", VALUE, "new")
     assert len(node.requests_for("compare_and_swap")) > 1
 
 
 # ---------------------------------------------------------------- transactions
 
-K, OTHER = Key("/k"), Key("/other")
-ELSES = [(), (K.get(),), (OTHER.put("else"),)]
+KEY, OTHER_KEY = Key("/k"), Key("/other")
+ELSE_BRANCHES = [(), (KEY.get(),), (OTHER_KEY.put("else"),)]
 
 
-@pytest.mark.parametrize("others", ELSES, ids=["nothing", "reads", "writes"])
-def test_a_transaction_compares_json_values(driver, others):
-    driver.execute("put", "/k", SPELLED)
-    rest = (K.exists(), K.has(version=1), OTHER.is_absent(), Prefix("/none/").is_empty())
-    what = when(*rest, K.has(value=VALUE)).then(K.delete()).otherwise(*others)
-    outcome = follow(driver, comparison.transact(JSON, what))
+@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["nothing", "reads", "writes"])
+def test_txn_compares_json_values(driver, else_steps):
+    driver.execute("put", "/k", NONCANONICAL_JSON)
+    other_conditions = (KEY.exists(), KEY.has(version=1), OTHER_KEY.is_absent(), Prefix("/none/").is_empty())
+    txn = when(*other_conditions, KEY.has(value=VALUE)).then(KEY.delete()).otherwise(*else_steps)
+    outcome = run_sequence(driver, comparison.transact(JSON, txn))
     assert (outcome.held, outcome.results, outcome.revision) == (True, [1], driver.machine.revision)
     assert (driver.value("/k"), driver.value("/other")) == (None, None)
 
 
-@pytest.mark.parametrize("others", ELSES, ids=["nothing", "reads", "writes"])
+@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["nothing", "reads", "writes"])
 @pytest.mark.parametrize(
-    "failing",
+    "failing_condition",
     [
-        K.has(value=3), K.has(version=2), K.is_absent(), OTHER.exists(), OTHER.has(value=1), OTHER.has(lease=5),
+        KEY.has(value=3), KEY.has(version=2), KEY.is_absent(), OTHER_KEY.exists(), OTHER_KEY.has(value=1), OTHER_KEY.has(lease=5),
         Prefix("/k").is_empty(), Prefix("/none/").is_not_empty(),
     ],
     ids=str,
 )  # fmt: skip
-def test_the_other_branch_is_taken_if_any_condition_fails(driver, others, failing):
-    driver.execute("put", "/k", SPELLED)
-    what = when(K.has(value=VALUE), failing).then(K.delete()).otherwise(*others)
-    outcome = follow(driver, comparison.transact(JSON, what))
-    assert (outcome.held, len(outcome.results)) == (False, len(others))
-    assert driver.value("/k") == SPELLED
-    assert driver.value("/other") == (b'"else"' if others == ELSES[2] else None)
+def test_txn_runs_else_branch_if_any_condition_fails(driver, else_steps, failing_condition):
+    driver.execute("put", "/k", NONCANONICAL_JSON)
+    txn = when(KEY.has(value=VALUE), failing_condition).then(KEY.delete()).otherwise(*else_steps)
+    outcome = run_sequence(driver, comparison.transact(JSON, txn))
+    assert (outcome.held, len(outcome.results)) == (False, len(else_steps))
+    assert driver.value("/k") == NONCANONICAL_JSON
+    assert driver.value("/other") == (b'"else"' if else_steps == ELSE_BRANCHES[2] else None)
 
 
-def test_no_branch_is_taken_for_a_value_that_has_changed_meanwhile(driver):
+def test_txn_reevaluates_concurrently_changed_value(driver):
     """Each attempt finds another value: first the expected one, then no more, then as other bytes."""
-    driver.execute("put", "/k", SPELLED)
-    values = iter([b"1", SPELLED + b" "])
+    driver.execute("put", "/k", NONCANONICAL_JSON)
+    values = iter([b"1", NONCANONICAL_JSON + b" "])
 
     def write(op):
         if op == "txn" and (value := next(values, None)):
             driver.execute("put", "/k", value)
 
-    what = when(K.has(value=VALUE)).then(K.put("then")).otherwise(OTHER.put("else"))
-    assert follow(driver, comparison.transact(JSON, what), write)
+    txn = when(KEY.has(value=VALUE)).then(KEY.put("then")).otherwise(OTHER_KEY.put("else"))
+    assert run_sequence(driver, comparison.transact(JSON, txn), write)
     assert (driver.value("/k"), driver.value("/other")) == (b'"then"', None)
 
 
-def test_a_transaction_ends_though_others_write_all_the_time(driver):
+def test_txn_terminates_under_constant_contention(driver):
     driver.execute("put", "/k", b"0")
-    written = iter(range(10_000))
+    numbers = iter(range(10_000))
 
     def write(op):
         if op == "txn":
-            driver.execute("put", "/k", str(next(written)).encode())
+            driver.execute("put", "/k", str(next(numbers)).encode())
 
-    what = when(K.has(value="never")).then(K.delete()).otherwise(OTHER.put("else"))
-    assert not follow(driver, comparison.transact(JSON, what), write)
+    txn = when(KEY.has(value="never")).then(KEY.delete()).otherwise(OTHER_KEY.put("else"))
+    assert not run_sequence(driver, comparison.transact(JSON, txn), write)
     assert driver.value("/other") == b'"else"'
 
 
-def test_a_transaction_begins_again_if_the_history_is_gone(driver):
-    driver.execute("put", "/k", SPELLED)
+def test_txn_restarts_after_compaction(driver):
+    driver.execute("put", "/k", NONCANONICAL_JSON)
     requests = []
 
     def compact(op):
@@ -210,22 +210,22 @@ def test_a_transaction_begins_again_if_the_history_is_gone(driver):
             driver.execute("put", "/other", b"1")
             driver.execute("compact", driver.machine.revision)
 
-    assert follow(driver, comparison.transact(JSON, when(K.has(value=VALUE)).then(K.delete())), compact)
+    assert run_sequence(driver, comparison.transact(JSON, when(KEY.has(value=VALUE)).then(KEY.delete())), compact)
     assert requests == ["txn", "get", "txn", "get", "txn"]
 
 
-def test_a_transaction_without_values_or_json_takes_one_request(driver):
+def test_txn_without_json_comparison_takes_one_request(driver):
     driver.execute("put", "/k", b"1")
-    for kind, condition in ((JSON, K.has(version=3)), (RAW, K.has(value=b"2"))):
+    for value_codec, condition in ((JSON, KEY.has(version=3)), (RAW, KEY.has(value=b"2"))):
         attempts = []
-        what = when(condition).then(K.delete()).otherwise(OTHER.put(b"" if kind is RAW else 1))
-        assert not follow(driver, comparison.transact(kind, what), attempts.append)
+        txn = when(condition).then(KEY.delete()).otherwise(OTHER_KEY.put(b"" if value_codec is RAW else 1))
+        assert not run_sequence(driver, comparison.transact(value_codec, txn), attempts.append)
         assert attempts == ["txn"]
 
 
-def test_both_branches_are_checked_before_one_is_taken(driver):
+def test_txn_validates_both_branches_before_running(driver):
     driver.execute("put", "/k", b"1")
-    wrong = when(K.has(value=1)).then(K.delete()).otherwise(OTHER.put(1), OTHER.put(2))
+    invalid_txn = when(KEY.has(value=1)).then(KEY.delete()).otherwise(OTHER_KEY.put(1), OTHER_KEY.put(2))
     with pytest.raises(DuplicateKey):
-        follow(driver, comparison.transact(JSON, wrong))
+        run_sequence(driver, comparison.transact(JSON, invalid_txn))
     assert driver.value("/k") == b"1"

@@ -5,10 +5,10 @@ import sys
 import pytest
 from real_node import run_command
 
-PATCH = "from gevent import monkey; monkey.patch_all()\n"
-IMPORT = "from danube_raft import MetadataStore\n"
+PATCH_LINE = "from gevent import monkey; monkey.patch_all()\n"
+IMPORT_LINE = "from danube_raft import MetadataStore\n"
 
-PROGRAM = """
+GREENLET_SCRIPT = """
 import sys
 import gevent
 
@@ -31,13 +31,15 @@ with MetadataStore(sys.argv[1]) as store, store.mirror("/a") as mirror, store.wa
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("begin", [PATCH + IMPORT, IMPORT + PATCH], ids=["patched first", "loaded first"])
-def test_a_greenlet_that_waits_stops_no_other(danube_node, begin):
-    done = run_command(sys.executable, "-c", begin + PROGRAM, danube_node.endpoint)
-    assert (done.stdout, done.stderr) == ("1 True 1\nconnected True\n", "")
+@pytest.mark.parametrize(
+    "preamble", [PATCH_LINE + IMPORT_LINE, IMPORT_LINE + PATCH_LINE], ids=["patched first", "loaded first"]
+)
+def test_waiting_greenlet_does_not_block_others(danube_node, preamble):
+    process = run_command(sys.executable, "-c", preamble + GREENLET_SCRIPT, danube_node.endpoint)
+    assert (process.stdout, process.stderr) == ("1 True 1\nconnected True\n", "")
 
 
-CLOSE_IN_HUB = """
+CLOSE_IN_HUB_SCRIPT = """
 import sys
 import gevent
 
@@ -57,5 +59,5 @@ with MetadataStore(sys.argv[1]) as observer:
 
 @pytest.mark.process
 def test_close_works_in_the_hub_that_runs_signal_handlers(danube_node):
-    done = run_command(sys.executable, "-c", PATCH + IMPORT + CLOSE_IN_HUB, danube_node.endpoint)
-    assert (done.returncode, done.stderr) == (0, "")
+    process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + CLOSE_IN_HUB_SCRIPT, danube_node.endpoint)
+    assert (process.returncode, process.stderr) == (0, "")

@@ -32,7 +32,7 @@ def interrupts(request):
 
 
 @pytest.fixture(autouse=True)
-def scarce_permits(impatient, monkeypatch):
+def scarce_permits(short_attempt_timeout, monkeypatch):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
@@ -65,9 +65,9 @@ def check_serials(node):
 
 def check_usable(store, interrupt):
     """The next requests succeed, and the client has lost no serial, channel or socket."""
-    written = store.put("/check", interrupt.number)
+    result = store.put("/check", interrupt.number)
     record = store.get("/check")
-    assert (record.value, record.mod_revision) == (interrupt.number, written.revision), interrupt
+    assert (record.value, record.mod_revision) == (interrupt.number, result.revision), interrupt
     session = store._pool.session
     assert session.low_water == session._next_serial, interrupt
     assert len(store._pool._channels) == 1, interrupt
@@ -87,7 +87,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_request_loses_nothing(client, interrupts, name):
+def test_interrupted_request_leaks_nothing(client, interrupts, name):
     for interrupt in interrupts:
         interrupt.run(REQUESTS[name], client, interrupt.number)
         check_usable(client, interrupt)
@@ -95,7 +95,7 @@ def test_request_loses_nothing(client, interrupts, name):
 
 
 @pytest.mark.parametrize("is_bulk", [False, True], ids=["txn", "txn_many"])
-def test_transaction_is_applied_at_most_once(real_client, interrupts, is_bulk):
+def test_interrupted_txn_is_applied_at_most_once(real_client, interrupts, is_bulk):
     for interrupt in interrupts:
         key = Key(f"/t/{interrupt.number}")
         txn = when(Key("/never").has(version=0)).then(key.put(1))
@@ -104,27 +104,27 @@ def test_transaction_is_applied_at_most_once(real_client, interrupts, is_bulk):
     assert {record.version for record in real_client.get_prefix("/t/")} == {1}
 
 
-def test_rejected_write_loses_nothing(node, client, interrupts):
+def test_interrupted_rejected_write_leaks_nothing(node, client, interrupts):
     def put():
         with suppress(errors.LeaseNotFound):
             client.put("/a", 1, lease=9)
 
-    answer = node._execute
+    original_handler = node._execute
     node._execute = lambda connection, request: (
-        reject_with(errors.LeaseNotFound("gone")) if "/a" in request else answer(connection, request)
+        reject_with(errors.LeaseNotFound("gone")) if "/a" in request else original_handler(connection, request)
     )
     for interrupt in interrupts:
         interrupt.run(put)
         check_usable(client, interrupt)
 
 
-def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
+def test_interrupted_discovery_leaks_nothing(node, interrupts, threads):
     # The first endpoint is a host name, which a thread resolves.
-    named = node.endpoint.replace("127.0.0.1", "localhost")
+    hostname_endpoint = node.endpoint.replace("127.0.0.1", "localhost")
     threads.submit(int).result()
     with assert_no_leaks():
         for interrupt in interrupts:
-            with MetadataStore([named, node.endpoint], TIMEOUT_MS) as store:
+            with MetadataStore([hostname_endpoint, node.endpoint], TIMEOUT_MS) as store:
                 interrupt.run(store.put, "/a", 1)
                 # A reentrant lock would admit the interrupted thread.
                 threads.submit(check_usable, store, interrupt).result(TIMEOUT_MS / 1000)
@@ -132,8 +132,8 @@ def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
                 assert count_sockets(store) <= 4, interrupt
 
 
-def test_failover_loses_nothing(node, other, interrupts):
-    with assert_no_leaks(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
+def test_interrupted_failover_leaks_nothing(node, other_node, interrupts):
+    with assert_no_leaks(), MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
         store._endpoints.leader_index = None
         node.close_port()
@@ -144,15 +144,15 @@ def test_failover_loses_nothing(node, other, interrupts):
             check_usable(store, interrupt)
             assert count_sockets(store) == 2, interrupt
     node.open_port()
-    check_serials(other)
+    check_serials(other_node)
 
 
-def test_close_completes_once_it_has_started(node, interrupts):
+def test_interrupted_close_completes_once_started(node, interrupts):
     with assert_no_leaks():
         for interrupt in interrupts:
             store = MetadataStore(node.endpoint, TIMEOUT_MS)
-            opened = [store.mirror("/").open(), store.watch("/"), store.leadership()]
-            opened[1].changes(0)
+            resources = [store.mirror("/").open(), store.watch("/"), store.leadership()]
+            resources[1].changes(0)
             interrupt.run(store.close)
             # A `close` that has started completes in the background.
             if not store._pool.owner.closed:
@@ -160,7 +160,7 @@ def test_close_completes_once_it_has_started(node, interrupts):
             until(lambda store=store: store._pool.context.closed, f"the close after {interrupt}")
 
 
-def test_watch_delivers_each_event_once(real_client, interrupts):
+def test_interrupted_watch_delivers_each_event_once(real_client, interrupts):
     expected, received = [], []
 
     def read():
@@ -208,7 +208,7 @@ def use_mirror(store):
 
 
 @pytest.mark.parametrize("use", [use_watch, use_mirror])
-def test_with_block_releases_its_object(client, interrupts, use):
+def test_interrupted_with_block_closes_watch_or_mirror(client, interrupts, use):
     use(client)
     with assert_no_leaks():
         for interrupt in interrupts:
@@ -216,7 +216,7 @@ def test_with_block_releases_its_object(client, interrupts, use):
             check_usable(client, interrupt)
 
 
-def test_leadership_handle_stops_with_its_block_or_its_last_reference(client, interrupts):
+def test_interrupted_leadership_handle_leaks_nothing(client, interrupts):
     def use():
         nonlocal is_entered
         with client.leadership() as handle:
@@ -243,20 +243,20 @@ LOCKS = {
 
 
 @pytest.mark.parametrize("name", LOCKS)
-def test_with_block_releases_its_lease(real_client, interrupts, name):
+def test_interrupted_with_block_revokes_lease(real_client, interrupts, name):
     def hold():
         with LOCKS[name](real_client) as lease:
-            granted[:] = [lease]
+            granted_leases[:] = [lease]
 
     for interrupt in interrupts:
-        granted = []
+        granted_leases = []
         interrupt.run(hold)
         until(lambda: not real_client.keys("/held/"), f"the release after {interrupt}")
-        for lease in granted:
+        for lease in granted_leases:
             until(lambda lease=lease: lease.state is State.LOST, f"the revocation after {interrupt}")
 
 
-def test_start_of_the_background_thread_loses_nothing(node, interrupts):
+def test_interrupted_background_thread_start_leaks_nothing(node, interrupts):
     with assert_no_leaks():
         for interrupt in interrupts:
             with MetadataStore(node.endpoint, TIMEOUT_MS) as store:

@@ -27,9 +27,9 @@ KEYS = [f"/k/{number}" for number in range(4)]
 class Timer:
     """Raises one or two exceptions from a SIGALRM handler while an operation runs."""
 
-    def __init__(self, source):
+    def __init__(self, rng):
         self.raised = []
-        self._source = source
+        self._rng = rng
         self._remaining = 0
 
     def handle(self, _, frame):
@@ -44,7 +44,7 @@ class Timer:
     def run(self, work):
         """Return whether `work` completed."""
         before, caught = len(self.raised), None
-        count, delay_s = self._source.choice((1, 2)), 10 ** self._source.uniform(-5.5, -2)
+        count, delay_s = self._rng.choice((1, 2)), 10 ** self._rng.uniform(-5.5, -2)
         gc.disable()
         try:
             self._remaining = count
@@ -64,15 +64,15 @@ class Timer:
 class Workload:
     """Writes unique values, and tracks which of them each key may have."""
 
-    def __init__(self, store, watch, source):
+    def __init__(self, store, watch, rng):
         self.acknowledged = set()
         self.events = []
         self._store = store
         self._watch = watch
-        self._source = source
-        self._timer = Timer(source)
-        self._possible = {key: {None} for key in KEYS}
-        self._written = 0
+        self._rng = rng
+        self._timer = Timer(rng)
+        self._possible_values = {key: {None} for key in KEYS}
+        self._write_count = 0
         signal.signal(signal.SIGALRM, self._timer.handle)
 
     @property
@@ -80,16 +80,16 @@ class Workload:
         return len(self._timer.raised)
 
     def step(self):
-        self._source.choice([self._put, self._txn, self._put_many, self._get, self._read_watch, self._lock])()
+        self._rng.choice([self._put, self._txn, self._put_many, self._get, self._read_watch, self._lock])()
 
     def _write(self, count, send):
-        values = {key: self._written + index for index, key in enumerate(self._source.sample(KEYS, count))}
-        self._written += count
+        values = {key: self._write_count + index for index, key in enumerate(self._rng.sample(KEYS, count))}
+        self._write_count += count
         has_completed = self._timer.run(lambda: send(values))
         for key, value in values.items():
             # An acknowledged write carries a low-water mark that keeps every interrupted write from being applied
             # later.
-            self._possible[key] = {value} if has_completed else {value, *self._possible[key]}
+            self._possible_values[key] = {value} if has_completed else {value, *self._possible_values[key]}
         self.acknowledged.update(values.values() if has_completed else ())
 
     def _put(self):
@@ -104,9 +104,9 @@ class Workload:
     def _get(self):
         records = []
         if self._timer.run(lambda: records.extend(self._store.get_prefix("/k/"))):
-            found = {record.key: record.value for record in records}
+            values_by_key = {record.key: record.value for record in records}
             for key in KEYS:
-                assert found.get(key) in self._possible[key]
+                assert values_by_key.get(key) in self._possible_values[key]
 
     def _read_watch(self):
         def read():
@@ -143,23 +143,23 @@ def test_random_operations_with_signals_match_the_model(danube_node, monkeypatch
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as observer:
-        first = observer.put("/start", 0).revision + 1
+        first_revision = observer.put("/start", 0).revision + 1
         descriptors, threads = count_resources()
         with (
             MetadataStore(danube_node.endpoint, TIMEOUT_MS) as store,
-            store.watch("/k/", from_revision=first) as watch,
+            store.watch("/k/", from_revision=first_revision) as watch,
         ):
             workload = Workload(store, watch, random.Random(seed))
             for _ in range(OPERATIONS):
                 workload.step()
-            last = store.put("/end", 0).revision
-            events = workload.events + drain(watch, last)
+            last_revision = store.put("/end", 0).revision
+            events = workload.events + drain(watch, last_revision)
         until(lambda: count_resources()[0] <= descriptors, "that all descriptors are closed")
         until(lambda: count_resources()[1] <= threads, "that all threads have exited")
-        with observer.watch("/k/", from_revision=first) as watch:
-            history = drain(watch, last)
+        with observer.watch("/k/", from_revision=first_revision) as watch:
+            history = drain(watch, last_revision)
     assert workload.interrupts > 0
-    assert [(event.revision, event.key) for event in events] == [(each.revision, each.key) for each in history]
-    applied = Counter(event.value for event in history)
-    assert set(applied.values()) <= {1}
-    assert workload.acknowledged <= set(applied)
+    assert [(event.revision, event.key) for event in events] == [(event.revision, event.key) for event in history]
+    apply_counts = Counter(event.value for event in history)
+    assert set(apply_counts.values()) <= {1}
+    assert workload.acknowledged <= set(apply_counts)

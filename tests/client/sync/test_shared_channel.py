@@ -20,13 +20,13 @@ def always_shared(monkeypatch):
 
 
 @pytest.fixture
-def patient(impatient, monkeypatch):
+def disabled_timeouts(short_attempt_timeout, monkeypatch):
     """No retry and no timer wakes the driver."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 60_000)
 
 
-def held_put(node, store, threads, key):
+def start_held_put(node, store, threads, key):
     count = len(node.requests_for("put"))
     node.script.append(HOLD)
     put = threads.submit(store.put, key, 1)
@@ -34,7 +34,7 @@ def held_put(node, store, threads, key):
     return put
 
 
-def test_threads_share_a_connection_and_each_gets_its_own_results(node):
+def test_threads_share_connection_and_get_own_results(node):
     def work(name):
         for number in range(1, 21):
             assert store.put(f"/{name}", [name, number]).version == number
@@ -49,9 +49,9 @@ def test_threads_share_a_connection_and_each_gets_its_own_results(node):
     assert store._pool.context.closed
 
 
-def test_a_new_request_wakes_the_driver_and_an_error_reaches_only_its_thread(node, threads, patient):
+def test_new_request_wakes_driver_and_errors_stay_per_thread(node, threads, disabled_timeouts):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
-        driver = held_put(node, store, threads, "/a")
+        driver = start_held_put(node, store, threads, "/a")
         node.script.append(reject_with(errors.LeaseNotFound("gone")))
         assert type(threads.submit(store.put, "/b", 1).exception(TIMEOUT_S)) is errors.LeaseNotFound
         assert threads.submit(store.put, "/b", 1).result(TIMEOUT_S).version == 1
@@ -59,44 +59,44 @@ def test_a_new_request_wakes_the_driver_and_an_error_reaches_only_its_thread(nod
         assert driver.result(TIMEOUT_S).version == 1
 
 
-def test_a_waiting_thread_takes_over_when_the_driver_is_done(node, threads, patient):
+def test_waiting_thread_becomes_driver_after_driver_returns(node, threads, disabled_timeouts):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
-        puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
-        held = node.run_on_thread(lambda: [node._held_replies.pop(0) for _ in puts])
-        for put, reply in zip(puts, held, strict=True):
+        puts = [start_held_put(node, store, threads, f"/{number}") for number in range(3)]
+        held_replies = node.run_on_thread(lambda: [node._held_replies.pop(0) for _ in puts])
+        for put, reply in zip(puts, held_replies, strict=True):
             node._held_replies.append(reply)
             node.release()
             assert put.result(TIMEOUT_S).version == 1
 
 
-def test_the_main_thread_never_drives_because_signal_handlers_interrupt_it(node):
+def test_main_thread_never_uses_shared_channel(node):
     with MetadataStore(node.endpoint) as store:
         assert threading.current_thread() is threading.main_thread()
         store.put("/a", 1)
         assert not store._pool._shared
 
 
-def test_a_finalizer_in_the_driver_may_use_the_store(node, threads, monkeypatch):
-    flush, written = Multiplexer.flush, []
+def test_finalizer_in_driver_thread_can_use_store(node, threads, monkeypatch):
+    flush, versions = Multiplexer.flush, []
 
-    def interrupted(multiplexer, link):
-        written.append(store.put("/finalizer", 1).version)
+    def flush_with_put(multiplexer, link):
+        versions.append(store.put("/finalizer", 1).version)
         flush(multiplexer, link)
 
-    monkeypatch.setattr(Multiplexer, "flush", interrupted)
+    monkeypatch.setattr(Multiplexer, "flush", flush_with_put)
     with MetadataStore(node.endpoint) as store:
         assert threads.submit(store.put, "/a", 1).result(TIMEOUT_S).version == 1
-    assert written[0] == 1
+    assert versions[0] == 1
 
 
-def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(node, threads, patient, monkeypatch):
-    def killed(*_):
+def test_driver_exception_makes_other_requests_uncertain(node, threads, disabled_timeouts, monkeypatch):
+    def raise_system_exit(*_):
         raise SystemExit
 
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
-        driver, follower = (held_put(node, store, threads, key) for key in ("/a", "/b"))
+        driver, follower = (start_held_put(node, store, threads, key) for key in ("/a", "/b"))
         with monkeypatch.context() as patch:
-            patch.setattr(Multiplexer, "_deliver", killed)
+            patch.setattr(Multiplexer, "_deliver", raise_system_exit)
             node.release()
             assert type(driver.exception(TIMEOUT_S)) is SystemExit
         assert type(follower.exception(TIMEOUT_S)) is errors.Uncertain
@@ -104,18 +104,18 @@ def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(node, 
     assert node.requests[-1][wire.LOW_WATER] == 3
 
 
-def test_requests_fail_over_together(node, other, threads, patient):
-    with MetadataStore([node.endpoint, other.endpoint], timeout_ms=60_000) as store:
-        puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
+def test_requests_fail_over_together(node, other_node, threads, disabled_timeouts):
+    with MetadataStore([node.endpoint, other_node.endpoint], timeout_ms=60_000) as store:
+        puts = [start_held_put(node, store, threads, f"/{number}") for number in range(3)]
         node.close_port()
         assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1, 1]
-    assert sorted(put[wire.SERIAL] for put in other.requests_for("put")) == [1, 2, 3]
+    assert sorted(put[wire.SERIAL] for put in other_node.requests_for("put")) == [1, 2, 3]
     node.open_port()
 
 
-def test_the_last_request_of_a_closed_store_releases_the_channel(node, threads, patient):
+def test_last_request_of_closed_store_releases_channel(node, threads, disabled_timeouts):
     store = MetadataStore(node.endpoint, timeout_ms=60_000)
-    puts = [held_put(node, store, threads, key) for key in ("/a", "/b")]
+    puts = [start_held_put(node, store, threads, key) for key in ("/a", "/b")]
     shared = store._pool._shared
     pipe = os.fstat(shared._pipe.read_end)
     store.close()

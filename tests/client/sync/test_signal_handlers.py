@@ -22,31 +22,31 @@ from danube_raft.wire import limits
 LIMIT_S = 60
 
 
-def interrupted(work, handler, every=1, where=""):
+def run_with_handler(work, handler, every=1, path_filter=""):
     """Run this in a thread, and the handler at every line of it, or only at some. Returns the number of lines.
 
-    `where`: a part of the paths that count.
+    `path_filter`: a part of the paths that count.
     """
     count = 0
     failures = []
 
-    def look(frame, event, argument):
+    def trace(frame, event, argument):
         nonlocal count
         path, line = frame.f_code.co_filename, frame.f_lineno
         # A `with` is traced once more where its block ends. Python calls no handler between that and the release of a
         # lock.
-        if where not in path or linecache.getline(path, line).lstrip().startswith("with "):
-            return look
+        if path_filter not in path or linecache.getline(path, line).lstrip().startswith("with "):
+            return trace
         # After the outermost return, the result belongs to the caller.
         if event == "return" and frame.f_back.f_code is run.__code__:
-            return look
+            return trace
         count += 1
         if count % every == 0:
             handler()
-        return look
+        return trace
 
     def run():
-        sys.settrace(look)
+        sys.settrace(trace)
         try:
             work()
         except BaseException as error:  # noqa: BLE001 -- raised by the test
@@ -63,73 +63,73 @@ def interrupted(work, handler, every=1, where=""):
     return count
 
 
-def test_a_request_can_be_interrupted_by_requests_anywhere(node):
-    with FakeNode() as other, MetadataStore(f"{node.endpoint},{other.endpoint}", timeout_ms=20_000) as store:
-        written = []
+def test_signal_handler_can_write_during_request(node):
+    with FakeNode() as other_node, MetadataStore(f"{node.endpoint},{other_node.endpoint}", timeout_ms=20_000) as store:
+        results = []
 
         def handler():
-            written.append(store.put("/handler", len(written)).version)
+            results.append(store.put("/handler", len(results)).version)
 
-        count = interrupted(lambda: store.put("/main", 1), handler)
+        count = run_with_handler(lambda: store.put("/main", 1), handler)
         assert count > 100
-        assert written == list(range(1, count + 1)), "each write happened once"
+        assert results == list(range(1, count + 1)), "each write happened once"
         session = store._pool.session
         assert session.low_water == session._next_serial == count + 2
         assert session.token == (node.cluster_id, count + 2)
 
 
-def test_a_bulk_write_can_be_interrupted_by_requests(node):
+def test_signal_handler_can_write_during_bulk_write(node):
     with MetadataStore(node.endpoint, timeout_ms=20_000) as store:
-        written = []
+        results = []
 
         def handler():
-            written.append(store.put("/handler", 1).version)
+            results.append(store.put("/handler", 1).version)
 
-        count = interrupted(lambda: store.put_many({"/a": 1, "/b": 2, "/c": 3}), handler, every=7)
+        count = run_with_handler(lambda: store.put_many({"/a": 1, "/b": 2, "/c": 3}), handler, every=7)
         assert count > 100
-        assert node.revision == 1 + 3 + len(written), "each write was applied exactly once"
+        assert node.revision == 1 + 3 + len(results), "each write was applied exactly once"
         session = store._pool.session
         assert session.low_water == session._next_serial
 
 
-def test_whatever_the_store_does_can_be_interrupted(danube_store):
+def test_signal_handler_can_use_store_during_any_operation(danube_store):
     """By requests, and by what the background thread does."""
     danube_store.put("/handler", 0)
     with danube_store.mirror("/") as mirror, danube_store.lease() as lease:
 
-        def use(what):
+        def use(resource):
             def work():
-                with what:
+                with resource:
                     pass
 
             return work
 
         def handler():
-            written = danube_store.put("/handler", 1, lease=lease)
+            results = danube_store.put("/handler", 1, lease=lease)
             # If it has interrupted a listing of the mirror, that shows nothing new meanwhile.
             with suppress(errors.Timeout):
-                mirror.wait(written.revision, timeout_ms=50)
+                mirror.wait(results.revision, timeout_ms=50)
             assert len(mirror) == 1
 
         with danube_store.watch("/") as watch:
-            works = (
+            operations = (
                 mirror.copy,
                 partial(watch.changes, timeout_ms=100),
                 use(danube_store.lease()),
                 use(danube_store.leadership()),
             )
-            for work in works:
-                assert interrupted(work, handler, every=5) > 10
+            for work in operations:
+                assert run_with_handler(work, handler, every=5) > 10
 
 
-@pytest.mark.parametrize("at", range(10, 400, 30))
-def test_a_signal_handler_may_close_the_store_anywhere(danube_node, at):
+@pytest.mark.parametrize("target_line", range(10, 400, 30))
+def test_signal_handler_can_close_store_at_any_line(danube_node, target_line):
     store = MetadataStore(danube_node.endpoint)
     lock = store.lock("/locks/a").open()
-    lines = itertools.count(1)
+    line_counter = itertools.count(1)
 
     def handler():
-        if next(lines) == at:
+        if next(line_counter) == target_line:
             lock.close()
             store.close()
 
@@ -138,13 +138,13 @@ def test_a_signal_handler_may_close_the_store_anywhere(danube_node, at):
             watch.changes(timeout_ms=10)
             store.put("/a", 1)
 
-    assert interrupted(work, handler) > at
+    assert run_with_handler(work, handler) > target_line
     assert store._pool.context.closed
-    with MetadataStore(danube_node.endpoint) as other:
-        assert other.keys("/locks/") == []
+    with MetadataStore(danube_node.endpoint) as other_store:
+        assert other_store.keys("/locks/") == []
 
 
-def test_a_watch_may_end_while_the_store_closes_all(node):
+def test_signal_handler_can_close_watch_during_store_close(node):
     store = MetadataStore(node.endpoint)
     watches = [store.watch("/a", from_revision=1) for _ in range(60)]
 
@@ -152,48 +152,48 @@ def test_a_watch_may_end_while_the_store_closes_all(node):
         if watches:
             watches.pop().close()
 
-    interrupted(store.close, handler, where="/sync/pool.py")
+    run_with_handler(store.close, handler, path_filter="/sync/pool.py")
     assert store._pool.context.closed
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_a_request_that_ctrl_c_has_ended_does_no_harm(node):
+def test_store_stays_usable_after_ctrl_c_in_request(node):
     """The store that it has left with half a connection waited for the other half when it was closed."""
-    for at in itertools.count(1, 8):
-        lines = itertools.count(1)
+    for target_line in itertools.count(1, 8):
+        line_counter = itertools.count(1)
 
-        def handler(lines=lines, at=at):
-            if next(lines) == at:
+        def handler(line_counter=line_counter, target_line=target_line):
+            if next(line_counter) == target_line:
                 raise KeyboardInterrupt
 
         with MetadataStore(node.endpoint) as store:
             try:
-                interrupted(partial(store.put, "/a", 1), handler, where="/danube_raft/client/")
+                run_with_handler(partial(store.put, "/a", 1), handler, path_filter="/danube_raft/client/")
             except KeyboardInterrupt:
                 assert store.put("/a", 2).version > 0
             else:
-                assert at > 200, "it had fewer lines"
+                assert target_line > 200, "it had fewer lines"
                 # A few stores did not close their sockets themselves.
                 gc.collect()
                 return
 
 
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
-def test_a_lock_that_ctrl_c_has_kept_from_the_program_is_released(danube_store):
+def test_ctrl_c_during_lock_open_releases_lock(danube_store):
     """The background thread had it already, or got it later, and kept it as long as the program ran."""
-    for at in itertools.count(1):
-        lines = itertools.count(1)
+    for target_line in itertools.count(1):
+        line_counter = itertools.count(1)
 
-        def handler(lines=lines, at=at):
-            if next(lines) == at:
+        def handler(line_counter=line_counter, target_line=target_line):
+            if next(line_counter) == target_line:
                 raise KeyboardInterrupt
 
         lock = danube_store.lock("/locks/a")
         try:
-            interrupted(lock.open, handler, where="/danube_raft/client/")
+            run_with_handler(lock.open, handler, path_filter="/danube_raft/client/")
         except KeyboardInterrupt:
             continue
-        assert at > 20, "it had fewer lines"
+        assert target_line > 20, "it had fewer lines"
         lock.check()
         # Some coroutines never began.
         gc.collect()
@@ -204,19 +204,21 @@ def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
     """A serial that is never released stops the store's writes as soon as the serial window is full."""
     monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
     with MetadataStore(node.endpoint) as store:
-        for at in itertools.count(1, 5):
-            lines = itertools.count(1)
+        for target_line in itertools.count(1, 5):
+            line_counter = itertools.count(1)
 
-            def handler(lines=lines, at=at):
+            def handler(line_counter=line_counter, target_line=target_line):
                 # The lines of the pipeline itself, not the admission before it or the cleanup after it.
                 callers = {frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe())}
-                if "Channel.run_pipeline" in callers and next(lines) == at:
+                if "Channel.run_pipeline" in callers and next(line_counter) == target_line:
                     raise KeyboardInterrupt
 
             try:
-                interrupted(partial(store.put_many, {"/a": 1, "/b": 2}), handler, where="/danube_raft/client/")
+                run_with_handler(
+                    partial(store.put_many, {"/a": 1, "/b": 2}), handler, path_filter="/danube_raft/client/"
+                )
             except KeyboardInterrupt:
-                assert [store.put(f"/{at}", 1).version for _ in range(3)] == [1, 2, 3]
+                assert [store.put(f"/{target_line}", 1).version for _ in range(3)] == [1, 2, 3]
             else:
-                assert at > 200, "the pipeline ran fewer lines than expected"
+                assert target_line > 200, "the pipeline ran fewer lines than expected"
                 return

@@ -14,39 +14,39 @@ from danube_raft.client.core import call
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 
-NOWHERE = "127.0.0.1:1"
+DEAD_ENDPOINT = "127.0.0.1:1"
 
 
-def test_values_are_json_in_one_spelling(node, store):
-    written = store.put("/a", {"b": [1, None], "a": "ü"})
-    assert (written.revision, written.version, written.previous) == (2, 1, None)
+def test_values_are_stored_as_canonical_json(node, store):
+    result = store.put("/a", {"b": [1, None], "a": "ü"})
+    assert (result.revision, result.version, result.previous) == (2, 1, None)
     assert node.records["/a"][1] == '{"a":"ü","b":[1,null]}'.encode()
     record = store.get("/a")
     assert (record.value, record.version, record.mod_revision) == ({"a": "ü", "b": [1, None]}, 1, 2)
     assert store.get("/missing") is None
 
 
-def test_raw_stores_bytes_as_they_are(node, make):
-    with make(node.endpoint, raw=True) as store:
+def test_raw_store_keeps_bytes_unchanged(node, open_store):
+    with open_store(node.endpoint, raw=True) as store:
         store.put("/a", b"\xff\x00")
         assert store.get("/a").value == b"\xff\x00"
         with pytest.raises(errors.InvalidArgument, match="must be bytes"):
             store.put("/a", "text")
 
 
-def test_what_is_no_json_is_refused_both_ways(node, store, make):
+def test_non_json_value_is_rejected_on_write_and_read(node, store, open_store):
     for value in (float("nan"), {1, 2}, object()):
         with pytest.raises(errors.InvalidArgument, match="JSON"):
             store.put("/a", value)
     assert not node.requests
-    with make(node.endpoint, raw=True) as other:
-        other.put("/a", b"\xff")
+    with open_store(node.endpoint, raw=True) as raw_store:
+        raw_store.put("/a", b"\xff")
     record = store.get("/a")
     with pytest.raises(errors.InvalidArgument, match="raw=True"):
         record.value  # noqa: B018 -- reading it is what raises
 
 
-def test_a_put_returns_the_record_before_it_when_asked(store):
+def test_put_returns_previous_record_on_request(store):
     store.put("/a", 1)
     previous = store.put("/a", 2, prev=True).previous
     assert previous.value == 1
@@ -54,7 +54,7 @@ def test_a_put_returns_the_record_before_it_when_asked(store):
     assert store.put_with_ttl("/a", 4, 500, prev=True).previous is not None
 
 
-def test_listings_are_paged_at_the_revision_of_their_first_page(node, store):
+def test_listing_pages_use_revision_of_first_page(node, store):
     for number in range(8):
         store.put(f"/t/{number}", number)
     assert [record.value for record in store.get_prefix("/t/")] == list(range(8))
@@ -67,14 +67,14 @@ def test_listings_are_paged_at_the_revision_of_their_first_page(node, store):
     assert store.count("/t/") == 8
     assert store.get_children("/t") == store.get_childrens("/t") == store.keys("/t/")
     assert store.get_bulk("/t/")[3] == ("/t/3", b"3", 1)
-    before = len(node.requests_for("range"))
+    request_count = len(node.requests_for("range"))
     assert [record.value for record in store.get_prefix("/t/", limit=5)] == list(range(5))
-    assert len(node.requests_for("range")) == before + 2, "nothing is asked for beyond the limit"
+    assert len(node.requests_for("range")) == request_count + 2, "nothing is asked for beyond the limit"
     assert len(store.get("/t/", MetaOptions.WITH_PREFIX)) == 8
-    assert [r.key for r in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
+    assert [record.key for record in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
 
 
-def test_the_pages_after_the_first_are_waited_for_by_a_node_that_is_behind(node, store):
+def test_later_pages_of_stale_listing_use_session_consistency(node, store):
     """With `stale` a listing that went on at another node ended with FutureRevision, about a revision that nobody had asked
     for."""
     for number in range(5):
@@ -86,19 +86,19 @@ def test_the_pages_after_the_first_are_waited_for_by_a_node_that_is_behind(node,
     assert second[wire.MIN_REVISION] == (node.cluster_id, 6)
 
 
-def test_compare_and_swap_takes_a_value_a_revision_or_absent(store):
+def test_compare_and_swap_accepts_value_revision_or_absence(store):
     first = store.compare_and_swap("/a", None, 1)
     assert first
     assert (first.swapped, first.version) == (True, 1)
-    failed = store.compare_and_swap("/a", None, 2)
-    assert not failed
-    assert failed.current.value == 1
+    failed_swap = store.compare_and_swap("/a", None, 2)
+    assert not failed_swap
+    assert failed_swap.current.value == 1
     assert store.compare_and_swap("/a", 1, 2)
-    assert store.compare_and_swap("/a", Revision(failed.current.mod_revision + 1), None)
+    assert store.compare_and_swap("/a", Revision(failed_swap.current.mod_revision + 1), None)
     assert not store.compare_and_swap("/a", None, 4), "None is no value: the key must not exist"
 
 
-def test_small_operations(store):
+def test_delete_allocate_compact_and_status_return_results(store):
     store.put("/a/1", 1)
     store.put("/a/2", 1)
     assert store.delete("/a/1") == 1
@@ -112,8 +112,8 @@ def test_small_operations(store):
     assert store.members() == [MEMBER]
 
 
-def test_reads_carry_what_this_client_has_seen_and_the_level_asked_for(node, make):
-    with make(node.endpoint, consistency="linearizable") as store:
+def test_reads_carry_session_token_and_consistency(node, open_store):
+    with open_store(node.endpoint, consistency="linearizable") as store:
         store.put("/a", 1)
         store.get("/a")
         store.get("/a", consistency="stale")
@@ -122,11 +122,11 @@ def test_reads_carry_what_this_client_has_seen_and_the_level_asked_for(node, mak
         assert (first[wire.CONSISTENCY], second[wire.CONSISTENCY]) == ("linearizable", "stale")
 
 
-def test_a_lost_answer_is_asked_again_and_applied_once(node, store):
-    def applied_but_mute(request):
+def test_write_with_lost_reply_is_retried_and_applied_once(node, store):
+    def apply_without_reply(request):
         node._execute((), request)
 
-    node.script.append(applied_but_mute)
+    node.script.append(apply_without_reply)
     assert store.put("/a", 1).version == 1
     first, second = node.requests_for("put")
     assert first[wire.CLIENT_ID : wire.SERIAL + 1] == second[wire.CLIENT_ID : wire.SERIAL + 1]
@@ -134,22 +134,22 @@ def test_a_lost_answer_is_asked_again_and_applied_once(node, store):
     assert node.revision == 2
 
 
-def test_an_overloaded_node_is_asked_again(node, store):
+def test_overloaded_node_is_retried_with_same_serial(node, store):
     node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.NoLeader())]
     assert store.put("/a", 1).version == 1
     assert len({request[wire.SERIAL] for request in node.requests_for("put")}) == 1
 
 
-def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threads):
+def test_late_reply_to_earlier_request_is_ignored(node, store, open_store, threads):
     node.script += [HOLD, DROP]
-    with pytest.raises(errors.Timeout), make(node.endpoint, timeout_ms=150) as hasty:
-        hasty.get("/a")
+    with pytest.raises(errors.Timeout), open_store(node.endpoint, timeout_ms=150) as short_timeout_store:
+        short_timeout_store.get("/a")
     node.script.clear()
     node.script += [HOLD]
-    before = len(node.requests_for("get"))
+    request_count = len(node.requests_for("get"))
 
     def release_late():
-        node.until(lambda: len(node.requests_for("get")) >= before + 2)
+        node.until(lambda: len(node.requests_for("get")) >= request_count + 2)
         node.release()
 
     threads.submit(release_late)
@@ -158,16 +158,16 @@ def test_a_late_answer_of_an_earlier_request_is_ignored(node, store, make, threa
     assert store.get("/a").value == 1
 
 
-def test_a_lost_connection_is_opened_again(node, store):
+def test_lost_connection_is_reopened(node, store):
     store.put("/a", 1)
     node.script.append(DISCONNECT)
     assert store.put("/a", 2).version == 2
     assert node.revision == 3
 
 
-def test_a_write_that_is_never_answered_is_uncertain(node, make):
+def test_unanswered_write_is_uncertain(node, open_store):
     node.script += [DROP] * 9
-    with make(node.endpoint, timeout_ms=600) as store:
+    with open_store(node.endpoint, timeout_ms=600) as store:
         with pytest.raises(errors.Uncertain) as caught:
             store.put("/a", 1)
         assert caught.value.details["serial"] == 1
@@ -176,33 +176,33 @@ def test_a_write_that_is_never_answered_is_uncertain(node, make):
         assert node.requests[-1][wire.SERIAL : wire.LOW_WATER + 1] == (2, 2)
 
 
-def test_no_node_at_all_is_no_connection_within_the_deadline(make):
+def test_unreachable_cluster_raises_no_connection(open_store):
     with (
-        make(NOWHERE, timeout_ms=300) as store,
+        open_store(DEAD_ENDPOINT, timeout_ms=300) as store,
         pytest.raises(errors.NoConnection, match="the request was not sent"),
     ):
         store.put("/a", 1)
 
 
-def test_nothing_is_delivered_to_a_node_that_comes_up_after_the_deadline(node, make):
-    with make(node.endpoint, timeout_ms=200) as store:
+def test_timed_out_write_is_not_delivered_after_restart(node, open_store):
+    with open_store(node.endpoint, timeout_ms=200) as store:
         store.put("/a", 1)
         node.close_port()
         with pytest.raises((errors.NoConnection, errors.Uncertain)):
             store.put("/a", 2)
         node.open_port()
-        with make(node.endpoint) as other:
-            other.put("/b", 1)
+        with open_store(node.endpoint) as other_store:
+            other_store.put("/b", 1)
     assert [request[wire.ARGS] for request in node.requests_for("put")] == ["/a", "/b"]
 
 
-def test_the_next_endpoint_serves_when_the_first_is_dead(node, make):
-    with make(f"{NOWHERE},{node.endpoint}") as store:
+def test_store_fails_over_from_dead_first_endpoint(node, open_store):
+    with open_store(f"{DEAD_ENDPOINT},{node.endpoint}") as store:
         assert store.put("/a", 1).version == 1
         assert store._endpoints.preferred_index == 1
 
 
-def test_refusals_reach_the_caller_with_their_details(node, store):
+def test_errors_reach_caller_with_details(node, store):
     node.script.append(reject_with(errors.Compacted("compacted at 7", 7)))
     with pytest.raises(errors.Compacted, match="compacted at 7") as caught:
         store.get("/a", revision=3)
@@ -228,73 +228,73 @@ def test_sixteen_threads_share_one_store(node, store, threads):
         assert len(store._pool._idle_channels) <= 16
 
 
-def _held(node, store, threads):
+def _start_held_put(node, store, threads):
     """A write that has no answer until the node releases it."""
     node.script.append(HOLD)
-    written = threads.submit(store.put, "/stuck", 1)
+    write = threads.submit(store.put, "/stuck", 1)
     node.until(lambda: node.requests_for("put"))
-    return written
+    return write
 
 
-def test_writes_go_on_beside_one_without_an_answer_as_far_as_nodes_accept(node, make, monkeypatch, threads):
+def test_write_beyond_serial_window_waits_for_oldest(node, open_store, monkeypatch, threads):
     """If the node refused it, it would refuse the retry of the oldest write as well.
 
     So the write that is too far ahead waits here.
     """
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
-    with make(node.endpoint, timeout_ms=20_000) as store:
-        stuck = _held(node, store, threads)
+    with open_store(node.endpoint, timeout_ms=20_000) as store:
+        held_put = _start_held_put(node, store, threads)
         for number in range(7):
             store.put("/a", number)
-        far = threads.submit(store.put, "/far", 1)
+        blocked_put = threads.submit(store.put, "/far", 1)
         assert store.get("/a") is not None
         with pytest.raises(TimeoutError):
-            far.result(0.1)
+            blocked_put.result(0.1)
         assert len(node.requests_for("put")) == 8
         node.release()
-        assert [write.result(10).version for write in (stuck, far)] == [1, 1]
+        assert [write.result(10).version for write in (held_put, blocked_put)] == [1, 1]
     assert node.requests_for("put")[-1][wire.SERIAL : wire.LOW_WATER + 1] == (9, 9)
 
 
-def test_a_write_that_fails_before_it_begins_gives_its_place_back(node, make, monkeypatch):
+def test_invalid_write_releases_its_serial(node, open_store, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
-    with make(node.endpoint) as store:
+    with open_store(node.endpoint) as store:
         for _ in range(5):
             with pytest.raises(errors.KeyEmpty):
                 store.put("", 1)
         assert store.put("/a", 1).version == 1
 
 
-def test_a_write_that_finds_no_place_in_time_is_refused(node, make, monkeypatch, threads):
+def test_write_without_free_serial_raises_overloaded(node, open_store, monkeypatch, threads):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
-    with make(node.endpoint, timeout_ms=20_000) as store:
-        stuck = _held(node, store, threads)
+    with open_store(node.endpoint, timeout_ms=20_000) as store:
+        held_put = _start_held_put(node, store, threads)
         set_timeout(store, 50)
         with pytest.raises(errors.Overloaded, match="since the oldest one still in flight"):
             store.put("/a", 1)
         set_timeout(store, 20_000)
         node.release()
-        stuck.result(10)
+        held_put.result(10)
         assert store.put("/a", 2).version == 1
 
 
-def test_a_closed_store_says_so_and_lets_requests_under_way_end(node, threads):
+def test_close_completes_requests_in_flight_and_rejects_new_ones(node, threads):
     store = MetadataStore(node.endpoint)
     node.script.append(HOLD)
-    written = threads.submit(store.put, "/a", 1)
+    write = threads.submit(store.put, "/a", 1)
     node.until(lambda: node.requests_for("put"))
     store.close()
     store.close()
     node.release()
-    assert written.result(10).version == 1
+    assert write.result(10).version == 1
     with pytest.raises(errors.Rejected, match="closed"):
         store.get("/a")
     assert is_closed(store)
 
 
-def test_a_store_does_not_survive_a_fork(store, monkeypatch):
+def test_store_rejects_requests_after_fork(store, monkeypatch):
     store.put("/a", 1)
     with monkeypatch.context() as patch:
         patch.setattr(os, "getpid", lambda: -1)
@@ -303,11 +303,11 @@ def test_a_store_does_not_survive_a_fork(store, monkeypatch):
     assert store.get("/a") is not None
 
 
-def test_a_watch_belongs_to_the_process_that_opened_it(node):
+def test_close_in_forked_child_leaves_parents_watch_intact(node):
     """A forked child that closed its store woke the parent's watch for ever, and could wait for a lock that nobody held."""
     with MetadataStore(node.endpoint) as store, store.watch("/", from_revision=1) as watch:
-        waits = threading.Thread(target=list, args=(watch,), daemon=True)
-        waits.start()
+        reader = threading.Thread(target=list, args=(watch,), daemon=True)
+        reader.start()
         child = os.fork()
         if not child:
             try:
@@ -318,22 +318,22 @@ def test_a_watch_belongs_to_the_process_that_opened_it(node):
                 os._exit(1)
         assert os.waitpid(child, 0)[1] == 0
         watch.close()
-        waits.join(10)
-        assert not waits.is_alive()
+        reader.join(10)
+        assert not reader.is_alive()
 
 
-def test_rubbish_from_the_other_end_is_as_good_as_silence(node, make):
+def test_write_is_retried_after_malformed_reply(node, open_store):
     node.script += [lambda _: b"\xc1\xc1", lambda _: b"\x93\x01\x02\x03"]
-    with make(node.endpoint) as store:
+    with open_store(node.endpoint) as store:
         assert store.put("/a", 1).version == 1
 
 
-def test_status_asks_the_endpoint_that_is_named(node, make):
-    with make(NOWHERE, timeout_ms=2_000) as store:
+def test_status_queries_given_endpoint(node, open_store):
+    with open_store(DEAD_ENDPOINT, timeout_ms=2_000) as store:
         assert store.status(node.endpoint)["node_id"] == 3
 
 
-def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
+def test_thread_without_free_channel_raises_overloaded(node, monkeypatch, threads):
     monkeypatch.setattr("danube_raft.client.sync.pool.CHANNELS_MAX", 1)
     node.script += [DROP] * 30
     with MetadataStore(node.endpoint, timeout_ms=400) as store:
@@ -345,13 +345,13 @@ def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
         assert type(first.exception(10)) is errors.Timeout
 
 
-def test_the_attempt_timeout_is_what_the_contract_says(monkeypatch):
+def test_default_timeouts_match_protocol(monkeypatch):
     monkeypatch.undo()
     assert (call.ATTEMPT_TIMEOUT_MS, call.TIMEOUT_MS) == (1_000, 5_000)
 
 
 def test_callback_sees_the_context_variables_of_the_opener(danube_store):
-    tenant, seen = contextvars.ContextVar("tenant", default=None), []
+    tenant, seen_tenants = contextvars.ContextVar("tenant", default=None), []
     tenant.set("a")
-    with danube_store.mirror("/a", on_change=lambda _: seen.append(tenant.get())):
-        assert seen == ["a"]
+    with danube_store.mirror("/a", on_change=lambda _: seen_tenants.append(tenant.get())):
+        assert seen_tenants == ["a"]

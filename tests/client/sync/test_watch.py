@@ -14,117 +14,117 @@ LIMIT_MS = 10_000
 LIMIT_S = LIMIT_MS / 1_000
 
 
-def push(node, revision, times=1):
+def push_event(node, revision, times=1):
     """One event to the newest watch."""
     event = put_event(f"/a/{revision}", str(revision).encode(), revision)
     node.send_frame(wire.FRAME_EVENTS, (event,), revision, False, times=times)
 
 
-def take(watch, count):
+def read_revisions(watch, count):
     """The revisions of the next events."""
-    found = []
-    while len(found) < count:
+    revisions = []
+    while len(revisions) < count:
         events = watch.changes(LIMIT_MS)
-        assert events, f"only {found} came"
-        found += [event.revision for event in events]
-    return found
+        assert events, f"only {revisions} came"
+        revisions += [event.revision for event in events]
+    return revisions
 
 
-def opened(node, watch, count=1):
+def wait_for_subscription(node, watch, count=1):
     """Let the watch subscribe; nothing has happened yet."""
     while len(node.requests_for("watch")) < count:
         assert watch.changes(20) == []
 
 
 @pytest.fixture
-def patient(monkeypatch):
+def disabled_timeouts(monkeypatch):
     """No timer helps: what happens must be noticed when it happens."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
 
-def test_it_begins_after_the_revision_at_which_it_was_opened(node, store):
+def test_watch_starts_after_revision_at_creation(node, store):
     store.put("/a/0", 0)
     with store.watch("/a/") as watch:
         assert watch.revision == 2
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         assert node.requests_for("watch")[0][wire.ARGS :][:2] == (("/a/",), 3)
-        push(node, 3)
+        push_event(node, 3)
         event = next(watch)
         assert (event.kind, event.key, event.value, event.revision) == ("put", "/a/3", 3, 3)
         assert watch.revision == 3
     assert node.until(lambda: node.requests_for("watch_cancel"))
 
 
-def test_the_options_go_to_the_node(node, store):
+def test_watch_options_are_sent_to_node(node, store):
     with store.watch(["/a", "/b"], from_revision=4, prev=True, keys_only=True, puts=False, latest=True) as watch:
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         prefixes, start, _, *flags = node.requests_for("watch")[0][wire.ARGS :]
         assert (prefixes, start, flags) == (("/a", "/b"), 4, [True, True, False, True, True])
 
 
-@pytest.mark.usefixtures("patient")
-def test_a_lost_connection_is_resumed_from_the_next_revision(node, store, threads):
+@pytest.mark.usefixtures("disabled_timeouts")
+def test_watch_resumes_at_next_revision_after_disconnect(node, store, threads):
     with store.watch("/a/", from_revision=2) as watch:
-        opened(node, watch)
-        push(node, 2)
-        push(node, 3, times=2)
-        assert take(watch, 2) == [2, 3]
+        wait_for_subscription(node, watch)
+        push_event(node, 2)
+        push_event(node, 3, times=2)
+        assert read_revisions(watch, 2) == [2, 3]
         node.close_port()
         node.open_port()
-        taken = threads.submit(take, watch, 2)
+        reader = threads.submit(read_revisions, watch, 2)
         node.until(lambda: len(node.requests_for("watch")) == 2, "a second subscription")
         assert node.requests_for("watch")[1][wire.ARGS + 1] == 4
-        push(node, 3)
-        push(node, 4)
-        push(node, 5)
-        assert taken.result(LIMIT_S) == [4, 5]
+        push_event(node, 3)
+        push_event(node, 4)
+        push_event(node, 5)
+        assert reader.result(LIMIT_S) == [4, 5]
 
 
-def test_it_moves_to_another_endpoint(node, other, make, threads):
-    endpoints = f"{node.endpoint},{other.endpoint}"
-    with make(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
-        opened(node, watch)
-        push(node, 2)
-        assert take(watch, 1) == [2]
+def test_watch_fails_over_to_other_endpoint(node, other_node, open_store, threads):
+    endpoints = f"{node.endpoint},{other_node.endpoint}"
+    with open_store(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
+        wait_for_subscription(node, watch)
+        push_event(node, 2)
+        assert read_revisions(watch, 1) == [2]
         node.close_port()
-        taken = threads.submit(take, watch, 1)
-        other.until(lambda: other.requests_for("watch"), "a subscription at the other node")
-        assert other.requests_for("watch")[0][wire.ARGS + 1] == 3
-        push(other, 3)
-        assert taken.result(LIMIT_S) == [3]
+        reader = threads.submit(read_revisions, watch, 1)
+        other_node.until(lambda: other_node.requests_for("watch"), "a subscription at the other node")
+        assert other_node.requests_for("watch")[0][wire.ARGS + 1] == 3
+        push_event(other_node, 3)
+        assert reader.result(LIMIT_S) == [3]
         node.open_port()
 
 
-def test_a_node_that_falls_silent_is_left(node, other, monkeypatch, make, threads):
+def test_watch_leaves_unresponsive_node(node, other_node, monkeypatch, open_store, threads):
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
     node.sends_initial_progress = False
-    endpoints = f"{node.endpoint},{other.endpoint}"
-    with make(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
-        taken = threads.submit(take, watch, 1)
-        other.until(lambda: other.requests_for("watch"))
+    endpoints = f"{node.endpoint},{other_node.endpoint}"
+    with open_store(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
+        reader = threads.submit(read_revisions, watch, 1)
+        other_node.until(lambda: other_node.requests_for("watch"))
         monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 10_000)
-        other.until(lambda: other.streams)
-        push(other, 2)
-        assert taken.result(LIMIT_S) == [2]
+        other_node.until(lambda: other_node.streams)
+        push_event(other_node, 2)
+        assert reader.result(LIMIT_S) == [2]
 
 
-def test_a_watch_waits_for_a_node_that_is_not_there_yet(node, make, threads):
+def test_watch_waits_for_node_that_starts_later(node, open_store, threads):
     node.close_port()
-    with make(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
+    with open_store(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         assert watch.changes(50) == []
         assert not watch.connected
         node.open_port()
-        taken = threads.submit(take, watch, 1)
+        reader = threads.submit(read_revisions, watch, 1)
         node.until(lambda: node.requests_for("watch"))
-        push(node, 2)
-        assert taken.result(LIMIT_S) == [2]
+        push_event(node, 2)
+        assert reader.result(LIMIT_S) == [2]
 
 
 def test_compacted_is_raised_with_its_revision(node, store):
     with store.watch("/a/", from_revision=2) as watch:
-        opened(node, watch)
-        push(node, 2)
+        wait_for_subscription(node, watch)
+        push_event(node, 2)
         node.fail_stream(errors.Compacted("gone", 30))
         assert next(watch).revision == 2
         with pytest.raises(errors.Compacted) as caught:
@@ -132,37 +132,37 @@ def test_compacted_is_raised_with_its_revision(node, store):
         assert caught.value.details == 30
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("disabled_timeouts")
 def test_close_from_another_thread_ends_the_iteration(node, store, threads):
     watch = store.watch("/a/", from_revision=2)
-    taken = threads.submit(list, watch)
+    reader = threads.submit(list, watch)
     node.until(lambda: node.requests_for("watch"))
     watch.close()
     watch.close()
-    assert taken.result(LIMIT_S) == []
+    assert reader.result(LIMIT_S) == []
     assert list(watch) == []
 
 
-def test_closing_the_store_ends_its_watches(node, make, threads):
-    store = make(node.endpoint)
-    seen = [threads.submit(list, store.watch("/a/", from_revision=2)) for _ in range(3)]
+def test_closing_store_closes_its_watches(node, open_store, threads):
+    store = open_store(node.endpoint)
+    readers = [threads.submit(list, store.watch("/a/", from_revision=2)) for _ in range(3)]
     node.until(lambda: len(node.requests_for("watch")) == 3)
     store.close()
-    assert [each.result(LIMIT_S) for each in seen] == [[]] * 3
+    assert [reader.result(LIMIT_S) for reader in readers] == [[]] * 3
     assert is_closed(store)
 
 
-def test_a_watch_closes_while_no_node_can_be_reached(make, threads):
-    with make("127.0.0.1:1") as store:
+def test_watch_closes_without_reachable_node(open_store, threads):
+    with open_store("127.0.0.1:1") as store:
         watch = store.watch("/a/", from_revision=2)
-        taken = threads.submit(list, watch)
+        reader = threads.submit(list, watch)
         watch.close()
-        assert taken.result(LIMIT_S) == []
+        assert reader.result(LIMIT_S) == []
 
 
-def test_events_of_one_revision_come_together(node, store):
+def test_watch_delivers_only_complete_revisions(node, store):
     with store.watch("/a/", from_revision=2) as watch:
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         first, second, third = (put_event(f"/a/{key}", b"1", 2) for key in "123")
         node.send_frame(wire.FRAME_EVENTS, (first, second), 2, True)
         assert watch.changes(50) == []
@@ -173,33 +173,33 @@ def test_events_of_one_revision_come_together(node, store):
         assert watch.revision == 2
 
 
-def test_credit_is_sent_as_events_are_taken(node, store, monkeypatch):
+def test_watch_sends_credit_as_events_are_consumed(node, store, monkeypatch):
     monkeypatch.setattr(watch_protocol, "WATCH_CREDIT_BYTES", 200)
     with store.watch("/a/", from_revision=2) as watch:
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         for revision in range(2, 8):
-            push(node, revision)
-        assert take(watch, 6) == list(range(2, 8))
-        node.until(lambda: sum(r[wire.ARGS + 1] for r in node.requests_for("watch_credit")) >= 100)
+            push_event(node, revision)
+        assert read_revisions(watch, 6) == list(range(2, 8))
+        node.until(lambda: sum(request[wire.ARGS + 1] for request in node.requests_for("watch_credit")) >= 100)
 
 
-def test_list_and_watch_leaves_nothing_between(node, store):
+def test_list_and_watch_has_no_gap(node, store):
     for number in range(5):
         store.put(f"/a/{number}", number)
     listing = store.list_and_watch("/a/")
     with listing.watch as watch:
         assert [record.value for record in listing.records] == list(range(5))
         assert listing.revision == 6
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         assert node.requests_for("watch")[0][wire.ARGS + 1] == 7
 
 
-def test_a_watch_that_finds_another_cluster_says_so(node, store):
+def test_watch_raises_cluster_id_mismatch_on_replaced_cluster(node, store):
     store.put("/a/0", 0)
     with store.watch("/a/") as watch:
-        opened(node, watch)
+        wait_for_subscription(node, watch)
         node.cluster_id += 1
         node.close_port()
         node.open_port()
         with pytest.raises(errors.ClusterIdMismatch):
-            take(watch, 1)
+            read_revisions(watch, 1)

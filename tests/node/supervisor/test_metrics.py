@@ -15,7 +15,7 @@ from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, re
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
-from scripts.reference.metrics import declared
+from scripts.reference.metrics import list_declared_metrics
 
 KNOWN_METRICS = {
     "has_leader", "is_leader", "leader_changes_total", "term", "commit_index", "applied_index", "proposals_pending",
@@ -83,7 +83,7 @@ def test_metric_tables_name_only_declared_keys(process, report):
 
 
 def test_full_reports_export_every_metric_and_alias():
-    names = {item.name.removesuffix("_total") for item in declared()}
+    names = {item.name.removesuffix("_total") for item in list_declared_metrics()}
     tables = [texts for table in (GAUGES, COUNTERS, HISTOGRAMS) for texts in table.values()]
     assert {f"danube_raft_{name}" for texts in tables for name in texts} - names == set()
     assert {name for name, _, _ in ALIASES} - names == set()

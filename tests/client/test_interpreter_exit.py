@@ -5,7 +5,7 @@ import sys
 import pytest
 from real_node import run_command
 
-HOLDS = """
+UNCLOSED_OBJECTS_SCRIPT = """
 import sys
 from danube_raft import MetadataStore, errors
 
@@ -46,13 +46,13 @@ print(store.count("/locks/"))
 
 
 @pytest.mark.process
-def test_what_a_program_forgets_to_close_does_not_keep_it_alive(danube_store):
+def test_unclosed_objects_do_not_block_interpreter_exit(danube_store):
     """Python stops the threads first, and collects generators and other objects afterwards.
 
     These close what they hold.
     """
     (endpoint,) = danube_store._endpoints.addresses
-    done = run_command(sys.executable, "-c", HOLDS, endpoint)
-    assert (done.stdout, done.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
+    process = run_command(sys.executable, "-c", UNCLOSED_OBJECTS_SCRIPT, endpoint)
+    assert (process.stdout, process.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
     assert danube_store.get("/late") is not None
     assert danube_store.keys("/locks/") == [], "nobody has to wait for them"

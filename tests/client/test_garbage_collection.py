@@ -13,93 +13,93 @@ from real_node import until
 from danube_raft import AsyncMetadataStore, MetadataStore, State
 from danube_raft.wire import client as wire
 
-TIMES = 20
+REPETITIONS = 20
 
 
-def open_files():
+def count_descriptors():
     """How many descriptors this process has."""
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def serve(node, monkeypatch):
+def send_event_on_subscribe(node, monkeypatch):
     """Every watch gets an event as soon as it begins."""
     event = put_event("/a", b"1", 2)
-    answer = node._watch
+    original_watch = node._watch
 
-    def begin(op, connection, request_id, args):
-        result = answer(op, connection, request_id, args)
+    def watch_with_event(op, connection, request_id, args):
+        result = original_watch(op, connection, request_id, args)
         return (wire.FRAME_EVENTS, (event,), 2, False) if op == "watch" else result
 
-    monkeypatch.setattr(node, "_watch", begin)
+    monkeypatch.setattr(node, "_watch", watch_with_event)
 
 
-def test_a_loop_over_a_watch_may_be_left_without_closing_it(node, monkeypatch):
-    serve(node, monkeypatch)
+def test_abandoned_watch_closes_its_sockets(node, monkeypatch):
+    send_event_on_subscribe(node, monkeypatch)
 
-    def first(store):
+    def read_first_value(store):
         for event in store.watch("/a", from_revision=2):
             return event.value
         return None
 
     with MetadataStore(node.endpoint) as store:
-        assert first(store) == 1
-        before = open_files()
-        assert [first(store) for _ in range(TIMES)] == [1] * TIMES
-        until(lambda: open_files() <= before, "that its sockets are closed")
+        assert read_first_value(store) == 1
+        baseline = count_descriptors()
+        assert [read_first_value(store) for _ in range(REPETITIONS)] == [1] * REPETITIONS
+        until(lambda: count_descriptors() <= baseline, "that its sockets are closed")
         node.until(lambda: not node.streams, "that no watch is left at the node")
 
 
-async def test_so_may_a_loop_of_a_task(node, monkeypatch):
-    serve(node, monkeypatch)
+async def test_abandoned_async_watch_closes_its_sockets(node, monkeypatch):
+    send_event_on_subscribe(node, monkeypatch)
 
-    async def first(store):
+    async def read_first_value(store):
         async for event in store.watch("/a", from_revision=2):
             return event.value
         return None
 
     async with AsyncMetadataStore(node.endpoint) as store:
-        assert await first(store) == 1
-        before = open_files()
-        assert [await first(store) for _ in range(TIMES)] == [1] * TIMES
-        until(lambda: open_files() <= before, "that its sockets are closed")
+        assert await read_first_value(store) == 1
+        baseline = count_descriptors()
+        assert [await read_first_value(store) for _ in range(REPETITIONS)] == [1] * REPETITIONS
+        until(lambda: count_descriptors() <= baseline, "that its sockets are closed")
 
 
-async def test_so_may_a_loop_over_the_leaders(node):
-    async def leader(store):
+async def test_abandoned_leadership_iteration_stops_its_task(node):
+    async def read_leader(store):
         async for state in store.leadership().changes():
             if state.current_leader is not None:
                 return state.current_leader
         return None
 
     async with AsyncMetadataStore(node.endpoint) as store:
-        before = asyncio.all_tasks()
-        assert await leader(store) == node.leader
-        while left := asyncio.all_tasks() - before:
-            await asyncio.wait(left)
+        baseline = asyncio.all_tasks()
+        assert await read_leader(store) == node.leader
+        while remaining_tasks := asyncio.all_tasks() - baseline:
+            await asyncio.wait(remaining_tasks)
 
 
-def test_mirrors_and_handles_that_nobody_holds_end(node):
+def test_unreferenced_mirrors_and_handles_are_closed(node):
     with MetadataStore(node.endpoint) as store:
-        held = store.mirror("/").open()
-        before, threads = open_files(), threading.active_count()
-        for _ in range(TIMES):
+        referenced_mirror = store.mirror("/").open()
+        baseline, threads = count_descriptors(), threading.active_count()
+        for _ in range(REPETITIONS):
             store.mirror("/").open()
             store.connection().open()
             store.leadership()
         gc.collect()
         until(lambda: threading.active_count() == threads, "the end of the threads")
-        until(lambda: open_files() <= before, "that all sockets are closed")
-        assert held.state is State.CONNECTED
+        until(lambda: count_descriptors() <= baseline, "that all sockets are closed")
+        assert referenced_mirror.state is State.CONNECTED
 
 
-def renewed(store, lease, lefts):
+def was_renewed(store, lease, remaining_ms_samples):
     """Whether the lease has more time than when this was last called."""
-    lefts.append(store.lease_time_to_live(lease).left_ms)
-    return lefts[-1] > lefts[-2]
+    remaining_ms_samples.append(store.lease_time_to_live(lease).left_ms)
+    return remaining_ms_samples[-1] > remaining_ms_samples[-2]
 
 
 @pytest.fixture
-def short_collections():
+def frozen_gc():
     """Exclude the objects of earlier tests from garbage collection.
 
     A collection stops all threads. On a busy machine, scanning the whole heap of pytest can outlast a lease.
@@ -109,23 +109,23 @@ def short_collections():
     gc.unfreeze()
 
 
-def test_what_was_opened_for_its_effect_stays_without_a_holder(danube_node, short_collections):
-    seen = []
+def test_unreferenced_locks_leases_and_callbacks_stay_active(danube_node, frozen_gc):
+    events = []
     states = []
     with MetadataStore(danube_node.endpoint) as store:
         store.lock("/locks/only-one", ttl_ms=6_000).open()
         lease = store.lease(ttl_ms=6_000).open().id
         store.put("/register/b1", "up", lease=lease)
-        store.mirror("/a", on_change=seen.extend).open()
+        store.mirror("/a", on_change=events.extend).open()
         connection = store.connection().open()
         connection.add_listener(states.append)
         del connection
         gc.collect()
-        (place,) = store.keys("/locks/")
-        for one in (lease, int(place.rpartition("/")[2])):
-            until(partial(renewed, store, one, [6_000]), "a renewal")
+        (lock_key,) = store.keys("/locks/")
+        for lease_id in (lease, int(lock_key.rpartition("/")[2])):
+            until(partial(was_renewed, store, lease_id, [6_000]), "a renewal")
         store.put("/a", 1)
-        until(lambda: seen, "the change")
+        until(lambda: events, "the change")
         assert states == []
 
 
@@ -138,38 +138,38 @@ def wait_for_exit(threads):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_dropped_client_stops_its_background_thread(danube_node, short_collections):
-    descriptors, others = open_files(), background_threads()
+def test_dropped_client_stops_its_background_thread(danube_node, frozen_gc):
+    descriptors, existing_threads = count_descriptors(), background_threads()
     store = MetadataStore(danube_node.endpoint)
     with store.lock("/locks/a"), store.mirror("/a", on_change=len):
         store.put("/a", 1)
     store.mirror("/a").open()
-    threads = background_threads() - others
+    threads = background_threads() - existing_threads
     assert threads
     del store
     wait_for_exit(threads)
-    until(lambda: gc.collect() >= 0 and open_files() <= descriptors, "that all sockets are closed")
+    until(lambda: gc.collect() >= 0 and count_descriptors() <= descriptors, "that all sockets are closed")
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_open_lock_and_mirror_outlive_their_dropped_client(danube_node, danube_store, short_collections):
-    seen, others = [], background_threads()
+def test_open_lock_and_mirror_outlive_their_dropped_client(danube_node, danube_store, frozen_gc):
+    events, existing_threads = [], background_threads()
 
     def open_and_drop(create):
-        opened = create(MetadataStore(danube_node.endpoint)).open()
-        return opened._background
+        resource = create(MetadataStore(danube_node.endpoint)).open()
+        return resource._background
 
     backgrounds = [
         open_and_drop(lambda store: store.lock("/locks/a", ttl_ms=6_000)),
-        open_and_drop(lambda store: store.mirror("/a", on_change=seen.extend)),
+        open_and_drop(lambda store: store.mirror("/a", on_change=events.extend)),
     ]
     try:
         gc.collect()
         (key,) = danube_store.keys("/locks/")
-        until(partial(renewed, danube_store, int(key.rpartition("/")[2]), [6_000]), "a renewal")
+        until(partial(was_renewed, danube_store, int(key.rpartition("/")[2]), [6_000]), "a renewal")
         danube_store.put("/a", 1)
-        until(lambda: seen, "the change")
-        assert len(background_threads() - others) == 2
+        until(lambda: events, "the change")
+        assert len(background_threads() - existing_threads) == 2
     finally:
         for background in backgrounds:
             background.close()

@@ -20,9 +20,9 @@ from danube_raft.wire import codec
 LIMIT_S = 20
 
 
-def test_a_watch_that_is_polled_returns_what_has_arrived(node, make):
+def test_polled_watch_returns_available_events(node, open_store):
     """It never returned anything."""
-    with make(node.endpoint) as store, store.watch("/", from_revision=2) as watch:
+    with open_store(node.endpoint) as store, store.watch("/", from_revision=2) as watch:
         assert watch.changes(timeout_ms=0) == []
         node.until(lambda: node.streams, "the watch")
         assert watch.changes(timeout_ms=0) == []
@@ -34,13 +34,13 @@ def test_a_watch_that_is_polled_returns_what_has_arrived(node, make):
         assert watch.revision == 2
 
 
-def test_the_first_look_of_a_watch_shows_what_the_node_has(danube_store):
+def test_first_poll_of_watch_returns_existing_events(danube_store):
     with danube_store.watch("/a") as watch:
-        written = danube_store.put("/a", 1)
-        assert [event.revision for event in watch.changes(timeout_ms=0)] == [written.revision]
+        result = danube_store.put("/a", 1)
+        assert [event.revision for event in watch.changes(timeout_ms=0)] == [result.revision]
 
 
-async def test_a_task_that_polls_lets_the_others_go_on(danube_node):
+async def test_polling_watch_yields_to_other_tasks(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store, store.watch("/a") as watch:
         await watch.changes(timeout_ms=0)
         write = asyncio.create_task(store.put("/a", 1))
@@ -51,21 +51,21 @@ async def test_a_task_that_polls_lets_the_others_go_on(danube_node):
         assert changes[0].revision == (await write).revision
 
 
-def test_a_mirror_that_is_polled_reaches_a_revision(danube_store):
+def test_polled_mirror_reaches_revision(danube_store):
     with danube_store.mirror("/m/") as mirror:
-        written = danube_store.put("/elsewhere", 1)
+        result = danube_store.put("/elsewhere", 1)
 
-        def reached():
+        def has_reached_revision():
             try:
-                mirror.wait(written.revision, timeout_ms=0)
+                mirror.wait(result.revision, timeout_ms=0)
             except errors.Timeout:
                 return False
             return True
 
-        until(reached, "the revision", 2)
+        until(has_reached_revision, "the revision", 2)
 
 
-def test_a_lock_is_taken_or_refused_at_once(danube_store):
+def test_lock_with_zero_wait_acquires_or_times_out(danube_store):
     with danube_store.lock("/l", wait_ms=0) as lock:
         with pytest.raises(errors.Timeout, match="/l was not free"), danube_store.lock("/l", wait_ms=0):
             pass
@@ -79,38 +79,38 @@ def test_a_lock_is_taken_or_refused_at_once(danube_store):
         pass
 
 
-def test_a_leadership_handle_that_is_polled_tells_the_news(node, make):
-    with make(node.endpoint) as store, store.leadership() as leadership:
+def test_polled_leadership_handle_reports_change(node, open_store):
+    with open_store(node.endpoint) as store, store.leadership() as leadership:
         known = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
         assert leadership.wait(0, known) is None
         node.set_leader(8, 2)
         assert until(lambda: leadership.wait(0, known), "the news").current_leader == 8
 
 
-class RefusingLink:
+class LeaderlessLink:
     """A connection to a node that has no leader."""
 
     is_connected, is_lost = True, False
 
-    def __init__(self, stream):
-        self._stream = stream
+    def __init__(self, protocol):
+        self._protocol = protocol
 
     def send(self, _):
         return True
 
     def receive(self):
-        head = (wire.VERSION, self._stream._watch_id, errors.NoLeader.code, 7, 1, 1, 1)
-        return codec.pack((*head, "no leader", None))
+        header = (wire.VERSION, self._protocol._watch_id, errors.NoLeader.code, 7, 1, 1, 1)
+        return codec.pack((*header, "no leader", None))
 
     def close(self):
         """It has no sockets."""
 
 
-def test_a_watch_that_a_node_refuses_does_not_keep_its_caller_busy(monkeypatch):
+def test_rejected_watch_does_not_spin(monkeypatch):
     """It looked again and again for 200 ms. Here the time stands still, so that would never end."""
     monkeypatch.setattr(watch_connection, "now_ms", lambda: 5_000.0)
-    stream = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 5_000.0)
-    watch = WatchConnection(lambda _: RefusingLink(stream), stream, Endpoints(("a:1",)))
+    protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 5_000.0)
+    watch = WatchConnection(lambda _: LeaderlessLink(protocol), protocol, Endpoints(("a:1",)))
     assert len(list(itertools.islice(watch.changes(0, None), 100))) < 10
 
 
@@ -130,7 +130,7 @@ class SlowLink:
         """It has no sockets."""
 
 
-def test_a_watch_gets_its_connection_although_nobody_waits_that_long():
+def test_abandoned_polls_reuse_pending_connection():
     """Each look began another one. So a mirror stood still while a program wrote often and waited for each write."""
     links = []
 
@@ -138,8 +138,8 @@ def test_a_watch_gets_its_connection_although_nobody_waits_that_long():
         links.append(SlowLink())
         return links[-1]
 
-    stream = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 0.0)
-    watch = WatchConnection(connect, stream, Endpoints(("a:1", "b:1")))
+    protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 0.0)
+    watch = WatchConnection(connect, protocol, Endpoints(("a:1", "b:1")))
     for _ in range(3):
         steps = watch.changes(None, None)
         next(steps)

@@ -6,14 +6,14 @@ import sys
 
 import pytest
 
-ONLY_LINUX = {
+LINUX_ONLY_NAMES = {
     "os": "eventfd fdatasync memfd_create pidfd_open posix_fallocate sched_getaffinity sched_getscheduler sched_setscheduler splice",
     "select": "epoll",
     "signal": "SIGPWR SIGSTKFLT pthread_getcpuclockid sigtimedwait sigwaitinfo",
     "socket": "AF_NETLINK AF_PACKET SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
     "time": "CLOCK_BOOTTIME",
 }
-NOT_WINDOWS = {
+POSIX_ONLY_NAMES = {
     "asyncio": "new_event_loop",  # its loop has no `add_reader`
     "os": "O_CLOEXEC O_DIRECTORY O_NOCTTY chown fork getpgrp geteuid getuid killpg mkfifo nice register_at_fork set_blocking statvfs "
     "sysconf tcgetpgrp uname waitstatus_to_exitcode",
@@ -21,10 +21,10 @@ NOT_WINDOWS = {
     "signal": "SIGALRM SIGCHLD SIGHUP SIGKILL SIGPIPE SIGQUIT SIGUSR1 SIGUSR2 pthread_sigmask",
     "time": "CLOCK_MONOTONIC clock_gettime clock_gettime_ns",
 }
-MODULES = ["fcntl", "grp", "pwd", "resource", "termios"]
+POSIX_ONLY_MODULES = ["fcntl", "grp", "pwd", "resource", "termios"]
 """What Windows lacks as a whole."""
 
-PROGRAM = """
+CLIENT_SCRIPT = """
 import asyncio, ctypes, importlib, os, pkgutil, subprocess, sys
 import msgpack, psutil, pydantic, typer, yaml, zmq  # these know all systems
 
@@ -75,11 +75,11 @@ assert run("lock", "/l", "--", sys.executable, "-c", "raise SystemExit(7)") == (
 
 
 @pytest.mark.parametrize("system", ["macOS", "Windows"])
-def test_clients_need_nothing_that_only_linux_has(danube_node, system):
-    missing = [*ONLY_LINUX.items(), *(NOT_WINDOWS.items() if system == "Windows" else ())]
-    modules = MODULES if system == "Windows" else []
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, danube_node.endpoint, system, repr(missing), repr(modules)],
+def test_client_runs_without_linux_only_apis(danube_node, system):
+    missing_names = [*LINUX_ONLY_NAMES.items(), *(POSIX_ONLY_NAMES.items() if system == "Windows" else ())]
+    modules = POSIX_ONLY_MODULES if system == "Windows" else []
+    process = subprocess.run(
+        [sys.executable, "-c", CLIENT_SCRIPT, danube_node.endpoint, system, repr(missing_names), repr(modules)],
         capture_output=True,
         text=True,
         timeout=60,
@@ -87,4 +87,4 @@ def test_clients_need_nothing_that_only_linux_has(danube_node, system):
         env={**os.environ, "DANUBE_RAFT_KEY_FILE": "", "DANUBE_RAFT_ENDPOINTS": danube_node.endpoint},
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
