@@ -39,11 +39,11 @@ def test_it_is_quick():
         assert next(node, None) is None
     assert min(took) < 0.25
 """
-"""The limit is that of a busy machine; an idle one takes 40 ms."""
+"""The time limit allows for a busy machine. An idle machine takes 40 ms."""
 
 
 def test_danube_store_is_isolated_per_test_without_configuration(tmp_path):
-    """As in somebody else's project: nothing is imported or configured for it, and the environment is for another node."""
+    """As in an application's project, nothing is imported or configured, and the environment is for another node."""
     (tmp_path / "test_program.py").write_text(USER_TEST_FILE)
     process = subprocess.run(
         # pytest rewrites the assertions of every package that has a plug-in, unless it is installed as in this
@@ -71,7 +71,7 @@ def test_danube_store_is_isolated_per_test_without_configuration(tmp_path):
 
 
 def test_port_reservation_blocks_ports_and_ignores_global_seed():
-    """As the workers of xdist do."""
+    """All xdist workers seed the global generator identically."""
     random.seed(1)
     random_state = random.getstate()
     with reserve_ports(PORT_COUNT) as base_port:

@@ -12,7 +12,7 @@ from danube_raft.client.core import call
 
 @pytest.fixture(autouse=True)
 def short_attempt_timeout(monkeypatch):
-    """An attempt is given up after 250 ms, which is still long for a busy machine."""
+    """Fail over after 250 ms, which is still enough for a busy machine."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
 
 
@@ -25,14 +25,14 @@ def node():
 
 @pytest.fixture
 def other_node():
-    """Another one."""
+    """A second fake node."""
     with FakeNode() as other_node:
         yield other_node
 
 
 @pytest.fixture(params=["threads", "tasks"])
 def open_store(request):
-    """Opens a store: the synchronous one, or the asynchronous one behind the same surface."""
+    """The constructor of the synchronous store, or of the asyncio store behind a blocking adapter."""
     if request.param == "threads":
         yield MetadataStore
         return
@@ -43,6 +43,6 @@ def open_store(request):
 
 @pytest.fixture
 def store(node, open_store):
-    """A store on it."""
+    """A store that is connected to the fake node."""
     with open_store(node.endpoint) as store:
         yield store

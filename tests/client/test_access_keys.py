@@ -18,18 +18,18 @@ from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 
 OLD_SECRET, NEW_SECRET, FOREIGN_SECRET = (bytes([number]) * 32 for number in range(1, 4))
-"""Secrets of clusters."""
+"""Cluster secrets."""
 BROKER_SECRET, UNKNOWN_USER_SECRET = bytes(range(32)), bytes(range(32, 64))
-"""Secrets of users."""
+"""User secrets."""
 DEAD_ENDPOINT = "127.0.0.1:1"
 UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
 LIMIT_MS = 20_000
 FAIL_FAST_S = 5.0
-"""Far less than the deadline of the requests here, and still long for a busy machine."""
+"""Far less than the request timeout, and still enough for a busy machine."""
 
 
 def key_line(cluster_secret, secret=BROKER_SECRET):
-    """The text of a user's key for that cluster."""
+    """Return the text of a user's access key for a cluster."""
     return credentials.to_line(
         UserKey(
             z85.decode(
@@ -41,7 +41,7 @@ def key_line(cluster_secret, secret=BROKER_SECRET):
 
 
 def write_key_file(path, *lines):
-    """A key file."""
+    """Write a key file, and return its path."""
     path.touch(0o600)
     path.write_text("\n".join(lines))
     return path
@@ -49,14 +49,14 @@ def write_key_file(path, *lines):
 
 @pytest.fixture
 def secure_node():
-    """A fake node that speaks with keys and knows one user."""
+    """A fake node with authentication enabled and one user."""
     with FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node:
         yield node
 
 
 @pytest.fixture
 def broker_key_file(tmp_path):
-    """The key file of that user."""
+    """The key file of the node's user."""
     return write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET))
 
 
@@ -84,13 +84,13 @@ REJECTION_CASES = {
         key_line(OLD_SECRET, UNKNOWN_USER_SECRET),
         r"rejected the access key \(the given key\): it was removed, or",
     ),
-    "of another cluster": (
+    "other cluster": (
         [OLD_SECRET],
         key_line(FOREIGN_SECRET),
         "failed to authenticate as a node of the cluster that the given key is for: .* danube-raft user key add USER HOLDER",
     ),
     "missing": ([OLD_SECRET], None, "requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file"),
-    "needless": (
+    "unexpected": (
         [],
         key_line(OLD_SECRET),
         "does not use access keys, but this client has one .* will not connect unencrypted",
@@ -120,7 +120,7 @@ def test_mismatched_access_key_fails_fast(case, open_store):
 
 
 def test_store_skips_endpoints_that_reject_its_key(secure_node, open_store, broker_key_file):
-    """A node that lags does not know a new key yet, and one may be started with the wrong file."""
+    """A lagging node may lack a new access key, and a node may have the wrong cluster key."""
     with (
         FakeNode(secrets=[OLD_SECRET]) as lagging_node,
         FakeNode(secrets=[FOREIGN_SECRET]) as foreign_node,
@@ -133,11 +133,11 @@ def test_store_skips_endpoints_that_reject_its_key(secure_node, open_store, brok
             assert lagging_node.rejected_connections > 0
             rejections_before = lagging_node.rejected_connections
             store.put("/a", 4)
-            assert lagging_node.rejected_connections == rejections_before, "the store stays where it was answered"
+            assert lagging_node.rejected_connections == rejections_before, "the store stays with the endpoint that responded"
 
 
 def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_store, broker_key_file):
-    """It restarts, while another one refuses the key."""
+    """The other endpoint rejects the access key in the meantime."""
     with (
         FakeNode(secrets=[FOREIGN_SECRET]) as foreign_node,
         open_store(
@@ -153,7 +153,7 @@ def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_
 
 
 def test_store_retries_port_at_connection_limit(open_store):
-    """A full port closes a connection as one of another cluster does."""
+    """A port at its limit closes connections in the same way as a port of another cluster."""
     with (
         FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)], full=True) as node,
         open_store(node.endpoint, key=key_line(OLD_SECRET), timeout_ms=LIMIT_MS) as store,
@@ -173,7 +173,7 @@ def test_store_retries_port_at_connection_limit(open_store):
 
 
 def test_dropped_connection_is_not_reported_as_auth_failure(open_store, broker_key_file):
-    """A node that just stops, or a proxy without a node behind it, closes connections in the same way as one that needs a key."""
+    """A stopping node, or a proxy without a backend, closes connections like a node that requires a key."""
     for secrets, key_file in (((), ""), ([OLD_SECRET], str(broker_key_file))):
         with (
             FakeNode(secrets=secrets, authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node,
@@ -193,7 +193,7 @@ def test_dropped_connection_is_not_reported_as_auth_failure(open_store, broker_k
 
 
 def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path, threads):
-    """And back again, as when somebody has second thoughts."""
+    """The rotation is also rolled back and repeated."""
     key_file = write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET), key_line(NEW_SECRET))
     stop = threading.Event()
     with open_store(secure_node.endpoint, key_file=key_file, timeout_ms=LIMIT_MS) as store:
@@ -212,7 +212,7 @@ def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path
                 put_count = len(secure_node.requests_for("put"))
                 while len(secure_node.requests_for("watch")) < watch_count:
                     watch.changes(20)
-                # No put lives through two changes.
+                # Wait for every writer, so that no put spans two rotations.
                 secure_node.until(
                     lambda put_count=put_count: len({put[wire.ARGS] for put in secure_node.requests_for("put")[put_count:]}) == 8
                 )
@@ -222,8 +222,10 @@ def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path
 
 
 def test_rejected_store_reloads_key_file(secure_node, open_store, broker_key_file):
-    """A program need not be restarted for the next key of a cluster. But it stays the same user, or a write could happen twice;
-    and if its file has gone, it sends nothing unencrypted."""
+    """A rotation needs no restart of the application.
+
+    The store keeps its user, or a write could be applied twice. Without its key file, it sends nothing unencrypted.
+    """
     with open_store(secure_node.endpoint, key_file=broker_key_file, timeout_ms=LIMIT_MS) as store:
         store.put("/a", 1)
 
@@ -237,7 +239,7 @@ def test_rejected_store_reloads_key_file(secure_node, open_store, broker_key_fil
         store.put("/a", 2)
         secure_node.authorized_keys = {credentials.public_key(UNKNOWN_USER_SECRET)}
         restart_with_keys([NEW_SECRET], key_line(NEW_SECRET, UNKNOWN_USER_SECRET))
-        # A write may have left over the old connection, and would be uncertain.
+        # Use a read, because a write may have been sent on the old connection, and would be Uncertain.
         with pytest.raises(errors.Unauthenticated, match="rejected the access key"):
             store.get("/a")
         broker_key_file.unlink()
@@ -263,7 +265,7 @@ def test_write_in_flight_is_uncertain_after_key_removal(secure_node, open_store,
 
 
 def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypatch):
-    """An argument, then the two variables, then the user's own file; an empty name of a file: none."""
+    """An empty path selects no access key."""
     monkeypatch.setattr(keyring, "DEFAULT_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.delenv("DANUBE_RAFT_KEY_FILE")
     assert load_keys(None, None) == ((), "")
@@ -287,9 +289,9 @@ def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypat
 
 
 def test_key_variables_accept_quotes_and_tilde(tmp_path, monkeypatch):
-    """Shells leave the `~` in `--key-file=~/my.key`, and `docker --env-file` leaves quotes.
+    """Shells keep the `~` in `--key-file=~/my.key`, and `docker --env-file` keeps quotes.
 
-    A file that has such a name is taken.
+    A file whose name contains these characters takes precedence.
     """
     monkeypatch.setenv("HOME", str(tmp_path))
     path = write_key_file(tmp_path / "my.key", key_line(OLD_SECRET))

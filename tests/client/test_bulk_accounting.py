@@ -92,7 +92,7 @@ class Scenario:
         return (key, value) if self.method == "put_many" else when().then(Key(key).put(value))
 
     def maybe_interrupt(self, point):
-        """End the call if this is the chosen moment."""
+        """Interrupt the call if this is the chosen moment."""
         if point == self.stop_cause or (self.stop_cause in ("cancel", "outage") and point != "codec"):
             self.countdown -= 1
             if self.countdown <= 0 and not self.has_interrupted:

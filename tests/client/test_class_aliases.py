@@ -41,7 +41,7 @@ def test_star_import_provides_aliases_without_warnings():
 
 
 def test_results_are_instances_of_aliases(danube_store):
-    from danube_raft import Place, Swapped, Versioned, Written  # noqa: PLC0415 -- the import is under test
+    from danube_raft import Place, Swapped, Versioned, Written
 
     assert isinstance(danube_store.put("/a", 1), Written)
     assert isinstance(danube_store.compare_and_swap("/a", 1, 2), Swapped)

@@ -38,7 +38,7 @@ def test_connection_state_follows_node_stop_and_restart(danube_node, monkeypatch
 
 
 def test_store_fails_over_to_discovered_member(node, monkeypatch):
-    """All nodes that a program was started with may be replaced one day, one by one."""
+    """All configured endpoints may eventually be replaced."""
     monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
     with FakeNode() as other_node, MetadataStore(node.endpoint, timeout_ms=2_000) as store:
         monkeypatch.setattr(
@@ -47,19 +47,19 @@ def test_store_fails_over_to_discovered_member(node, monkeypatch):
             lambda: ([{**MEMBER, "client_addr": member.endpoint} for member in (node, other_node)], True),
         )
         store.put("/a", 1)
-        until(lambda: store.put("/a", 2) and node.requests_for("members"), "a look at the members")
+        until(lambda: store.put("/a", 2) and node.requests_for("members"), "member discovery")
         node.run_on_thread(node._close_port)
         assert store.put("/b", 1).version == 1
         assert other_node.requests_for("put")
 
 
 def test_discovered_endpoint_of_other_cluster_is_not_used(node, monkeypatch):
-    """The nodes may know each other as 127.0.0.1, where this host has a node of its own."""
+    """Members may advertise 127.0.0.1, where the client's host runs a node of another cluster."""
     monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
     with FakeNode() as foreign_node, MetadataStore(node.endpoint, timeout_ms=500) as store:
         foreign_node.cluster_id = CLUSTER_ID + 1
         monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": foreign_node.endpoint}], True))
-        until(lambda: store.put("/a", 1) and node.requests_for("members"), "a look at the members")
+        until(lambda: store.put("/a", 1) and node.requests_for("members"), "member discovery")
         node.close_port()
         for request in (lambda: store.put("/a", 2), lambda: store.get("/a")):
             with pytest.raises(errors.DanubeRaftError):
@@ -79,7 +79,7 @@ def test_mirror_of_stale_store_lists_with_session_consistency(node):
 
 @pytest.mark.parametrize("endpoint_list", ['"a:1,b:1"', "'a:1, b:1'", "\"a:1\",'b:1',"])
 def test_endpoint_parsing_strips_quotes(endpoint_list):
-    """`docker --env-file` passes those in the file on."""
+    """`docker --env-file` keeps the quotes of the file."""
     assert Endpoints.parse(endpoint_list).addresses == ("a:1", "b:1")
 
 
@@ -90,7 +90,7 @@ def test_discovery_keeps_configured_and_replaces_removed_endpoints():
     endpoints.mark_down(2, 0.0)
     endpoints.add_members(["d:1", "e:1"])
     assert endpoints.addresses == ("a:1", "b:1", "e:1", "d:1")
-    assert endpoints.next_available(2, 0.0) == 2, "the new one is not down"
+    assert endpoints.next_available(2, 0.0) == 2, "the new endpoint is not marked down"
 
 
 def test_unresponsive_endpoint_loses_preference():
@@ -102,7 +102,7 @@ def test_unresponsive_endpoint_loses_preference():
 
 
 def test_opening_resources_without_node_raises_no_connection():
-    """A store without a node fails within its timeout, also when it opens something in the background."""
+    """The timeout also applies to objects that the background thread opens."""
     with MetadataStore("127.0.0.1:1", timeout_ms=100) as store:
         for resource in (store.mirror("/a"), store.lease(), store.lock("/a")):
             with pytest.raises(errors.NoConnection):
@@ -133,6 +133,6 @@ print("goes on")
 
 @pytest.mark.process
 def test_unclosed_store_does_not_block_garbage_collection(danube_node):
-    """The collector of garbage waited for its sockets, for ever."""
+    """The ZeroMQ context of a collected store must not wait for its sockets."""
     process = run_command(sys.executable, "-c", UNCLOSED_STORES_SCRIPT, danube_node.endpoint)
     assert (process.stdout, process.returncode) == ("goes on\n", 0)

@@ -17,14 +17,14 @@ TIMEOUT_MS = 10_000
 
 @pytest.fixture(autouse=True)
 def disabled_timeouts(monkeypatch):
-    """No timer helps: the end of a connection must be noticed when it happens."""
+    """Disable the timeouts, so that only a disconnect can cause a failover."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(watch_connection, "CONNECT_TIMEOUT_MS", 600_000)
 
 
 def put_from_tasks(endpoints, count, kill_node):
-    """So many puts at once from one asynchronous store."""
+    """Send `count` concurrent puts from one asyncio store."""
 
     async def put_all():
         async with AsyncMetadataStore(endpoints, TIMEOUT_MS) as store:
@@ -35,7 +35,7 @@ def put_from_tasks(endpoints, count, kill_node):
 
 
 def put_from_threads(endpoints, count, kill_node):
-    """The same from one synchronous store."""
+    """Send `count` concurrent puts from one synchronous store."""
     with MetadataStore(endpoints, TIMEOUT_MS) as store, ThreadPoolExecutor(count) as pool:
         puts = [pool.submit(store.put, f"/k/{number}", number) for number in range(count)]
         kill_node()
@@ -45,7 +45,7 @@ def put_from_threads(endpoints, count, kill_node):
 
 @pytest.mark.parametrize(("write", "count"), [(put_from_tasks, 250), (put_from_threads, 100)])
 def test_writes_in_flight_fail_over_when_node_dies(node, other_node, write, count):
-    """Silence was the only sign once: every writer stood still for a second."""
+    """The writers detect the disconnect immediately, without waiting for a timeout."""
     node.script += [DROP] * count
 
     def kill_node():
@@ -67,7 +67,7 @@ def test_refusing_endpoints_are_skipped(node, open_store):
 
 
 def test_store_reconnects_to_restarted_node(node, open_store):
-    """With a request in flight, and without."""
+    """The node restarts once with a request in flight, and once without."""
     with open_store(node.endpoint, TIMEOUT_MS) as store:
         store.put("/a", 1)
         node.script.append(DISCONNECT)
@@ -78,7 +78,7 @@ def test_store_reconnects_to_restarted_node(node, open_store):
 
 
 def test_waiting_for_dead_cluster_does_not_spin(open_store, monkeypatch):
-    """A poller without sockets returns at once, whatever it is told."""
+    """A poller without sockets returns immediately, regardless of its timeout."""
     call_count = 0
     original_next_attempt = call.Call.next_attempt
 
@@ -94,7 +94,7 @@ def test_waiting_for_dead_cluster_does_not_spin(open_store, monkeypatch):
 
 
 def test_idle_threads_keep_one_connection_each(node, other_node):
-    """Else a hundred of them use up the descriptors of their process as they meet one node after the other."""
+    """Otherwise a hundred threads with a connection to every node would exhaust the process's descriptors."""
     with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         for endpoint in (node.endpoint, other_node.endpoint):
             store.status(endpoint)
@@ -103,7 +103,7 @@ def test_idle_threads_keep_one_connection_each(node, other_node):
 
 
 def test_alternating_threads_reuse_connections(node, other_node, monkeypatch):
-    """Some writes then begin while there is no other request, and go to the leader; the others do not."""
+    """Lone writes go to the leader, and concurrent writes go to the preferred endpoint."""
     monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MS", math.inf)
     with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)

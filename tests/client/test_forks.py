@@ -15,7 +15,7 @@ LIMIT_S = 10
 
 
 def run_in_child(*steps):
-    """What each step returns in a forked process, or how its error begins. A step that hangs ends the process."""
+    """Run the steps in a forked child, and return their outcomes. A step that hangs kills the child."""
     reader, writer = os.pipe()
     child = os.fork()
     if not child:
@@ -27,12 +27,12 @@ def run_in_child(*steps):
     os.close(writer)
     with os.fdopen(reader) as results:
         outcomes = json.loads(results.read() or "[]")
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "it hung"
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "the child hung"
     return outcomes
 
 
 def run_step(step):
-    """What it returns, or its error."""
+    """Return the result of a step, or a description of its error."""
     try:
         return step()
     except errors.Rejected as error:
@@ -43,7 +43,7 @@ def run_step(step):
 
 @contextmanager
 def held_by_other_thread(lock):
-    """Another thread has this lock. In a forked process it has it for ever."""
+    """Hold a lock in another thread. In a forked child, that thread never releases it."""
     is_acquired, should_release = threading.Event(), threading.Event()
 
     def hold():

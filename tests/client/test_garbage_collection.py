@@ -17,12 +17,12 @@ REPETITIONS = 20
 
 
 def count_descriptors():
-    """How many descriptors this process has."""
+    """Return the number of open descriptors of this process."""
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def send_event_on_subscribe(node, monkeypatch):
-    """Every watch gets an event as soon as it begins."""
+    """Make the node send an event to every new watch."""
     event = put_event("/a", b"1", 2)
     original_watch = node._watch
 
@@ -93,7 +93,7 @@ def test_unreferenced_mirrors_and_handles_are_closed(node):
 
 
 def was_renewed(store, lease, remaining_ms_samples):
-    """Whether the lease has more time than when this was last called."""
+    """Whether the lease has more time left than at the previous call."""
     remaining_ms_samples.append(store.lease_time_to_live(lease).left_ms)
     return remaining_ms_samples[-1] > remaining_ms_samples[-2]
 

@@ -23,7 +23,7 @@ from danube_raft.wire import client as wire
 
 LIMIT_MS = 10_000
 DEAD_HOST = "127.0.0.2"
-"""Nobody listens there."""
+"""An address on which no node listens."""
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def node_port(node):
     "addresses", [["127.0.0.1"], [DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["127.0.0.1", "::1"]]
 )
 def test_host_name_resolves_to_address_with_node(node, open_store, fake_dns, addresses):
-    """As behind a headless service of Kubernetes, and with two protocols of which one does not work."""
+    """A Kubernetes headless service has several addresses, and a dual-stack host may serve only one protocol."""
     fake_dns.addresses["db"] = addresses
     with open_store(f"db:{node_port(node)}") as store:
         store.put("/a", 1)
@@ -51,7 +51,7 @@ def test_host_name_resolves_to_address_with_node(node, open_store, fake_dns, add
 
 
 def test_address_of_frozen_node_is_skipped(node, open_store, fake_dns):
-    """The operating system still accepts connections for it."""
+    """The operating system still accepts connections for a frozen node."""
     fake_dns.addresses["db"] = [DEAD_HOST, "127.0.0.1"]
     with socket.create_server((DEAD_HOST, node_port(node))), open_store(f"db:{node_port(node)}") as store:
         assert store.put("/a", 1).version == 1
@@ -85,12 +85,12 @@ def test_unresponsive_dns_does_not_delay_other_endpoints(node, open_store, fake_
     started_at = time.monotonic()
     with open_store(f"lost:1,{node.endpoint}") as store:
         assert store.put("/a", 1).version == 1
-    assert time.monotonic() - started_at < 5, "the store is closed, and has not waited for the name"
+    assert time.monotonic() - started_at < 5, "closing the store does not wait for DNS"
     dns_reply.set()
 
 
 def test_watch_connects_despite_slow_dns(node, open_store, fake_dns):
-    """As over a VPN, and with a node on another continent."""
+    """A VPN or a distant DNS server makes every lookup slow."""
     fake_dns.addresses["db"], fake_dns.blocked["db"], fake_dns.block_s = ["127.0.0.1"], threading.Event(), 0.3
     with open_store(f"db:{node_port(node)}") as store, store.watch("/a", from_revision=1) as watch:
         watch.changes(2_000)
@@ -121,7 +121,7 @@ def test_late_resolution_is_not_a_handshake_failure(fake_dns):
 
 
 def test_links_closed_during_resolution_leak_no_descriptors(fake_dns):
-    """A watch tries again several times a second while a name server is slow."""
+    """A watch retries several times a second while DNS is slow."""
     fake_dns.blocked["slow"] = dns_reply = threading.Event()
     context, process = open_context(), psutil.Process()
     Link(context, "127.0.0.1:1", Keyring(key_file="")).close()
@@ -134,13 +134,13 @@ def test_links_closed_during_resolution_leak_no_descriptors(fake_dns):
 
 
 def test_link_local_address_keeps_its_interface(fake_dns):
-    """As that of a neighbour in `.local`."""
+    """Names in `.local` resolve to such addresses."""
     fake_dns.addresses["neighbour.local"] = ["fe80::1%1"]
     assert resolve("neighbour.local:7750") == "[fe80::1%1]:7750"
 
 
 def test_resolution_completes_after_socket_limit_clears(fake_dns):
-    """Otherwise an asynchronous store would wait for this endpoint for ever."""
+    """Otherwise an asyncio store would wait for this endpoint forever."""
     fake_dns.addresses["db"] = ["127.0.0.1", DEAD_HOST]
     with open_context() as context:
         context.set(zmq.MAX_SOCKETS, 4)
@@ -149,7 +149,7 @@ def test_resolution_completes_after_socket_limit_clears(fake_dns):
         assert not link.wait_connected(now_ms() + 100)
         assert not link.is_lost
         last_socket.close()
-        until(lambda: link.is_lost, "the end of the search")
+        until(lambda: link.is_lost, "the end of name resolution")
         link.close()
 
 

@@ -47,12 +47,9 @@ print(store.count("/locks/"))
 
 @pytest.mark.process
 def test_unclosed_objects_do_not_block_interpreter_exit(danube_store):
-    """Python stops the threads first, and collects generators and other objects afterwards.
-
-    These close what they hold.
-    """
+    """Python stops the threads before it collects the generators and objects that close their resources."""
     (endpoint,) = danube_store._endpoints.addresses
     process = run_command(sys.executable, "-c", UNCLOSED_OBJECTS_SCRIPT, endpoint)
     assert (process.stdout, process.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
     assert danube_store.get("/late") is not None
-    assert danube_store.keys("/locks/") == [], "nobody has to wait for them"
+    assert danube_store.keys("/locks/") == [], "the locks are released without waiting for their TTL"

@@ -13,12 +13,12 @@ from danube_raft.wire import client as wire
 
 KEY_COUNT = 10 * ITEMS_PER_YIELD
 MAX_STEPS_PER_ITERATION = 3 * ITEMS_PER_YIELD
-"""A key costs a few steps, and the end of one part of the work may be followed at once by the beginning of the next."""
+"""A key costs a few steps, and one batch may directly follow another."""
 LIMIT_MS = 20_000
 
 
 class StepCounter:
-    """Counts the steps between two turns of the event loop. A step decodes a record, or takes the lock of a mirror."""
+    """Counts the steps in each event-loop iteration. A step decodes a record, or takes the lock of a mirror."""
 
     def __init__(self, monkeypatch):
         self.max_steps = self._steps = 0
@@ -31,19 +31,19 @@ class StepCounter:
         monkeypatch.setattr(Record, "of", staticmethod(counting_decode))
 
     def run(self, function):
-        """As a lock. There is only one thread."""
+        """Stand in for `ClaimLock.run`. There is only one thread."""
         self._steps += 1
         return function()
 
     def try_run(self, function, timeout_ms):
-        """As a lock."""
-        assert not timeout_ms, "the event loop waits for no reader"
+        """Stand in for `ClaimLock.try_run`."""
+        assert not timeout_ms, "the event loop must not wait for a reader"
         self.run(function)
         return True
 
     @asynccontextmanager
     async def counting(self, on_iteration=int):
-        """Take every turn meanwhile, and call `on_iteration` in it."""
+        """Count the steps during the block, and call `on_iteration` in every event-loop iteration."""
 
         async def sample_iterations():
             while True:
@@ -63,12 +63,12 @@ class StepCounter:
 
 @pytest.fixture
 def step_counter(monkeypatch):
-    """The steps of this test."""
+    """The step counter of this test."""
     return StepCounter(monkeypatch)
 
 
 def all_keys():
-    """All keys."""
+    """Return the keys of the large revision."""
     return [f"/a/{number:06}" for number in range(KEY_COUNT)]
 
 

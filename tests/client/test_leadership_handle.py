@@ -24,14 +24,14 @@ UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
 
 
 def set_poll_timing(monkeypatch, poll_ms, validity_ms):
-    """How long a poll waits at the node, and how long an answer holds."""
+    """Set how long a poll waits at the node, and how long its reply is valid."""
     monkeypatch.setattr(leader_view, "LONG_POLL_MS", poll_ms)
     for module in (leader_view, async_leadership, leadership):
         monkeypatch.setattr(module, "VALIDITY_MS", validity_ms)
 
 
 def test_leader_view_expires_after_three_seconds(monkeypatch):
-    """Also when the thread that polls is stuck."""
+    """The view expires even if the polling thread is stuck."""
     now = 100.0
     monkeypatch.setattr(leader_view, "now_ms", lambda: now)
     view = LeaderView("a:1", OwnerProcess())
@@ -49,13 +49,13 @@ def test_leader_view_expires_after_three_seconds(monkeypatch):
 
 @pytest.fixture
 def handle(store):
-    """Attached to the fake node."""
+    """A leadership handle for the fake node."""
     with store.leadership() as handle:
         yield handle
 
 
 def wait_for_state(handle, **expected):
-    """The state, once it is as wanted."""
+    """Wait until the state has the expected field values, and return it."""
     deadline = time.monotonic() + LIMIT_MS / 1000
     state = handle.state
     while any(getattr(state, name) != value for name, value in expected.items()):
@@ -78,11 +78,11 @@ def test_handle_receives_pushed_leader_changes(node, handle):
     assert wait_for_state(handle, term=2) == Leadership(False, 7, NODE_ID, 2)
     node.set_leader(0, 3)
     assert wait_for_state(handle, term=3) == Leadership(False, None, NODE_ID, 3)
-    assert len(node.requests_for("leadership_poll")) <= poll_count + 2, "pushed, not asked for again and again"
+    assert len(node.requests_for("leadership_poll")) <= poll_count + 2, "changes are pushed, not polled for repeatedly"
 
 
 def test_changes_yields_current_state_then_updates_until_close(node, threads):
-    # Of the asynchronous one: in `aio/test_store.py`, as iterating from outside its loop is not what it is for.
+    # `aio/test_store.py` tests the asyncio handle, which must be iterated in its own event loop.
     with MetadataStore(node.endpoint) as store:
         handle = store.leadership()
         wait_for_state(handle, is_leader=True)
@@ -109,18 +109,20 @@ def test_changes_yields_current_state_then_updates_until_close(node, threads):
 def test_wait_returns_none_on_timeout_and_close(handle, threads):
     wait_for_state(handle, is_leader=True)
     assert handle.wait(50) is None
-    assert handle.wait(LIMIT_MS, UNKNOWN_LEADERSHIP) == handle.state, "what is known already is not waited for"
+    assert handle.wait(LIMIT_MS, UNKNOWN_LEADERSHIP) == handle.state, (
+        "a state that already differs is returned immediately"
+    )
     waiter = threads.submit(handle.wait)
     handle.close()
     handle.close()
     assert waiter.result(LIMIT_MS / 1000) is None
-    assert not handle.is_leader, "nobody polls any more"
+    assert not handle.is_leader, "a closed handle has no leader"
     assert handle.term == 1
 
 
 @pytest.fixture
 def disabled_timeouts(monkeypatch):
-    """No timer helps: what happens must be noticed when it happens."""
+    """Disable the polling timers, so that only socket events can wake the handle."""
     set_poll_timing(monkeypatch, 600_000, 900_000)
 
 
@@ -190,7 +192,7 @@ def test_handle_polls_only_its_endpoint(node, store):
         assert not node.requests_for("leadership_poll")
     for endpoint in ("nonsense", "a:1,b:2", 7750):
         with pytest.raises(errors.InvalidArgument):
-            store.leadership(endpoint)  # that is what is tested
+            store.leadership(endpoint)  # deliberately invalid
 
 
 def test_closing_store_closes_its_handles(node, open_store):
@@ -222,7 +224,7 @@ def test_leader_is_unknown_in_forked_child(handle, monkeypatch):
 
 
 def test_polling_bug_is_reported_and_ends_waits(store, monkeypatch, caplog):
-    """Otherwise nobody would notice it, and all waits would last for ever."""
+    """Otherwise the bug would go unnoticed, and all waits would hang."""
     thread_errors = []
     monkeypatch.setattr(threading, "excepthook", lambda failure: thread_errors.append(failure.exc_type))
     monkeypatch.setattr(LeaderView, "_apply_poll", lambda _self, poll: 1 / 0)

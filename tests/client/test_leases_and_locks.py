@@ -39,7 +39,7 @@ def test_lease_is_renewed_and_revoked_on_block_exit(danube_store):
 
 
 async def test_closed_lock_leaves_no_task(danube_node):
-    """Not even if no request to a node is left to wait for. A program may end right after it."""
+    """This also holds if the store is already closed, because the application may exit right afterwards."""
     tasks_before = asyncio.all_tasks()
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         lock = await store.lock("/locks/a").open()
@@ -48,7 +48,7 @@ async def test_closed_lock_leaves_no_task(danube_node):
 
 
 def test_lease_reports_suspended_and_lost_before_expiry(danube_node, monkeypatch):
-    """SUSPENDED and LOST come by the clock, before the nodes can end the lease."""
+    """The client's clock triggers both states before the nodes can expire the lease."""
     with MetadataStore(danube_node.endpoint, timeout_ms=200) as store:
         notifications = []
         with (
@@ -66,7 +66,7 @@ def test_lease_reports_suspended_and_lost_before_expiry(danube_node, monkeypatch
 
 
 class SlowStore:
-    """In place of a store whose nodes take a while to renew a lease."""
+    """A stub of a store whose lease renewals are slow."""
 
     def __init__(self):
         self._pool = SimpleNamespace(owner=OwnerProcess(), check_loop=lambda: None, revoke_tasks={})
@@ -80,13 +80,13 @@ class SlowStore:
         assert cluster_id == 9
         if request.op == "lease_revoke":
             return
-        assert timeout_ms == 1_000, "a later answer is of no use"
+        assert timeout_ms == 1_000, "a later response would be useless"
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(select.select, [], [], [], 0.3))])
         self.renewed.set()
 
 
 async def test_lease_ttl_counts_from_sending_of_renewal():
-    """The nodes may have counted from then. With the time of the answer, the owner would believe in it for too long."""
+    """The nodes may count from that moment, so counting from the response would overestimate the remaining time."""
     store = SlowStore()
     async with async_lease.AsyncLease(store, 1_500) as lease:
         await store.renewed.wait()
@@ -100,11 +100,11 @@ def test_revoked_lease_becomes_lost(danube_store):
         danube_store.lease(ttl_ms=300) as lease,
     ):
         danube_store.lease_revoke(lease)
-        until(lambda: lease.state is State.LOST, "the news")
+        until(lambda: lease.state is State.LOST, "the loss of the lease")
 
 
 def test_lock_is_exclusive_and_tokens_increase(danube_store, threads):
-    """Twenty threads share a store, and count in a way that loses counts when two do it at the same time."""
+    """Twenty threads share a store, and increment a key with a non-atomic read and write."""
     tokens = []
 
     def increment(_):
@@ -142,7 +142,7 @@ def test_election_reports_current_leader(danube_store):
 
 
 def test_waiting_lock_has_no_fence_and_fails_check(danube_store, threads):
-    """The fence of a lock without a token was that its key does not exist, so the transaction went through."""
+    """A fence with token 0 would hold for a missing key, so a fenced transaction would succeed."""
     notifications = []
     waiter = danube_store.lock("/locks/a")
     waiter.add_listener(notifications.append)
@@ -150,7 +150,7 @@ def test_waiting_lock_has_no_fence_and_fails_check(danube_store, threads):
         assert waiter.fence
     with danube_store.lock("/locks/a"):
         acquisition = threads.submit(waiter.open)
-        until(lambda: len(danube_store.keys("/locks/a/")) == 2, "a place in the queue")
+        until(lambda: len(danube_store.keys("/locks/a/")) == 2, "the waiter's queue entry")
         assert waiter.state is State.SUSPENDED
         for access in (waiter.check, lambda: waiter.fence):
             with pytest.raises(errors.LeaseNotFound, match="/locks/a is not held yet"):
@@ -166,7 +166,7 @@ async def test_lock_is_lost_if_its_key_is_recreated(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
             async with store.lock("/locks/plan") as lock:
-                # This blocks the event loop, so the lock has not begun to watch its key.
+                # This blocks the event loop, so the lock has not started to watch its key.
                 with MetadataStore(danube_node.endpoint) as other_store:
                     other_store.delete(lock.key)
                     other_store.put(lock.key, "theirs")
@@ -216,7 +216,7 @@ async def test_closing_lock_cancels_owners_block(danube_node):
 
 
 async def test_lock_waits_do_not_use_read_permits(danube_node, monkeypatch):
-    """A program that waited for a thousand locks could not renew those that it had."""
+    """Otherwise an application that waits for a thousand locks could not renew the locks that it holds."""
     monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
     async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=300) as store, store.lock("/locks/a"):
         waiter = asyncio.create_task(store.lock("/locks/a").open())
@@ -227,18 +227,18 @@ async def test_lock_waits_do_not_use_read_permits(danube_node, monkeypatch):
 
 
 def test_closing_store_rejects_lock_waiters(danube_store, danube_node, threads):
-    """They lasted for another twenty seconds, and so did `close`. Their places in the queue stayed even longer."""
+    """The waiters fail immediately, and their queue entries are removed."""
     with danube_store.lock("/locks/a") as held_lock:
         with MetadataStore(danube_node.endpoint) as store:
             waiter = threads.submit(store.lock("/locks/a").open)
-            until(lambda: len(danube_store.keys("/locks/a/")) == 2, "a place in the queue")
+            until(lambda: len(danube_store.keys("/locks/a/")) == 2, "the waiter's queue entry")
         with pytest.raises(errors.Rejected, match="/locks/a was closed before it was acquired"):
             waiter.result(LIMIT_S)
         assert danube_store.keys("/locks/a/") == [held_lock.key]
 
 
 def test_sys_exit_in_listener_keeps_other_locks(danube_store):
-    """It ended the thread that keeps them alive."""
+    """SystemExit must not stop the background thread, which renews all locks."""
     was_notified = threading.Event()
 
     def exit_in_listener(_state):
@@ -266,7 +266,7 @@ atexit.register(store.lock("/locks/a").open().close)
 
 @pytest.mark.process
 def test_store_and_lock_close_in_atexit_handler(danube_node):
-    """Python runs no executors then."""
+    """Executors are unavailable in an `atexit` handler."""
     process = run_command(sys.executable, "-W", "error", "-c", ATEXIT_SCRIPT, danube_node.endpoint)
     assert (process.stderr, process.returncode) == ("", 0)
 
@@ -298,7 +298,7 @@ with MetadataStore(sys.argv[1]) as store:
         with store.lock("/locks/plan", ttl_ms=600) as lock:
             print(lock.token, flush=True)
             sys.stdin.readline()
-            # As after a long pause: the program has no time to learn anything before it writes.
+            # As after a long pause, the application writes before it can detect the loss.
             print(bool(store.txn(when(lock.fence).then(Key("/plan").put("old owner")))), flush=True)
             print(lock.state.value, flush=True)
     except errors.LeaseNotFound:
@@ -308,7 +308,7 @@ with MetadataStore(sys.argv[1]) as store:
 
 @pytest.mark.process
 def test_paused_lock_owner_is_fenced_off(danube_store, danube_node):
-    """SIGSTOP for longer than the lock lasts. Another one gets it and writes, and then the old owner goes on."""
+    """The owner is stopped beyond its TTL. Another client acquires the lock and writes, and then the owner resumes."""
     owner = subprocess.Popen(
         [sys.executable, "-c", LOCK_OWNER_SCRIPT, danube_node.endpoint],
         stdin=subprocess.PIPE,
@@ -332,7 +332,7 @@ def test_paused_lock_owner_is_fenced_off(danube_store, danube_node):
 
 
 async def test_lock_waiter_requeues_after_losing_lease(danube_node, monkeypatch):
-    """The place in the queue goes with the lease. Whoever still waits gets another one."""
+    """The queue entry is deleted with the lease, so the waiter queues again with a new lease."""
     monkeypatch.setattr(async_lease, "LOCK_POLL_MS", 100)
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         held_lock = await store.lock("/locks/a").open()
@@ -348,7 +348,7 @@ async def test_lock_waiter_requeues_after_losing_lease(danube_node, monkeypatch)
         await held_lock.aclose()
         lock = await waiter
         assert lock.state is State.CONNECTED
-        assert notifications == [], "what is LOST has ended for good"
+        assert notifications == [], "LOST is final, so a waiter must not report it"
         await lock.aclose()
 
 
@@ -388,7 +388,7 @@ async def test_closing_store_cancels_pending_revocation(danube_node):
 
 
 def test_forked_child_neither_holds_nor_releases_lock(danube_store):
-    """It must not even wait for a lock of the threads that it has left behind: they never release it."""
+    """The child must not wait for a mutex of the parent's threads, which never release it there."""
     with (
         danube_store.lock("/locks/a") as lock,
         danube_store.mirror("/locks/") as mirror,
@@ -424,7 +424,7 @@ def _is_rejected_after_fork(call):
 
 
 def _run_in_child(check, *later_steps):
-    """0 if the check holds in a forked process, which then takes more steps."""
+    """Run `check` and the later steps in a forked child. Return its exit code, which is 0 if `check` held."""
     child = os.fork()
     if not child:
         signal.alarm(int(LIMIT_S))
@@ -436,7 +436,7 @@ def _run_in_child(check, *later_steps):
 
 
 async def test_lost_lock_raises_lease_not_found_from_task_group(danube_node):
-    """Else only `except*` would find out, and only if the program knows which error is a consequence of what."""
+    """Otherwise the application would need `except*`, and would have to infer which error was the cause."""
 
     async def fail_when_cancelled():
         try:
@@ -452,18 +452,18 @@ async def test_lost_lock_raises_lease_not_found_from_task_group(danube_node):
 
 
 def test_lease_rejects_ttl_below_minimum(danube_store):
-    """Other stores count a lease in seconds."""
+    """Other stores take the TTL in seconds, so a small number is probably a mistake."""
     with pytest.raises(errors.InvalidArgument, match="ttl_ms = 60: expected at least 100 milliseconds"):
         danube_store.lease(60)
 
 
 async def test_resource_closed_while_opening_stays_closed(danube_node):
-    """Its tasks went on, and nobody could end them."""
+    """No background task may outlive the close."""
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         tasks_before = asyncio.all_tasks()
         for resource in (store.lease(), store.lock("/locks/a"), store.mirror("/"), store.connection()):
             opening = asyncio.create_task(resource.open())
-            await asyncio.wait({opening}, timeout=0)  # it has begun
+            await asyncio.wait({opening}, timeout=0)  # let the task start
             await resource.aclose()
             with pytest.raises(errors.Rejected, match="was closed while it was opening"):
                 await opening

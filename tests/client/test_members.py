@@ -11,7 +11,7 @@ from danube_raft.wire.entry import MemberChangeRecord
 
 @pytest.fixture(autouse=True)
 def fast_change_polling(monkeypatch):
-    """Requests for the same change follow each other at once."""
+    """Poll a membership change without a noticeable delay."""
     monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
@@ -40,7 +40,7 @@ def test_member_changes_accept_address_or_node_id(store, node):
 
 
 def test_transfer_keeps_target_chosen_by_leader(store, node):
-    """The new leader gets the next request. Without a name it would choose again, and hand over at once."""
+    """The new leader gets the next request. Without a target, it would choose one and transfer leadership again."""
     node.member_change_waits.append(("host3:7650 to win its election", None, None))
     store.transfer_leadership()
     assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]

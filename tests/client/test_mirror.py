@@ -70,7 +70,7 @@ def test_mirror_wait_reaches_writes_inside_and_outside_prefix(danube_store, topi
 def test_wait_for_future_revision_does_not_delay_other_waits(danube_store, topics, monkeypatch, threads):
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", LIMIT_MS)
     far_waiter = threads.submit(topics.wait, 9_999)
-    until(lambda: topics._inner._revision_waiters, "the patient one")
+    until(lambda: topics._inner._revision_waiters, "the waiter for the future revision")
     topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=2_000)
     topics.close()
     with pytest.raises(errors.Rejected, match="closed"):
@@ -94,7 +94,7 @@ def test_on_change_gets_revisions_with_previous_records(danube_store):
 
 
 def run_coroutine(coroutine):
-    """What it returns, when nobody else wants a turn."""
+    """Run a coroutine without an event loop, and return its result."""
     try:
         while True:
             coroutine.send(None)
@@ -107,7 +107,7 @@ class LockHeldError(Exception):
 
 
 class OneThreadLock:
-    """In place of the lock of the contents."""
+    """A stub of the mirror's lock, which raises instead of blocking."""
 
     def __init__(self):
         self._held = False
@@ -127,10 +127,7 @@ class OneThreadLock:
 
 
 def test_read_during_update_sees_whole_revision(monkeypatch):
-    """Another thread may read after any line of a change.
-
-    So this one does, after each: a trace function is called there.
-    """
+    """Another thread may read after any line of an update, so a trace function reads after each line."""
     contents = MirrorContents("", 1 << 20)
     monkeypatch.setattr(contents, "lock", OneThreadLock())
     run_coroutine(contents.apply([_record(key, 2) for key in ("/a", "/b", "/old")], 2))
@@ -157,7 +154,7 @@ def test_read_during_update_sees_whole_revision(monkeypatch):
 
 
 async def test_mirror_relists_after_compaction_and_reports_diff(danube_node, monkeypatch):
-    """The watch is cut, and the history goes on without it."""
+    """The watch is disconnected while the history is compacted."""
     reports = []
     with MetadataStore(danube_node.endpoint) as store:
         store.put("/m/gone", 1)
@@ -168,7 +165,7 @@ async def test_mirror_relists_after_compaction_and_reports_diff(danube_node, mon
         ):
             watch = mirror._watch
             await watch.changes(timeout_ms=1, up_to=mirror.revision)
-            # Nobody drives the watch while the loop is blocked here.
+            # The watch makes no progress while this code blocks the loop.
             store.put("/m/new", 1)
             store.delete("/m/gone")
             store.compact(store.revision())
@@ -192,7 +189,7 @@ def test_mirror_over_max_bytes_fails_every_read(danube_store):
     with danube_store.mirror("/m/", max_bytes=5_000) as mirror:
         mirror.add_listener(notifications.append)
         danube_store.put("/m/b", "x" * 5_000)
-        until(lambda: notifications == [State.LOST], "the end of the mirror")
+        until(lambda: notifications == [State.LOST], "the failure of the mirror")
         assert mirror.state is State.LOST
         for read in (
             lambda: mirror["/m/a"],
@@ -262,7 +259,7 @@ def _tombstone(key, revision):
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
 def test_mirror_contents_match_dict_model(steps):
-    """Compared with a plain dictionary: what is there, in which order, how much memory it takes, and what was reported."""
+    """Compares the records, their order, their memory usage and the reported events."""
     contents = MirrorContents("", 1 << 20)
     mapping = MirrorMapping(contents)
     model = {}
@@ -300,7 +297,7 @@ def test_mirror_copies_prefix_of_highest_code_point(danube_store):
 async def test_mirror_cancelled_with_store_reports_closed_store(danube_node):
     store = AsyncMetadataStore(danube_node.endpoint)
     mirror = await store.mirror("/").open()
-    await store.revision()  # meanwhile the task begins
+    await store.revision()  # lets the mirror's task start
     store._pool.owner.closed = True
     mirror._task.cancel()
     await asyncio.wait([mirror._task])

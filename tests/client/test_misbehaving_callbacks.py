@@ -20,12 +20,12 @@ LIMIT_S = 20
 
 
 def block_thread(seconds):
-    """Keep the thread busy, as a callback does that waits for something else."""
+    """Block the thread, like a callback that waits for I/O."""
     select.select([], [], [], seconds)
 
 
 def test_lost_lock_error_names_slow_on_change(danube_store):
-    """It suspected the network."""
+    """The error must not blame the network."""
 
     def slow_report(changes):
         if changes:
@@ -41,7 +41,7 @@ def test_lost_lock_error_names_slow_on_change(danube_store):
                 match=r"slow_report \(test_misbehaving_callbacks.py:\d+\) ran for 0\.\d+ s",
             ):
                 lock.check()
-            danube_store.connection().open().close()  # the background thread does this when it goes on
+            danube_store.connection().open().close()  # waits until the background thread is free again
 
 
 async def test_lost_lease_error_names_slow_listener(danube_node):
@@ -92,17 +92,17 @@ def test_short_callbacks_are_not_blamed():
 
 
 def raise_bug(*_):
-    """What a bug does."""
+    """Simulate a bug."""
     raise ZeroDivisionError("the bug")
 
 
 def test_bug_in_mirror_task_is_raised_by_reads(danube_store, monkeypatch, caplog):
-    """The mirror said that its task was cancelled."""
+    """The error names the bug, not a cancellation of the task."""
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/") as mirror:
         monkeypatch.setattr(MirrorContents, "apply", raise_bug)
         danube_store.put("/m/a", 2)
-        until(lambda: mirror.state is State.LOST, "the end")
+        until(lambda: mirror.state is State.LOST, "the failure of the mirror")
         reads = [
             lambda: mirror["/m/a"],
             lambda: len(mirror),
@@ -128,13 +128,13 @@ def test_bug_in_lease_renewal_is_cause_of_loss(danube_store, monkeypatch):
 
 
 def test_late_listener_receives_current_state(danube_store):
-    """A lock can be lost before there is a listener, which would never have been called."""
+    """A lease can be lost before its listener is added."""
     states = []
     lease = danube_store.lease(ttl_ms=2_000).open()
     lease.add_listener(states.append)
     danube_store.lease_revoke(lease)
     until(lambda: State.LOST in states, "the loss")
-    assert State.CONNECTED not in states, "that is what a listener assumes"
+    assert State.CONNECTED not in states, "a listener already assumes CONNECTED"
     late_states = []
     lease.add_listener(late_states.append)
     until(lambda: late_states == [State.LOST], "the state")
@@ -150,7 +150,7 @@ def test_listener_gets_suspended_without_reachable_node():
         connection.add_listener(early_states.append)
         with connection:
             connection.add_listener(late_states.append)
-            until(lambda: early_states and late_states, "both", 2)
+            until(lambda: early_states and late_states, "both listeners", 2)
     assert early_states == late_states == [State.SUSPENDED]
 
 
@@ -163,12 +163,12 @@ def test_lock_timeout_without_node_reports_unknown_state(danube_node):
 
 
 async def raise_no_connection(*_, **_kwargs):
-    """What a store raises without a node."""
+    """Fail like a store without a reachable node."""
     raise errors.NoConnection("nothing there")
 
 
 async def test_request_timeout_names_slow_callback(node, monkeypatch):
-    """The event loop sends nothing and receives nothing meanwhile."""
+    """The event loop neither sends nor receives while the callback runs."""
 
     def slow_report(changes):
         if changes:
@@ -179,7 +179,7 @@ async def test_request_timeout_names_slow_callback(node, monkeypatch):
             AsyncMetadataStore(node.endpoint, timeout_ms=200) as store,
             store.mirror("/m/", on_change=slow_report) as mirror,
         ):
-            # Otherwise the answer might be there by chance when the callback returns.
+            # Otherwise the response might already be available when the callback returns.
             monkeypatch.setattr(node, "_get", lambda *_: None)
             mirror._notify_on_change([Event("put", Record("/m/a", b"1", 2, 2, 1, 0, 0))])
             await store.get("/m/a")
@@ -217,7 +217,7 @@ def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
 
 def test_async_listener_is_rejected(danube_store):
     async def listener(_):
-        """It would never run."""
+        """The client would never await this listener."""
 
     with danube_store.lease() as lease, pytest.raises(errors.InvalidArgument, match="a regular function"):
         lease.add_listener(listener)

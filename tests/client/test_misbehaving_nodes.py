@@ -11,7 +11,7 @@ from danube_raft.wire import client as wire
 
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch):
-    """On a busy machine, a node must not be passed over because it is slow."""
+    """Prevent failovers that only a busy machine would cause."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 10_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 10_000)
     monkeypatch.setattr(cluster, "POLL_TIMEOUT_MS", 10_000)
@@ -24,7 +24,7 @@ def test_write_skips_node_with_full_disk_and_applies_once(node, other_node, open
     monkeypatch.setattr(node, "_put", lambda *_: NO_SPACE_ERROR)
     with open_store([node.endpoint, other_node.endpoint]) as store:
         assert [store.put("/a", number).version for number in range(3)] == [1, 2, 3]
-    assert len(node.requests_for("put")) == 1, "later writes begin at the node that took the first one"
+    assert len(node.requests_for("put")) == 1, "later writes start at the node that accepted the first write"
     assert [put[wire.SERIAL] for put in other_node.requests_for("put")] == [1, 2, 3]
 
 
@@ -40,7 +40,7 @@ def test_write_raises_no_space_if_all_disks_are_full(node, other_node, open_stor
 
 
 def test_new_store_does_not_read_from_partitioned_node(node, other_node, open_store):
-    """It said that a key did not exist."""
+    """The partitioned node would report that the key does not exist."""
     node.leader = 0
     other_node._put("/new", b"1", prev=False)
     with open_store([node.endpoint, other_node.endpoint]) as store:
@@ -57,10 +57,7 @@ def test_leaderless_store_reads_from_newest_node(node, other_node, open_store):
 
 
 def test_first_read_requires_newest_polled_revision(node, other_node, open_store):
-    """The first one was frozen until now, and does not know yet that it lags.
-
-    So it has to catch up before it answers.
-    """
+    """The first node was frozen and has not detected its lag, so it must catch up before it responds."""
     other_node._put("/new", b"1", prev=False)
     with open_store([node.endpoint, other_node.endpoint]) as store:
         store.get("/new")
@@ -88,7 +85,7 @@ def test_mirror_survives_transient_permission_denial(node, monkeypatch):
         assert list(mirror) == ["/m/a"]
         monkeypatch.setattr(node, "_range", lambda *_: denial)
         node.fail_stream(denial)
-        until(lambda: mirror.state is State.LOST, "its end, since no node lists the records")
+        until(lambda: mirror.state is State.LOST, "the failure of the mirror, because no node lists the records")
         with pytest.raises(errors.PermissionDenied):
             len(mirror)
 

@@ -22,11 +22,11 @@ POSIX_ONLY_NAMES = {
     "time": "CLOCK_MONOTONIC clock_gettime clock_gettime_ns",
 }
 POSIX_ONLY_MODULES = ["fcntl", "grp", "pwd", "resource", "termios"]
-"""What Windows lacks as a whole."""
+"""Modules that Windows lacks entirely."""
 
 CLIENT_SCRIPT = """
 import asyncio, ctypes, importlib, os, pkgutil, subprocess, sys
-import msgpack, psutil, pydantic, typer, yaml, zmq  # these know all systems
+import msgpack, psutil, pydantic, typer, yaml, zmq  # these support all platforms
 
 endpoint, windows, missing = sys.argv[1], sys.argv[2] == "Windows", eval(sys.argv[3])
 for module, names in missing:
@@ -36,7 +36,7 @@ if hasattr(os, "process_cpu_count"):
     os.process_cpu_count = os.cpu_count  # as on every platform without sched_getaffinity
 for module in eval(sys.argv[4]):
     sys.modules[module] = None
-ctypes.CDLL = lambda *_: object()  # the library of C has no prctl
+ctypes.CDLL = lambda *_: object()  # the C library has no prctl
 
 import danube_raft, danube_raft.client, danube_raft_cli, danube_raft.pytest_plugin
 from danube_raft import *
@@ -83,7 +83,7 @@ def test_client_runs_without_linux_only_apis(danube_node, system):
         capture_output=True,
         text=True,
         timeout=60,
-        # The command that holds a lock gets all options behind its name.
+        # `lock` passes all options after the command's name to that command.
         env={**os.environ, "DANUBE_RAFT_KEY_FILE": "", "DANUBE_RAFT_ENDPOINTS": danube_node.endpoint},
         check=False,
     )

@@ -24,13 +24,13 @@ LIMIT_S = 20.0
 
 
 def create_node(tmp_path):
-    """One that is not started yet."""
+    """Return a node that is not started yet."""
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
     return Node(data_dir=str(tmp_path / "data"), client_listen=client, raft_listen=raft, threads=True)
 
 
 def wait_for_leadership(handle, is_leader):
-    """The state once the node leads, or does not."""
+    """Wait until the handle's `is_leader` has the given value, and return its state."""
     deadline = time.monotonic() + LIMIT_S
     while handle.is_leader != is_leader:
         assert time.monotonic() < deadline, handle.state
@@ -47,13 +47,13 @@ def test_embedded_node_reports_leadership_until_stopped(tmp_path, monkeypatch):
             status = store.status()
             state = wait_for_leadership(handle, True)
             assert state == Leadership(True, status["node_id"], status["node_id"], status["term"])
-            # Longer than one poll waits: it is asked again and stays sure.
+            # This wait outlasts a poll, and the state does not change.
             assert handle.wait(300) is None
         assert wait_for_leadership(handle, False) == state._replace(is_leader=False, current_leader=None)
 
 
 def test_failed_node_start_leaks_no_descriptors(tmp_path):
-    """A program that tries again and again would run out of descriptors."""
+    """An application that keeps retrying would run out of descriptors."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "format.json").write_text("{")
     open_before = psutil.Process().num_fds()

@@ -5,7 +5,19 @@ from base64 import b64decode
 
 import pytest
 
-from danube_raft import Event, Key, Leadership, Prefix, PutResult, QueuePosition, Record, SwapResult, VersionedValue, errors, when
+from danube_raft import (
+    Event,
+    Key,
+    Leadership,
+    Prefix,
+    PutResult,
+    QueuePosition,
+    Record,
+    SwapResult,
+    VersionedValue,
+    errors,
+    when,
+)
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.client.value import JSON
 

@@ -14,7 +14,7 @@ from danube_raft.errors import NoConnection
 REQUEST_COUNT = 20
 TIMEOUT_MS = 500
 LIMIT_S = 5.0
-"""A search for each request would take 12 s."""
+"""A separate cluster discovery for each request would take 12 s."""
 
 
 @pytest.fixture

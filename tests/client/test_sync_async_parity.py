@@ -37,13 +37,13 @@ NON_BLOCKING_METHODS = {
     Lease: {"add_listener", "check"},
     Lock: {"add_listener", "check"},
 }
-"""Methods that wait for nothing, as they only hand out something, or read what is in memory."""
+"""Methods that are not coroutines in the asyncio client, because they only create an object or read memory."""
 DIFFERENT_DOCSTRINGS = {"close", "open"}
-"""Whose descriptions differ, because what they do does."""
+"""Methods whose behaviour differs between the clients."""
 
 
 def public_members(cls):
-    """The public members by name, `aclose` under the name of its twin."""
+    """Return the public members by name, with `aclose` under the name `close`."""
     members = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
     if "aclose" in members:
         members["close"] = members.pop("aclose")
@@ -51,7 +51,7 @@ def public_members(cls):
 
 
 def parameters(member):
-    """Name, kind and default of each."""
+    """Return the name, kind and default of each parameter."""
     return [
         (parameter.name, parameter.kind, parameter.default)
         for parameter in inspect.signature(member).parameters.values()

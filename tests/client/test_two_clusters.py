@@ -30,13 +30,13 @@ def store(node, other_node, open_store):
 
 
 def switch_clusters(node, other_node):
-    """The first cluster stops, and the second one has a leader."""
+    """Stop the first cluster, and give the second cluster a leader."""
     node.close_port()
     other_node.set_leader(NODE_ID, 2)
 
 
 def wait_for_subscription(node, watch):
-    """Wait until the watch is at this node."""
+    """Wait until the watch has subscribed at this node."""
     deadline = time.monotonic() + TIMEOUT_S
     while not node.streams:
         assert time.monotonic() < deadline
@@ -58,7 +58,7 @@ def test_two_clusters_with_leaders_raise_cluster_id_mismatch(node, other_node, s
         with pytest.raises(errors.ClusterIdMismatch, match=expected):
             request()
     assert {request[wire.OP] for request in node.requests + other_node.requests} == {"leadership_poll"}
-    assert store.status(other_node.endpoint)["node_id"] == NODE_ID, "to look at one node is still possible"
+    assert store.status(other_node.endpoint)["node_id"] == NODE_ID, "a single node can still be queried"
     other_node.set_leader(0, 3)
     assert store.put("/k", 1)
 
@@ -69,7 +69,7 @@ def test_store_switches_cluster_when_its_own_has_no_leader(node, other_node, sto
     switch_clusters(node, other_node)
     assert store.get("/k").value == "other"
     assert other_node.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER_CLUSTER_ID, 2), (
-        "revisions of the old one mean nothing here"
+        "revisions of the old cluster are forgotten"
     )
     store.put("/k", "new")
     assert other_node.records["/k"][1] == b'"new"'
@@ -117,7 +117,7 @@ def test_watch_skips_nodes_of_other_cluster(node, other_node, open_store):
         wait_for_subscription(node, watch)
         node.close_port()
         wait_for_subscription(second_node, watch)
-        assert other_node.requests_for("watch"), "it came by this one"
+        assert other_node.requests_for("watch"), "the watch tried the other cluster's node"
         second_node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"1", 9),), 9, False)
         assert next(watch).key == "/a"
 
@@ -144,7 +144,7 @@ def test_listing_never_mixes_pages_of_two_clusters(node, other_node, store):
 
 @pytest.mark.parametrize("response_count", [0, 1])
 def test_member_change_never_continues_in_other_cluster(node, other_node, store, response_count):
-    """Whether its own cluster has stopped before its first answer or after it."""
+    """The first cluster stops either before or after its first response."""
     store.get("/k")
 
     def stop_first_cluster(_):
@@ -159,10 +159,7 @@ def test_member_change_never_continues_in_other_cluster(node, other_node, store,
 
 
 def test_mirror_leaves_leaderless_cluster_that_serves_reads(node, other_node, monkeypatch):
-    """A node of the old cluster is left beside the recovered one.
-
-    It sends no progress marks, since it has no leader.
-    """
+    """A node of the old cluster remains beside the recovered cluster. Without a leader, it sends no progress marks."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)
     node._put("/k", b'"old"', prev=False)
     with MetadataStore([node.endpoint, other_node.endpoint]) as store, store.mirror("/") as mirror:

@@ -21,7 +21,7 @@ LIMIT_S = 20
 
 
 def test_polled_watch_returns_available_events(node, open_store):
-    """It never returned anything."""
+    """A timeout of 0 still receives the frames that have arrived."""
     with open_store(node.endpoint) as store, store.watch("/", from_revision=2) as watch:
         assert watch.changes(timeout_ms=0) == []
         node.until(lambda: node.streams, "the watch")
@@ -44,7 +44,7 @@ async def test_polling_watch_yields_to_other_tasks(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store, store.watch("/a") as watch:
         await watch.changes(timeout_ms=0)
         write = asyncio.create_task(store.put("/a", 1))
-        # If no other task had a turn, this would never end.
+        # This loop would never see the event if it starved the other task.
         for _ in range(1_000_000):
             if changes := await watch.changes(timeout_ms=0):
                 break
@@ -84,7 +84,7 @@ def test_polled_leadership_handle_reports_change(node, open_store):
         known = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
         assert leadership.wait(0, known) is None
         node.set_leader(8, 2)
-        assert until(lambda: leadership.wait(0, known), "the news").current_leader == 8
+        assert until(lambda: leadership.wait(0, known), "the leader change").current_leader == 8
 
 
 class LeaderlessLink:
@@ -103,11 +103,11 @@ class LeaderlessLink:
         return codec.pack((*header, "no leader", None))
 
     def close(self):
-        """It has no sockets."""
+        """Do nothing, because the stub has no sockets."""
 
 
 def test_rejected_watch_does_not_spin(monkeypatch):
-    """It looked again and again for 200 ms. Here the time stands still, so that would never end."""
+    """The clock is frozen, so a busy loop until the connect timeout would never end."""
     monkeypatch.setattr(watch_connection, "now_ms", lambda: 5_000.0)
     protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 5_000.0)
     watch = WatchConnection(lambda _: LeaderlessLink(protocol), protocol, Endpoints(("a:1",)))
@@ -115,7 +115,7 @@ def test_rejected_watch_does_not_spin(monkeypatch):
 
 
 class SlowLink:
-    """A connection to a node that is far away."""
+    """A connection to a distant node."""
 
     is_connected = is_lost = False
 
@@ -127,11 +127,11 @@ class SlowLink:
         return True
 
     def close(self):
-        """It has no sockets."""
+        """Do nothing, because the stub has no sockets."""
 
 
 def test_abandoned_polls_reuse_pending_connection():
-    """Each look began another one. So a mirror stood still while a program wrote often and waited for each write."""
+    """Otherwise a mirror would stall while an application writes often and waits for each write."""
     links = []
 
     def connect(_):

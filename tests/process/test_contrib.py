@@ -88,7 +88,10 @@ def samples(reports):
 
 @pytest.mark.process
 def test_node_exports_exactly_the_declared_metrics(reports):
-    """The reference page lists `list_declared_metrics()`. A metric whose key no process reports would be missing here."""
+    """The reference page lists `list_declared_metrics()`.
+
+    A metric whose key no process reports would be missing here.
+    """
     actual, expected = parse_metrics(reports.page_size), list_declared_metrics()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
     actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]

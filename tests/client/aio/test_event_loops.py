@@ -12,14 +12,14 @@ LIMIT_S = 10
 
 
 def rejection_message(awaitable):
-    """What the store says to an event loop of this thread."""
+    """Run an awaitable in a new event loop, and return the message of its rejection."""
     with pytest.raises(errors.Rejected) as caught:
         asyncio.run(asyncio.wait_for(awaitable, LIMIT_S))
     return str(caught.value)
 
 
 def test_concurrent_first_use_binds_store_to_one_loop(node, other_node, threads):
-    """One of them waited for ever."""
+    """Exactly one loop gets the store. The other loop is rejected instead of hanging."""
     barrier = threading.Barrier(2)
 
     async def use(store):
@@ -80,7 +80,7 @@ def test_store_objects_reject_other_event_loop(danube_node):
 
 
 def test_close_from_other_loop_fails_without_waiting(node):
-    """The tasks of that loop never end, so closing a mirror or handle elsewhere waited for ever."""
+    """The tasks of a stopped loop never finish, so `aclose` must not wait for them."""
 
     async def open_resources():
         return await store.mirror("/").open(), store.leadership()

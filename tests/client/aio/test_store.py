@@ -20,12 +20,12 @@ WRITES_MAX = 256
 
 
 async def until(node, condition):
-    """Wait for something that requests bring about, and let the loop go on meanwhile."""
+    """Wait for a condition on the fake node without blocking the event loop."""
     return await asyncio.to_thread(node.until, condition)
 
 
 async def wait_for_error(task):
-    """Its error, when it has ended."""
+    """Wait for a task to finish, and return its exception or None."""
     await asyncio.wait([task], timeout=LIMIT_S)
     assert task.done()
     try:
@@ -36,7 +36,7 @@ async def wait_for_error(task):
 
 @pytest.fixture(autouse=True)
 def short_attempt_timeout():
-    """Real values here: an attempt is given up after a second, so that a busy machine makes none."""
+    """Override the fixture to keep the default of 1 s, so that a busy machine causes no retries."""
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +46,7 @@ def small_window(monkeypatch):
 
 
 def has_no_request_state(store):
-    """Whether no request has left anything behind."""
+    """Whether the pool has released the state of all requests."""
     pool = store._pool
     return not (
         pool.channel.multiplexer._by_request_id
@@ -58,7 +58,7 @@ def has_no_request_state(store):
 
 
 async def wait_for_disconnect(store):
-    """When it has noticed that its connection is gone."""
+    """Wait until the store has detected the loss of its connection."""
     deadline = time.monotonic() + LIMIT_S
     while store._pool.channel._drivers:
         assert time.monotonic() < deadline
@@ -85,7 +85,7 @@ async def test_frames_stay_within_size_limit(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
     assert max(node.bodies) <= multiplexer.FRAME_BYTES_MAX
-    assert len(node.bodies) == 4, "two fit into one message"
+    assert len(node.bodies) == 4, "two puts fit into one frame"
 
 
 async def test_writes_in_flight_are_limited(node):
@@ -93,7 +93,7 @@ async def test_writes_in_flight_are_limited(node):
         node.script += [HOLD] * WRITES_MAX
         puts = [asyncio.create_task(store.put(f"/k/{number}", 1)) for number in range(WRITES_MAX + 50)]
         await until(node, lambda: len(node.requests_for("put")) == WRITES_MAX)
-        assert await store.get("/k/0") is not None, "reads have room of their own"
+        assert await store.get("/k/0") is not None, "reads have separate permits"
         assert len(node.requests_for("put")) == WRITES_MAX
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts)
@@ -132,7 +132,7 @@ async def test_queued_request_sends_remaining_timeout(node, monkeypatch):
 
 @pytest.mark.parametrize("endpoint", ["node", DEAD_ENDPOINT])
 async def test_request_fails_at_its_deadline(node, endpoint, monkeypatch):
-    # Who waited for the end of an attempt would be much later than a busy machine makes anybody.
+    # Waiting for the attempt timeout would take far longer than any delay on a busy machine.
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 20_000)
     node.script += [DROP] * 99
@@ -374,7 +374,7 @@ def test_leadership_handle_requires_running_loop(node):
 
 @pytest.fixture
 def disabled_timeouts(monkeypatch):
-    """No timer helps a watch: what happens must be noticed when it happens."""
+    """Disable the watch's timers, so that only socket events can wake it."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
@@ -384,7 +384,7 @@ async def test_waiting_watch_detects_event_and_disconnect(node):
     async def expect_event(watch, revision):
         task = asyncio.create_task(anext(watch))
         await until(node, lambda: node.streams)
-        # It surely waits: nothing else happens in this loop.
+        # The task is now blocked, because nothing else runs in this loop.
         assert await asyncio.wait([task], timeout=0.1) == (set(), {task})
         event = put_event("/a/1", b"1", revision)
         await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, (event,), revision, False)
@@ -423,7 +423,7 @@ async def test_cancelled_aclose_with_waiting_watch_leaks_no_socket(node):
     task = asyncio.create_task(anext(watch))
     await until(node, lambda: node.streams)
     close_task = asyncio.create_task(store.aclose())
-    # After its first step, in which it wakes the task inside the watch and begins to wait for it.
+    # Cancel `aclose` after its first step, in which it wakes the watch's reader and starts to wait for it.
     asyncio.get_running_loop().call_soon(close_task.cancel)
     assert isinstance(await wait_for_error(close_task), asyncio.CancelledError)
     assert isinstance(await wait_for_error(task), StopAsyncIteration)

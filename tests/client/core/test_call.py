@@ -13,11 +13,11 @@ from danube_raft.wire.limits import REQUEST_BYTES, REQUEST_MS, SESSION_SERIALS, 
 
 @pytest.fixture(autouse=True)
 def short_attempt_timeout():
-    """Real values here: time is only a number."""
+    """Override the fixture to keep the default timeout, because these tests use a simulated clock."""
 
 
 class CallDriver:
-    """A call and its clock."""
+    """Drives one call with a simulated clock."""
 
     def __init__(self, op="put", *args, addresses="a:1,b:2,c:3", **settings):
         self.session = settings.pop("session", None) or ClientSession(client_id=5)
@@ -27,7 +27,7 @@ class CallDriver:
         self.attempts = []
 
     def send(self):
-        """The request that goes out now."""
+        """Send the next attempt, and return its decoded request."""
         attempt = self.call.next_attempt(self.now)
         assert isinstance(attempt, Attempt)
         request = wire.check(codec.unpack(attempt.body))
@@ -36,20 +36,20 @@ class CallDriver:
         return request
 
     def reply(self, request, status=0, *result, cluster=9, revision=4):
-        """An answer to a request."""
+        """Deliver a reply to a request."""
         fields = (wire.VERSION, request[wire.REQUEST_ID], status, cluster, 1, 1, revision, *result)
         self.call.receive(fields, self.now)
 
     def reject(self, request, error):
-        """An error as answer."""
+        """Deliver an error reply to a request."""
         self.reply(request, error.code, error.message, error.details)
 
     def wait(self):
-        """Time goes on to what is waited for."""
+        """Advance the clock to the call's next timer."""
         self.now = self.call.wait_until
 
     def run_until_error(self):
-        """Let everything be lost until the call gives up."""
+        """Drop all further attempts, and return the error with which the call fails."""
         for _ in range(1000):
             self.wait()
             try:
@@ -82,7 +82,7 @@ def test_lock_attempt_timeout_is_capped_at_node_limit():
 
 
 def test_lock_retry_sends_remaining_wait_time():
-    """Otherwise the next node would answer after the deadline, and the caller would get an error."""
+    """Otherwise the next node would respond after the deadline, and the caller would get an error."""
     driver = CallDriver("lock", "/l", 1, 20_000)
     assert driver.send()[-3] == 20_000
     driver.now = 15_000
@@ -123,7 +123,7 @@ def test_low_water_is_the_oldest_write_in_flight():
 
 
 def test_writes_start_only_within_serial_window():
-    """Above the lowest one in flight, however few are in flight beside it."""
+    """The window starts at the lowest serial in flight, regardless of how many writes are in flight."""
     session = ClientSession()
     assert session.begin_write() == 1
     for serial in range(2, SESSION_SERIALS + 1):
@@ -196,7 +196,7 @@ def test_late_rejection_settles_only_its_attempt():
     second = driver.send()
     driver.reject(first, errors.Timeout("never left the node"))
     assert driver.call.next_attempt(driver.now) is None
-    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + 100, "the attempt under way is not disturbed"
+    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + 100, "the attempt in flight is not affected"
     driver.reject(second, errors.Overloaded())
     driver.now = driver.call.wait_until = ATTEMPT_TIMEOUT_MS + 100
     with pytest.raises(errors.Overloaded):
@@ -250,7 +250,7 @@ def test_node_specific_rejection_is_final_after_all_nodes(error):
     driver = CallDriver()
     for _ in range(2):
         driver.reject(driver.send(), error)
-        assert driver.call.wait_until == 0, "the next one gets the request at once"
+        assert driver.call.wait_until == 0, "the request fails over immediately"
     last = driver.send()
     with pytest.raises(type(error)):
         driver.reject(last, error)
@@ -282,7 +282,7 @@ def test_future_revision_read_fails_over():
 
 
 def test_rejecting_node_loses_preference():
-    """Its refusal may come when the deadline leaves no time for another attempt. Then every request would fail."""
+    """If the rejection leaves no time for a retry, every request that starts at this node would fail."""
     driver = CallDriver("get", "/k", timeout_ms=500)
     request = driver.send()
     driver.now = 499
@@ -302,7 +302,7 @@ def test_uncertain_reply_is_retried_with_same_serial():
 
 
 def test_delete_prefix_deadline_extends_on_progress():
-    """How long it takes depends on the data, which the caller need not know."""
+    """The duration depends on the number of keys, which the caller need not know."""
     driver = CallDriver("delete_prefix", "/many/")
     for round_number in range(100):
         request = driver.send()
@@ -319,7 +319,7 @@ def test_delete_prefix_deadline_extends_on_progress():
 
 
 def test_stale_serial_fails_immediately_as_uncertain():
-    """It may have been applied, so it must not count as refused. Another attempt would get the same answer."""
+    """The write may have been applied, so it is not Rejected. A retry would get the same reply."""
     driver = CallDriver()
     with pytest.raises(errors.StaleSerial) as caught:
         driver.reject(driver.send(), errors.StaleSerial("forgotten"))
@@ -438,7 +438,7 @@ def test_cluster_id_mismatch_resets_cluster_selection():
 
 
 def test_success_from_other_cluster_is_an_error():
-    """The request was sent before the store knew its cluster."""
+    """The request was sent before the client had selected its cluster."""
     session = ClientSession()
     read, write = CallDriver("get", "/k", session=session), CallDriver(session=session)
     requests = read.send(), write.send()
@@ -485,7 +485,7 @@ def test_responding_endpoint_becomes_preferred():
 
 
 def test_short_timeout_leaves_time_for_second_endpoint():
-    """The first one may be frozen."""
+    """The first endpoint may be frozen."""
     driver = CallDriver(timeout_ms=500)
     driver.send()
     driver.wait()
@@ -494,11 +494,11 @@ def test_short_timeout_leaves_time_for_second_endpoint():
     assert (driver.now, driver.attempts[1][0]) == (250, "b:2")
     single_endpoint = CallDriver(timeout_ms=500, addresses="a:1")
     single_endpoint.send()
-    assert single_endpoint.call.wait_until == 500, "another attempt there would only be in the way"
+    assert single_endpoint.call.wait_until == 500, "a single endpoint gets the whole timeout"
 
 
 def test_unresponsive_endpoint_is_not_tried_first_again():
-    """Every request would begin with a node that is stuck."""
+    """Otherwise every request would start at a frozen node."""
     driver = CallDriver("get", "/k", timeout_ms=500)
     driver.send()
     driver.wait()
@@ -510,7 +510,7 @@ def test_unresponsive_endpoint_is_not_tried_first_again():
 
 
 def test_short_requests_advance_past_unreachable_hosts():
-    """Each takes a while to prove unreachable. Requests with little time get one host further each time."""
+    """Each connect timeout uses up a whole request, so each request must start at the next host."""
     endpoints = Endpoints.parse("a:1,b:2,c:3")
     for now, address in ((0.0, "a:1"), (1_000.0, "b:2"), (2_000.0, "c:3")):
         attempt = Call(ClientSession(), endpoints, "get", ("/k",), now, timeout_ms=100).next_attempt(now)
@@ -520,7 +520,7 @@ def test_short_requests_advance_past_unreachable_hosts():
 
 
 def test_attempt_carries_remaining_timeout():
-    """For a write a little less: its client must still learn that it was not applied."""
+    """A write carries slightly less, so that the client can still learn that it was not applied."""
     driver = CallDriver(timeout_ms=3_000)
     assert driver.send()[wire.TIMEOUT_MS] == 2_950
     driver.wait()
@@ -552,10 +552,7 @@ def test_oversized_request_is_rejected_before_sending():
 
 
 def test_oversized_retry_leaves_write_uncertain():
-    """The second attempt is longer by one byte, that of its request id.
-
-    The write may have been applied, so it must not count as refused.
-    """
+    """The request ID of the retry needs one more byte. The first attempt may have been applied."""
     session = ClientSession(client_id=5)
     while session.next_request_id() < 125:
         pass
@@ -572,7 +569,7 @@ def test_malformed_endpoint_raises_invalid_argument(text):
 
 
 def run_with_rejected_key(driver):
-    """Drive a request to its error: the first endpoint is down, and the second one refuses the key."""
+    """Drive a request to its error: the first endpoint is down, and the second endpoint rejects the access key."""
     while True:
         attempt = driver.call.next_attempt(driver.now)
         if attempt is None:
@@ -585,7 +582,7 @@ def run_with_rejected_key(driver):
 
 @pytest.mark.parametrize("has_responded", [False, True])
 def test_rejected_key_fails_fast_unless_it_worked_before(has_responded):
-    """If the store has never had an answer, there is no reason to wait for one."""
+    """If an endpoint has responded before, the request waits for the endpoint that is down."""
     driver = CallDriver(addresses="a:1,b:2")
     driver.endpoints.has_responded = has_responded
     with pytest.raises(errors.Unauthenticated, match="b:2 needs a key"):
@@ -603,7 +600,7 @@ def endpoints_with_leader(leader_index):
 
 
 def route_request(endpoints, op, now, is_idle=True):
-    """Where a request goes. It is answered 2 ms later."""
+    """Return the index of the endpoint that a request goes to, and deliver a reply 2 ms later."""
     call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_idle=is_idle)
     attempt = call.next_attempt(now)
     call.on_sent(now)
@@ -622,7 +619,7 @@ def test_idle_client_writes_to_leader_and_reads_preferred_node():
 
 
 def test_member_discovery_queries_preferred_endpoint():
-    """It may have been cut off. A write at the leader a moment ago says nothing about that."""
+    """The preferred node may be partitioned, which a recent write to the leader does not reveal."""
     endpoints = endpoints_with_leader(1)
     assert route_request(endpoints, "put", 0) == 1
     call = Call(ClientSession(), endpoints, "members", (), 5.0)
@@ -634,7 +631,7 @@ def test_busy_client_writes_to_preferred_endpoint():
     assert route_request(endpoints, "put", 0, is_idle=False) == 0
     endpoints.record_success(0, False, True, 30, 0)
     assert route_request(endpoints, "put", 0) == 0, "the last write took 30 ms"
-    assert route_request(endpoints, "put", 0) == 1, "and this one 2 ms"
+    assert route_request(endpoints, "put", 0) == 1, "the last write took 2 ms"
 
 
 def test_unresponsive_leader_is_not_tried_first_again():

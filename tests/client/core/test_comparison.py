@@ -25,7 +25,7 @@ def driver():
 
 
 def run_sequence(driver, sequence, before_request=lambda op: None):
-    """Do what a store does with a plan. `before_request` is called before each request: others write then."""
+    """Run a request sequence as a store does. `before_request` simulates concurrent writers."""
     next_request = partial(next, sequence)
     while True:
         try:
@@ -95,7 +95,7 @@ def test_swap_matches_value_in_any_json_encoding(store, node):
 
 
 def test_swap_retry_fails_if_value_changed(driver):
-    """Between two attempts, others may write a value that is not equal."""
+    """Between two attempts, another client writes a different value."""
     driver.execute("put", "/k", NONCANONICAL_JSON)
     attempts = []
 
@@ -126,7 +126,7 @@ def test_swap_reads_record_missing_from_reply():
 
 
 def test_swap_times_out_under_constant_contention(node, open_store):
-    """Each time they have written the same value with one more blank."""
+    """Before each attempt, another client rewrites the same value with one more space."""
 
     def fail_comparison(request):
         padding = b" " * len(node.requests)
@@ -174,7 +174,7 @@ def test_txn_runs_else_branch_if_any_condition_fails(driver, else_steps, failing
 
 
 def test_txn_reevaluates_concurrently_changed_value(driver):
-    """Each attempt finds another value: first the expected one, then no more, then as other bytes."""
+    """The value first matches, then differs, and then matches again with different bytes."""
     driver.execute("put", "/k", NONCANONICAL_JSON)
     values = iter([b"1", NONCANONICAL_JSON + b" "])
 

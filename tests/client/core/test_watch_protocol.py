@@ -19,7 +19,7 @@ from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 
 
 class WatchDriver:
-    """A stream that is subscribed, and its clock."""
+    """Drives a subscribed `WatchProtocol` with a simulated clock."""
 
     def __init__(self, from_revision=5, cluster_id=9):
         self.session = ClientSession()
@@ -31,29 +31,29 @@ class WatchDriver:
         self.subscribe()
 
     def subscribe(self):
-        """The watch request."""
+        """Subscribe, and return the watch request."""
         self.record_requests(self.protocol.subscribe(self.now))
         request = next(request for request in reversed(self.requests) if request[wire.OP] == "watch")
         self.watch_id = request[wire.REQUEST_ID]
         return request
 
     def record_requests(self, body):
-        """Requests in a body."""
+        """Decode, record and return the requests in a body."""
         requests = [wire.check(raw) for raw in codec.unpack_stream(body or b"")]
         self.requests += requests
         return requests
 
     def frame(self, *result, size=100, status=0, request_id=None):
-        """A reply on the stream; what is left of its size for the next reply in the same body."""
+        """Deliver a reply, and return the bytes of its body that are not yet counted as credit."""
         header = (wire.VERSION, request_id or self.watch_id, status, self.cluster_id, 1, 1, 99)
         return self.protocol.receive((*header, *result), size, self.now)
 
     def events(self, *events, last, more=False, size=100):
-        """A frame of events."""
+        """Deliver a frame of events."""
         self.frame(wire.FRAME_EVENTS, events, last, more, size=size)
 
     def pop_revisions(self):
-        """All revisions that are ready, with their keys."""
+        """Consume all complete revisions, and return each with its keys."""
         revisions = []
         while self.protocol.ready_revisions:
             changes = self.protocol.pop_revision()
@@ -144,8 +144,7 @@ def test_partial_revision_returns_credit_immediately():
 
 
 def test_reply_before_events_in_one_frame_keeps_their_credit():
-    """The first frame of a watch comes behind its progress mark: its credit was lost, and when all of it was, the watch
-    stood still for ever while its marks went on."""
+    """The first events of a watch follow its progress mark. If their credit were lost, the watch would stall."""
     driver = WatchDriver()
     size = driver.frame(wire.FRAME_PROGRESS, 4, size=WATCH_CREDIT_BYTES)
     size = driver.frame(0, size=size, request_id=driver.requests[-1][wire.REQUEST_ID])
@@ -213,7 +212,7 @@ def test_reply_from_other_cluster_fails_watch_without_gap():
     driver.cluster_id = 10
     driver.events(put_event("/a/1", b"1", 6), last=6)
     assert not driver.protocol.connected
-    assert driver.protocol.error is None, "another endpoint may belong to the right one"
+    assert driver.protocol.error is None, "another endpoint may belong to the watch's cluster"
     driver.subscribe()
     driver.events(put_event("/a/1", b"1", 6), last=6)
     assert isinstance(driver.protocol.error, errors.ClusterIdMismatch)

@@ -17,7 +17,7 @@ with MetadataStore(sys.argv[1]) as store, store.mirror("/a") as mirror, store.wa
     store.try_lock("/locks/a", first)
     event = gevent.spawn(next, watch)
     place = gevent.spawn(store.try_lock, "/locks/a", second, wait_ms=60_000)
-    # Both wait now, for what follows.
+    # Both greenlets are now blocked.
     gevent.sleep(0.1)
     assert not event.ready() and not place.ready()
     mirror.wait(store.put("/a", 1).revision)

@@ -23,9 +23,9 @@ LIMIT_S = 60
 
 
 def run_with_handler(work, handler, every=1, path_filter=""):
-    """Run this in a thread, and the handler at every line of it, or only at some. Returns the number of lines.
+    """Run `work` in a thread, call `handler` at each `every`th line, and return the number of lines.
 
-    `path_filter`: a part of the paths that count.
+    Only lines in files whose path contains `path_filter` count.
     """
     count = 0
     failures = []
@@ -72,7 +72,7 @@ def test_signal_handler_can_write_during_request(node):
 
         count = run_with_handler(lambda: store.put("/main", 1), handler)
         assert count > 100
-        assert results == list(range(1, count + 1)), "each write happened once"
+        assert results == list(range(1, count + 1)), "each write was applied exactly once"
         session = store._pool.session
         assert session.low_water == session._next_serial == count + 2
         assert session.token == (node.cluster_id, count + 2)
@@ -93,7 +93,7 @@ def test_signal_handler_can_write_during_bulk_write(node):
 
 
 def test_signal_handler_can_use_store_during_any_operation(danube_store):
-    """By requests, and by what the background thread does."""
+    """The handler sends requests and waits for the background thread."""
     danube_store.put("/handler", 0)
     with danube_store.mirror("/") as mirror, danube_store.lease() as lease:
 
@@ -106,7 +106,7 @@ def test_signal_handler_can_use_store_during_any_operation(danube_store):
 
         def handler():
             results = danube_store.put("/handler", 1, lease=lease)
-            # If it has interrupted a listing of the mirror, that shows nothing new meanwhile.
+            # The mirror cannot update while the handler has interrupted a listing of it.
             with suppress(errors.Timeout):
                 mirror.wait(results.revision, timeout_ms=50)
             assert len(mirror) == 1
@@ -158,7 +158,7 @@ def test_signal_handler_can_close_watch_during_store_close(node):
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_store_stays_usable_after_ctrl_c_in_request(node):
-    """The store that it has left with half a connection waited for the other half when it was closed."""
+    """Closing the store must not wait for a half-opened connection."""
     for target_line in itertools.count(1, 8):
         line_counter = itertools.count(1)
 
@@ -172,15 +172,15 @@ def test_store_stays_usable_after_ctrl_c_in_request(node):
             except KeyboardInterrupt:
                 assert store.put("/a", 2).version > 0
             else:
-                assert target_line > 200, "it had fewer lines"
-                # A few stores did not close their sockets themselves.
+                assert target_line > 200, "the request ran fewer lines than expected"
+                # Collect the stores that have not closed their sockets.
                 gc.collect()
                 return
 
 
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 def test_ctrl_c_during_lock_open_releases_lock(danube_store):
-    """The background thread had it already, or got it later, and kept it as long as the program ran."""
+    """The background thread may acquire the lock before or after the interrupt."""
     for target_line in itertools.count(1):
         line_counter = itertools.count(1)
 
@@ -193,9 +193,9 @@ def test_ctrl_c_during_lock_open_releases_lock(danube_store):
             run_with_handler(lock.open, handler, path_filter="/danube_raft/client/")
         except KeyboardInterrupt:
             continue
-        assert target_line > 20, "it had fewer lines"
+        assert target_line > 20, "opening the lock ran fewer lines than expected"
         lock.check()
-        # Some coroutines never began.
+        # Collect the coroutines that never started.
         gc.collect()
         return
 

@@ -69,14 +69,13 @@ def test_listing_pages_use_revision_of_first_page(node, store):
     assert store.get_bulk("/t/")[3] == ("/t/3", b"3", 1)
     request_count = len(node.requests_for("range"))
     assert [record.value for record in store.get_prefix("/t/", limit=5)] == list(range(5))
-    assert len(node.requests_for("range")) == request_count + 2, "nothing is asked for beyond the limit"
+    assert len(node.requests_for("range")) == request_count + 2, "no page beyond the limit is requested"
     assert len(store.get("/t/", MetaOptions.WITH_PREFIX)) == 8
     assert [record.key for record in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
 
 
 def test_later_pages_of_stale_listing_use_session_consistency(node, store):
-    """With `stale` a listing that went on at another node ended with FutureRevision, about a revision that nobody had asked
-    for."""
+    """After a failover, a lagging node must catch up instead of raising FutureRevision."""
     for number in range(5):
         store.put(f"/t/{number}", number)
     assert len(store.get_prefix("/t/", consistency="stale")) == 5
@@ -95,7 +94,7 @@ def test_compare_and_swap_accepts_value_revision_or_absence(store):
     assert failed_swap.current.value == 1
     assert store.compare_and_swap("/a", 1, 2)
     assert store.compare_and_swap("/a", Revision(failed_swap.current.mod_revision + 1), None)
-    assert not store.compare_and_swap("/a", None, 4), "None is no value: the key must not exist"
+    assert not store.compare_and_swap("/a", None, 4), "None means that the key must not exist"
 
 
 def test_delete_allocate_compact_and_status_return_results(store):
@@ -153,7 +152,7 @@ def test_late_reply_to_earlier_request_is_ignored(node, store, open_store, threa
         node.release()
 
     threads.submit(release_late)
-    assert store.get("/a") is None  # its first answer comes after the second attempt was sent
+    assert store.get("/a") is None  # the first reply arrives after the second attempt was sent
     store.put("/a", 1)
     assert store.get("/a").value == 1
 
@@ -229,7 +228,7 @@ def test_sixteen_threads_share_one_store(node, store, threads):
 
 
 def _start_held_put(node, store, threads):
-    """A write that has no answer until the node releases it."""
+    """Start a put whose reply the node holds until `release`."""
     node.script.append(HOLD)
     write = threads.submit(store.put, "/stuck", 1)
     node.until(lambda: node.requests_for("put"))
@@ -237,10 +236,7 @@ def _start_held_put(node, store, threads):
 
 
 def test_write_beyond_serial_window_waits_for_oldest(node, open_store, monkeypatch, threads):
-    """If the node refused it, it would refuse the retry of the oldest write as well.
-
-    So the write that is too far ahead waits here.
-    """
+    """The node would reject such a write, and then also a retry of the oldest write."""
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     with open_store(node.endpoint, timeout_ms=20_000) as store:
@@ -304,7 +300,7 @@ def test_store_rejects_requests_after_fork(store, monkeypatch):
 
 
 def test_close_in_forked_child_leaves_parents_watch_intact(node):
-    """A forked child that closed its store woke the parent's watch for ever, and could wait for a lock that nobody held."""
+    """The child must neither wake the parent's watch nor wait for an inherited lock."""
     with MetadataStore(node.endpoint) as store, store.watch("/", from_revision=1) as watch:
         reader = threading.Thread(target=list, args=(watch,), daemon=True)
         reader.start()

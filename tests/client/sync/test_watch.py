@@ -15,13 +15,13 @@ LIMIT_S = LIMIT_MS / 1_000
 
 
 def push_event(node, revision, times=1):
-    """One event to the newest watch."""
+    """Send one event to the newest watch."""
     event = put_event(f"/a/{revision}", str(revision).encode(), revision)
     node.send_frame(wire.FRAME_EVENTS, (event,), revision, False, times=times)
 
 
 def read_revisions(watch, count):
-    """The revisions of the next events."""
+    """Read `count` events, and return their revisions."""
     revisions = []
     while len(revisions) < count:
         events = watch.changes(LIMIT_MS)
@@ -31,14 +31,14 @@ def read_revisions(watch, count):
 
 
 def wait_for_subscription(node, watch, count=1):
-    """Let the watch subscribe; nothing has happened yet."""
+    """Poll the watch until the node has received `count` subscriptions."""
     while len(node.requests_for("watch")) < count:
         assert watch.changes(20) == []
 
 
 @pytest.fixture
 def disabled_timeouts(monkeypatch):
-    """No timer helps: what happens must be noticed when it happens."""
+    """Disable the watch's timers, so that only socket events can wake it."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
@@ -168,7 +168,7 @@ def test_watch_delivers_only_complete_revisions(node, store):
         assert watch.changes(50) == []
         node.send_frame(wire.FRAME_EVENTS, (third,), 2, False)
         assert next(watch).key == "/a/1"
-        assert watch.revision == 1, "the revision counts when all of it was handed out"
+        assert watch.revision == 1, "the revision advances only after all its events are delivered"
         assert [event.key for event in watch.changes()] == ["/a/2", "/a/3"]
         assert watch.revision == 2
 
