@@ -165,7 +165,8 @@ def _add_without_key(
     has_paths = bool(read or write or admin)
     if has_paths:
         # A bad path must not leave a user behind.
-        check_call(*user_set(name, read, write, admin)[:2])
+        request = user_set(name, read, write, admin)
+        check_call(request.op, request.args)
     password = _read_password(name) if has_password else None
     with settings.store() as store:
         store.create_user(name, password)

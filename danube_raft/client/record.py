@@ -17,6 +17,9 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import unpacked_key
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.key_operations import PutOp
+from danube_raft.wire.records import WireEvent, WireRecord
 
 W = TypeVar("W")
 
@@ -63,13 +66,13 @@ class Record:
         return RECORD_OVERHEAD_BYTES + len(self.key) + len(self.raw or b"")
 
     @staticmethod
-    def of(fields: Sequence[Any], codec: Codec) -> Record:
+    def of(fields: WireRecord, codec: Codec) -> Record:
         """Build a record from its wire representation. For internal use."""
         key, raw, create_revision, mod_revision, version, lease, created_at_ms = fields[:7]
         if type(key) is not str:
             # The unpacked key sorts by its bytes among string keys.
             key = unpacked_key(key)
-        return Record(key, raw, create_revision, mod_revision, version, lease, created_at_ms, codec)
+        return Record(key, raw, create_revision, mod_revision, version, lease, created_at_ms, codec)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,7 @@ class Event:
         return self.record.mod_revision
 
     @staticmethod
-    def of(fields: Sequence[Any], codec: Codec) -> Event:
+    def of(fields: WireEvent, codec: Codec) -> Event:
         """Build an event from its wire representation. For internal use."""
         kind, record, previous = fields[:3]
         return Event(
@@ -109,7 +112,7 @@ class Event:
         )
 
 
-def decode_record(fields: Sequence[Any] | None, codec: Codec) -> Record | None:
+def decode_record(fields: WireRecord | None, codec: Codec) -> Record | None:
     """Build a record from its wire representation, or return None for a missing record."""
     return None if fields is None else Record.of(fields, codec)
 
@@ -149,10 +152,10 @@ class PutResult(NamedTuple):
     """Whether `put_with_ttl` only renewed the TTL, because the value was unchanged."""
 
     @staticmethod
-    def of(result: Sequence[Any], codec: Codec) -> PutResult:
+    def of(values: WireArray, codec: Codec) -> PutResult:
         """Build the result from its wire representation. For internal use."""
-        revision, version, previous = result[:3]
-        return PutResult(revision, version, decode_record(previous, codec), len(result) > 3 and bool(result[3]))
+        result = PutOp.read_result(values)
+        return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec))
 
 
 class SwapResult(NamedTuple):

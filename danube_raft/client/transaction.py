@@ -22,22 +22,43 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import index
-from typing import Any, Generic, NamedTuple, Self, SupportsIndex, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Generic, NamedTuple, Self, SupportsIndex, TypedDict, TypeVar, Unpack, cast, overload
 
 from danube_raft.client.record import PutResult, Record, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, STEPS, TXN
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.declarations import Operation, RemovedResult, WireStep
+from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp
+from danube_raft.wire.transactions import (
+    EMPTY,
+    EQUAL,
+    EXISTS,
+    STEPS,
+    TXN,
+    DeleteRangeStep,
+    GetStep,
+    PutStep,
+    RangeStep,
+    TxnOp,
+    WireCondition,
+    long_condition,
+    short_condition,
+)
 
 T = TypeVar("T")
-Result = tuple[Any, ...]
 
 
 class UnencodedValue(NamedTuple):
     """A value that the client's codec has not encoded yet."""
 
     value: Any
+
+
+def _encode_later(value: Any) -> bytes:
+    """Return a placeholder for the bytes of a value, which `Step.to_wire` replaces."""
+    return cast("bytes", UnencodedValue(value))
 
 
 class Condition(NamedTuple):
@@ -50,12 +71,14 @@ class Condition(NamedTuple):
     end: str | bytes | None = None
     """End of the range. None means a single key, and an empty end means no upper bound."""
 
-    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
+    def to_wire(self, codec: Codec) -> WireCondition:
         """Return the wire representation of the condition. For internal use."""
-        field, key, expected, relation, end = self
+        expected = self.expected
         if type(expected) is UnencodedValue:
             expected = codec.encode(expected.value)
-        return (field, key, expected) if self.is_simple else (field, relation, key, end, expected)
+        if self.is_simple:
+            return short_condition(field=self.field, key=self.key, expected=expected)
+        return long_condition(field=self.field, relation=self.relation, key=self.key, end=self.end, expected=expected)
 
     @property
     def is_simple(self) -> bool:
@@ -68,20 +91,17 @@ class Step(Generic[T]):
 
     __slots__ = ("arguments", "name", "read")
 
-    def __init__(self, name: str, arguments: tuple[Any, ...], read: Callable[[Result, Codec], T]) -> None:
+    def __init__(self, name: str, arguments: WireArray, read: Callable[[WireArray, Codec], T]) -> None:
         self.name = name
         self.arguments = arguments
         self.read = read
 
-    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
+    def to_wire(self, codec: Codec) -> WireStep:
         """Return the wire representation of the step. For internal use.
 
         Trailing default arguments are omitted, because release 0.1.0 does not support all of them.
         """
-        arguments = list(self.arguments)
-        defaults = STEPS[self.name].defaults
-        while arguments[-1] is defaults[len(arguments) - 1]:
-            arguments.pop()
+        arguments = STEPS[self.name].omit_defaults(self.arguments, 0)
         return self.name, *[
             codec.encode(argument.value) if type(argument) is UnencodedValue else argument for argument in arguments
         ]
@@ -89,6 +109,10 @@ class Step(Generic[T]):
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return the step itself, so that the original steps can index a copy of an outcome."""
         return self
+
+
+def _build_step(op: Operation[Any], read: Callable[[WireArray, Codec], T]) -> Step[T]:
+    return Step(op.declaration.name, tuple(op), read)
 
 
 class RangeResult(NamedTuple):
@@ -105,25 +129,31 @@ class RangeResult(NamedTuple):
 # Decoders of step results. They are module-level functions so that steps and outcomes can be pickled.
 
 
-def _decode_number(result: Result, _: Codec) -> int:
-    number: int = result[0]
-    return number
+def _decode_removed_count(values: WireArray, _: Codec) -> int:
+    return read_as(RemovedResult, values).removed_count
 
 
-def _decode_get(result: Result, codec: Codec) -> Record | None:
-    return decode_record(result[0], codec)
+def _decode_first_id(values: WireArray, _: Codec) -> int:
+    return AllocateIdOp.read_result(values).first_id
 
 
-def _decode_deleted_record(result: Result, codec: Codec) -> Record | None:
-    return decode_record(result[1], codec)
+def _decode_get(values: WireArray, codec: Codec) -> Record | None:
+    return decode_record(GetStep.read_result(values).record, codec)
 
 
-def _decode_deleted_records(result: Result, codec: Codec) -> list[Record]:
-    return [Record.of(fields, codec) for fields in result[1]]
+def _decode_deleted_record(values: WireArray, codec: Codec) -> Record | None:
+    return decode_record(DeleteOp.read_result(values).previous, codec)
 
 
-def _decode_range(result: Result, codec: Codec) -> RangeResult:
-    return RangeResult([Record.of(fields, codec) for fields in result[0]], *result[1:3])
+def _decode_deleted_records(values: WireArray, codec: Codec) -> list[Record]:
+    records = DeleteRangeStep.read_result(values).previous_records
+    assert records is not None, "the step has requested the previous records"
+    return [Record.of(fields, codec) for fields in records]
+
+
+def _decode_range(values: WireArray, codec: Codec) -> RangeResult:
+    result = RangeStep.read_result(values)
+    return RangeResult([Record.of(fields, codec) for fields in result.records], result.has_more, result.total)
 
 
 class Fields(TypedDict, total=False):
@@ -252,7 +282,10 @@ class Key(_Comparable):
             prev: Include the previous record in the result.
             keep_lease: Keep the key's current lease. The key must exist.
         """
-        return Step("put", (self.name, UnencodedValue(value), prev, lease_id(lease), False, keep_lease), PutResult.of)
+        return _build_step(
+            PutStep(key=self.name, value=_encode_later(value), prev=prev, lease=lease_id(lease), keep_lease=keep_lease),
+            PutResult.of,
+        )
 
     def attach(self, lease: SupportsIndex, *, prev: bool = False) -> Step[PutResult]:
         """Return a step that attaches the key to another lease and keeps its value. The key must exist.
@@ -261,19 +294,21 @@ class Key(_Comparable):
             lease: A lease or lease ID. 0 detaches the key from its lease.
             prev: Include the previous record in the result.
         """
-        return Step("put", (self.name, b"", prev, lease_id(lease), True, False), PutResult.of)
+        return _build_step(
+            PutStep(key=self.name, value=b"", prev=prev, lease=lease_id(lease), keep_value=True), PutResult.of
+        )
 
     def delete(self) -> Step[int]:
         """Return a step that deletes the key. Its result is the number of deleted keys (0 or 1)."""
-        return Step("delete", (self.name, False), _decode_number)
+        return _build_step(DeleteOp(key=self.name), _decode_removed_count)
 
     def take(self) -> Step[Record | None]:
         """Return a step that deletes the key. Its result is the deleted record, or None."""
-        return Step("delete", (self.name, True), _decode_deleted_record)
+        return _build_step(DeleteOp(key=self.name, prev=True), _decode_deleted_record)
 
     def get(self) -> Step[Record | None]:
         """Return a step that reads the key, including the effects of earlier steps. Its result is a record or None."""
-        return Step("get", (self.name,), _decode_get)
+        return _build_step(GetStep(key=self.name), _decode_get)
 
 
 class Keys(_Comparable):
@@ -288,11 +323,11 @@ class Keys(_Comparable):
 
     def take(self) -> Step[list[Record]]:
         """Return a step that deletes all keys in the range. Its result is the list of deleted records."""
-        return Step("delete_range", (self._start, self._end, True), _decode_deleted_records)
+        return _build_step(DeleteRangeStep(start=self._start, end=self._end, prev=True), _decode_deleted_records)
 
     def delete(self) -> Step[int]:
         """Return a step that deletes all keys in the range. Its result is the number of deleted keys."""
-        return Step("delete_range", (self._start, self._end, False), _decode_number)
+        return _build_step(DeleteRangeStep(start=self._start, end=self._end), _decode_removed_count)
 
     def get(
         self,
@@ -325,13 +360,23 @@ class Keys(_Comparable):
             max_create_revision: Omit records with a higher `create_revision`.
             total: Also count all keys in the range, regardless of `limit` and the revision filters.
         """
-        revision_filters = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
         prefix, start, end = self._range_bounds()
-        return Step(
-            "range",
-            (prefix, limit, keys_only, start, end, revision, order, descending, *revision_filters, total),
-            _decode_range,
+        step = RangeStep(
+            prefix=prefix,
+            limit=limit,
+            keys_only=keys_only,
+            start=start,
+            end=end,
+            revision=revision,
+            order=order,
+            descending=descending,
+            min_mod_revision=min_mod_revision,
+            max_mod_revision=max_mod_revision,
+            min_create_revision=min_create_revision,
+            max_create_revision=max_create_revision,
+            total=total,
         )
+        return _build_step(step, _decode_range)
 
     def _range_bounds(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
         return "", self._start, self._end
@@ -358,7 +403,7 @@ class Prefix(Keys):
 
     def delete(self) -> Step[int]:
         """Return a step that deletes all keys with the prefix. Its result is the number of deleted keys."""
-        return Step("delete_prefix", (self.name,), _decode_number)
+        return _build_step(DeletePrefixOp(prefix=self.name), _decode_removed_count)
 
     def _range_bounds(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
         return self.name, None, None
@@ -373,7 +418,7 @@ class Counter:
 
     def allocate(self, count: int = 1) -> Step[int]:
         """Return a step that allocates `count` consecutive IDs. Its result is the first ID."""
-        return Step("allocate_id", (self.name, count), _decode_number)
+        return _build_step(AllocateIdOp(counter=self.name, count=count), _decode_first_id)
 
 
 class Nested(Step["Outcome"]):
@@ -385,8 +430,8 @@ class Nested(Step["Outcome"]):
         super().__init__(TXN, (), txn.outcome)
         self.txn = txn
 
-    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
-        return TXN, *self.txn.to_wire(codec)
+    def to_wire(self, codec: Codec) -> WireStep:
+        return self.txn.to_wire(codec).to_step()
 
 
 class Txn(NamedTuple):
@@ -411,17 +456,18 @@ class Txn(NamedTuple):
         """Return a copy that also runs these steps or nested transactions if any condition fails."""
         return self._replace(else_steps=self.else_steps + _as_steps(steps))
 
-    def to_wire(self, codec: Codec) -> tuple[Any, ...]:
-        """Return the arguments of the wire operation. For internal use."""
-        return (
-            tuple([condition.to_wire(codec) for condition in self.conditions]),
-            tuple([step.to_wire(codec) for step in self.steps]),
-            tuple([step.to_wire(codec) for step in self.else_steps]),
+    def to_wire(self, codec: Codec) -> TxnOp:
+        """Return the wire operation. For internal use."""
+        return TxnOp(
+            compare=tuple([condition.to_wire(codec) for condition in self.conditions]),
+            then=tuple([step.to_wire(codec) for step in self.steps]),
+            else_=tuple([step.to_wire(codec) for step in self.else_steps]),
         )
 
-    def outcome(self, result: Result, codec: Codec) -> Outcome:
+    def outcome(self, values: WireArray, codec: Codec) -> Outcome:
         """Decode the result of the wire operation. For internal use."""
-        succeeded, results = result[:2]
+        result = TxnOp.read_result(values)
+        succeeded, results = result.succeeded, result.step_results
         branch = self.steps if succeeded else self.else_steps
         if results is None:
             raise Uncertain(
@@ -501,7 +547,7 @@ def _as_steps(steps: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:
 
 # Pickles of steps, transactions and outcomes from releases up to 0.3.0 refer to these names.
 Value = UnencodedValue
-_number = _decode_number
+_number = _decode_removed_count  # also decodes an allocated ID, which has the same position
 _found_record = _decode_get
 _taken = _decode_deleted_record
 _all_taken = _decode_deleted_records

@@ -133,7 +133,9 @@ def test_store_skips_endpoints_that_reject_its_key(secure_node, open_store, brok
             assert lagging_node.rejected_connections > 0
             rejections_before = lagging_node.rejected_connections
             store.put("/a", 4)
-            assert lagging_node.rejected_connections == rejections_before, "the store stays with the endpoint that responded"
+            assert lagging_node.rejected_connections == rejections_before, (
+                "the store stays with the endpoint that responded"
+            )
 
 
 def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_store, broker_key_file):
@@ -214,7 +216,9 @@ def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path
                     watch.changes(20)
                 # Wait for every writer, so that no put spans two rotations.
                 secure_node.until(
-                    lambda put_count=put_count: len({put[wire.ARGS] for put in secure_node.requests_for("put")[put_count:]}) == 8
+                    lambda put_count=put_count: (
+                        len({put[wire.ARGS] for put in secure_node.requests_for("put")[put_count:]}) == 8
+                    )
                 )
         stop.set()
         for writer in writers:

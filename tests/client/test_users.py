@@ -6,6 +6,7 @@ from danube_raft.client.core import operation
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire.client import check_call
 from danube_raft.wire.passwords import verify_password
+from danube_raft.wire.user_operations import UserCreateOp, UserPasswordOp
 
 
 def test_single_path_is_not_split_into_characters():
@@ -21,7 +22,7 @@ def test_malformed_public_key_is_rejected_before_sending():
 
 
 def test_password_request_carries_only_hash():
-    first, second = (operation.password_request("user_password", "u", "größe") for _ in range(2))
+    first, second = (operation.password_request(UserPasswordOp, "u", "größe") for _ in range(2))
     check_call(first.op, first.args)
     assert verify_password("größe".encode(), first.args[1])
     assert first.args[2] != second.args[2]
@@ -30,7 +31,7 @@ def test_password_request_carries_only_hash():
 @pytest.mark.parametrize("password", ["", b"x" * 73, "\udc80", 5])
 def test_invalid_password_is_rejected(password):
     with pytest.raises(InvalidArgument, match="the password"):
-        operation.password_request("user_create", "u", password)
+        operation.password_request(UserCreateOp, "u", password)
 
 
 @pytest.mark.parametrize(

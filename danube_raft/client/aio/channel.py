@@ -198,7 +198,8 @@ class AsyncChannel:
         if self._timer is not None:
             self._timer.cancel()
         while self._drivers:
-            self._drivers.popitem()[1].close()
+            _, driver = self._drivers.popitem()
+            driver.close()
         if self._termination is None:
             self._termination = self._terminate_context()
         return self._termination

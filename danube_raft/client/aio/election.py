@@ -6,9 +6,9 @@ from typing import Any
 
 from danube_raft.client.aio.lease import AsyncLock
 from danube_raft.client.aio.requests import AsyncStoreBase
-from danube_raft.client.core.operation import Range
 from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.key_operations import RangeOp
 
 
 class AsyncElection:
@@ -31,5 +31,5 @@ class AsyncElection:
 
     async def leader(self) -> Record | None:
         """Return the current leader's record, or None if there is no leader. The read is linearizable."""
-        records = await self._store._list_records(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
+        records = await self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
         return next(iter(sort_lock_queue(self.name, records)), None)

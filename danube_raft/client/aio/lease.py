@@ -29,7 +29,14 @@ from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
-from danube_raft.client.core.operation import Request, decode_number, encode_lock_value, lease_keep_alive, lock
+from danube_raft.client.core.operation import (
+    Request,
+    encode_lock_value,
+    lease_grant,
+    lease_keep_alive,
+    lease_revoke,
+    lock,
+)
 from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -206,9 +213,10 @@ class AsyncLease(AsyncManagedResource):
     async def _grant(self) -> None:
         """Grant a new lease and start renewing it."""
         started_at = now_ms()
-        call = await self._store._call(Request("lease_grant", (self._ttl_ms,), decode_number))  # noqa: SLF001
+        request = lease_grant(self._ttl_ms)
+        call = await self._store._call(request)  # noqa: SLF001
         assert call.result is not None
-        self._id, self._cluster_id = decode_number(call.result), call.cluster_id
+        self._id, self._cluster_id = request.decode(call.result), call.cluster_id
         self._exists, self._revoke_task = True, None
         self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
         self._timer_lag_ms, self._timer_at = 0.0, math.inf
@@ -275,7 +283,7 @@ class AsyncLease(AsyncManagedResource):
     async def _revoke(self, lease_id: int, cluster_id: int) -> bool:
         """Try to revoke a lease. Returns False if a retry may succeed."""
         try:
-            await self._store._send(Request("lease_revoke", (lease_id,), decode_number), cluster_id=cluster_id)  # noqa: SLF001
+            await self._store._send(lease_revoke(lease_id), cluster_id=cluster_id)  # noqa: SLF001
         except DanubeRaftError as error:
             return not isinstance(error, TRANSIENT_ERRORS) or self._is_cluster_replaced(cluster_id)
         return True

@@ -17,7 +17,7 @@ import threading
 import warnings
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 from weakref import WeakSet
 
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
@@ -34,6 +34,7 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.wire import limits
 from danube_raft.wire.client import needs_serial
+from danube_raft.wire.codec import WireArray
 
 WRITES_MAX = 1_024
 """Permits for writes in flight."""
@@ -125,7 +126,7 @@ class AsyncPool:
         self,
         endpoints: Endpoints,
         op: str,
-        args: tuple[Any, ...],
+        args: WireArray,
         timeout_ms: int,
         consistency: str | None = None,
         single_attempt: bool = False,

@@ -25,7 +25,7 @@ from danube_raft.client.aio.requests import Consistency
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.operation import Range, Request, decode_number
+from danube_raft.client.core.operation import Request, build_request
 from danube_raft.client.record import (
     Event,
     LeaseInfo,
@@ -40,6 +40,7 @@ from danube_raft.client.record import (
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
+from danube_raft.wire.key_operations import AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
 
 T = TypeVar("T")
 MIRROR_MAX_BYTES = 256 << 20
@@ -142,7 +143,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        query = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
+        query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
         return await self._list_records(query, consistency)
 
     async def range(
@@ -167,7 +168,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        query = Range("", limit, None, revision, keys_only, False, reverse, start, end)
+        query = RangeOp(start=start, end=end, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
         return await self._list_records(query, consistency)
 
     async def pages(
@@ -195,7 +196,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Raises:
             Compacted: The revision was compacted before the last page was read.
         """
-        query = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
+        query = RangeOp(prefix=prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
         async with aclosing(self._iter_pages(operation.list_records(self._codec, query), consistency)) as pages:
             async for page in pages:
                 yield page.items
@@ -211,7 +212,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
-        request = operation.count_keys(Range(prefix, revision=revision))
+        request = operation.count_keys(RangeOp(prefix=prefix, revision=revision))
         return sum([page_count async for page in self._iter_pages(request, consistency) for page_count in page.items])
 
     async def get_children(
@@ -221,8 +222,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
         For example, `/a` matches `/a/b` and `/a/b/c`, but not `/ab`. `revision` and `consistency` work as in `get`.
         """
-        args = (path, None, None, revision)
-        request = operation.list_page("get_children", args, lambda result: list(result[0]))
+        request = operation.get_children(path, revision)
         return [key async for page in self._iter_pages(request, consistency) for key in page.items]
 
     async def get_childrens(self, path: str | bytes) -> list[str]:
@@ -294,7 +294,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def delete(self, key: str | bytes) -> int:
         """Delete a key, and return the number of deleted keys (0 or 1)."""
-        return await self._send(Request("delete", (key,), decode_number))
+        return await self._send(build_request(DeleteOp(key=key), lambda result: result.removed_count, min_args=1))
 
     async def delete_prefix(self, prefix: str | bytes) -> int:
         """Delete all keys that start with `prefix`, and return the number of deleted keys.
@@ -305,7 +305,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Raises:
             KeyEmpty: The prefix is empty.
         """
-        return await self._send(Request("delete_prefix", (prefix,), decode_number))
+        return await self._send(build_request(DeletePrefixOp(prefix=prefix), lambda result: result.removed_count))
 
     async def compare_and_swap(
         self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None
@@ -329,7 +329,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
-        return await self._send(Request("allocate_id", (counter, count), decode_number))
+        op = AllocateIdOp(counter=counter, count=count)
+        return await self._send(build_request(op, lambda result: result.first_id))
 
     async def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
@@ -349,7 +350,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
         Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
         """
-        return await self._send(Request("compact", (revision,), decode_number))
+        return await self._send(build_request(CompactOp(revision=revision), lambda result: result.revision))
 
     async def _run_sequence(self, sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
@@ -404,7 +405,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
     async def lease_revoke(self, lease: SupportsIndex) -> int:
         """Revoke a lease and delete its keys in a single revision. Return the number of deleted keys."""
-        return await self._send(Request("lease_revoke", (lease_id(lease),), decode_number))
+        return await self._send(operation.lease_revoke(lease_id(lease)))
 
     async def lease_time_to_live(self, lease: SupportsIndex) -> LeaseInfo:
         """Return the TTL, remaining time and key count of a lease."""

@@ -17,7 +17,7 @@ identically.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from danube_raft import errors
 from danube_raft.client.core.claim import Claim
@@ -26,7 +26,9 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import OPERATIONS
 
 TIMEOUT_MS = 5_000
@@ -69,9 +71,6 @@ _DETERMINISTIC_ERRORS = (
 # Rejections that depend on the command, not on the node. Any earlier attempt with the same serial was therefore either
 # never applied or rejected in the same way.
 
-_WAIT_MS_INDEX = 2
-"""Index of `wait_ms` in the arguments of `lock`, which is how long the node may delay its response."""
-
 DELETE_PROGRESS_MS = 2_000
 """After this time, a node that is still deleting a large prefix reports how many keys it has deleted. The deadline is
 extended while that number grows."""
@@ -93,8 +92,8 @@ class Call:
     """One request and its attempts.
 
     With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the
-    request to that cluster. For `is_idle`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved
-    serial, and no attempt starts after the claim has become inactive.
+    request to that cluster. For `is_idle`, see `Endpoints.select_first`. With a `claim`, a write uses the claim's
+    reserved serial, and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
@@ -138,7 +137,7 @@ class Call:
         session: ClientSession,
         endpoints: Endpoints,
         op: str,
-        args: tuple[Any, ...],
+        args: WireArray,
         now: float,
         timeout_ms: int = TIMEOUT_MS,
         consistency: str | None = None,
@@ -148,7 +147,7 @@ class Call:
         claim: Claim | None = None,
     ) -> None:
         wire.check_call(op, args, timeout_ms, consistency)
-        self.result: tuple[Any, ...] | None = None
+        self.result: WireArray | None = None
         """The result fields of the reply."""
         self.revision = 0
         """The store revision at the time of the reply."""
@@ -167,7 +166,7 @@ class Call:
         self._claim = claim
         self._serial = session.begin_write(claim) if self.is_write else None
         self._started_at = self._progress_at = now
-        lock_wait_ms = min(args[_WAIT_MS_INDEX], limits.REQUEST_MS) if op == "lock" else 0
+        lock_wait_ms = min(_parse_lock(args).wait_ms, limits.REQUEST_MS) if op == "lock" else 0
         self._timeout_ms = timeout_ms
         self._deadline = now + timeout_ms + lock_wait_ms
         self._deleted_count = 0
@@ -276,7 +275,7 @@ class Call:
         """Return the error for a local failure: `error`, or Uncertain if a write has an unsettled attempt."""
         return self._build_final_error() if self._has_side_effects and self._unsettled_ids else error
 
-    def receive(self, reply: tuple[Any, ...], now: float) -> None:
+    def receive(self, reply: wire.WireReply, now: float) -> None:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.R_REQUEST_ID]
         if request_id not in self._attempts or self.result is not None:
@@ -303,7 +302,7 @@ class Call:
     def _check_cluster(self, cluster_id: int) -> None:
         """Raise an error if the client has switched from the given cluster to another."""
         token = self._session.revisions.token
-        current_cluster_id = 0 if token is None else token[0]
+        current_cluster_id = 0 if token is None else token.cluster_id
         if (
             cluster_id == current_cluster_id
             or not cluster_id
@@ -325,7 +324,7 @@ class Call:
         args, lock_wait_ms = self._args, 0
         if self._op == "lock":
             lock_wait_ms = max(0, round(self._lock_wait_deadline - now))
-            args = (*args[:_WAIT_MS_INDEX], lock_wait_ms, *args[_WAIT_MS_INDEX + 1 :])
+            args = _parse_lock(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
         if self.is_write:
             remaining_ms = min(remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.REQUEST_MS)
         else:
@@ -334,7 +333,7 @@ class Call:
             remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_MS)
         token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
         if token is not None:
-            self.cluster_id = token[0]
+            self.cluster_id = token.cluster_id
         session_fields: tuple[int | None, ...] = (None, None, None)
         if self._serial is not None:
             session_fields = (self._session.client_id, self._serial, self._session.low_water)
@@ -444,6 +443,10 @@ class Call:
         return errors.Timeout(f"no response to {self._op} from {endpoint_list} {within_timeout}{hint}")
 
 
+def _parse_lock(args: WireArray) -> LockOp:
+    return cast("LockOp", LockOp.declaration.parse(args))
+
+
 def uncertain_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
     """Return the error for a membership change that was rejected after an earlier request may have started it."""
     if isinstance(error, errors.MemberNotFound):
@@ -454,8 +457,7 @@ def uncertain_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftEr
     )
 
 
-def decode_error(reply: tuple[Any, ...]) -> errors.DanubeRaftError:
+def decode_error(reply: wire.WireReply) -> errors.DanubeRaftError:
     """The error in a reply whose status is not 0."""
-    result = reply[wire.R_RESULT :]
-    message = str(result[0]) if result else ""
-    return errors.from_wire(reply[wire.R_STATUS], message, result[1] if len(result) > 1 else None)
+    result = wire.read_error(reply)
+    return errors.from_wire(reply[wire.R_STATUS], str(result.message), result.details)

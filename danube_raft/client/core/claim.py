@@ -50,7 +50,7 @@ def run_claimed(function: Callable[..., T], *args: Any) -> T:
     return result
 
 
-def _call_in_generator(function: Callable[..., T], claim: Claim, args: tuple[Any, ...]) -> Iterator[T]:
+def _call_in_generator(function: Callable[..., T], claim: Claim, args: tuple[object, ...]) -> Iterator[T]:
     yield function(claim, *args)
 
 

@@ -17,13 +17,14 @@ from collections.abc import Generator
 from typing import Any, TypeVar
 
 from danube_raft.client.core import operation
-from danube_raft.client.core.operation import Range, Request
+from danube_raft.client.core.operation import Request, build_request
 from danube_raft.client.record import SwapResult
 from danube_raft.client.transaction import Condition, Nested, Outcome, Txn
 from danube_raft.client.value import Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
 from danube_raft.wire.client import check_call
-from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS
+from danube_raft.wire.key_operations import CompareAndSwapOp, RangeOp
+from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS, TxnOp, TxnResult, WireCondition, parse_condition
 
 T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
@@ -41,10 +42,12 @@ def compare_and_swap(
     codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
 ) -> RequestSequence[SwapResult]:
     """Store `new` if the key is as expected."""
-    request = operation.compare_and_swap(codec, key, expected, new, ttl_ms)
+    op = CompareAndSwapOp(
+        key=key, expected=operation.encode_expected(codec, expected), new=codec.encode(new), ttl_ms=ttl_ms
+    )
     while True:
         result: SwapResult
-        result, revision = yield request
+        result, revision = yield operation.compare_and_swap(codec, op)
         if not result and result.current is None and result.version:
             # The first response was lost, and the record was too large for the nodes to keep for the retry.
             try:
@@ -52,26 +55,28 @@ def compare_and_swap(
             except Compacted:
                 continue
             result = result._replace(current=record)
-        expected_bytes = request.args[1]
-        if result or result.current is None or type(expected_bytes) is not bytes:
+        if result or result.current is None or type(op.expected) is not bytes:
             return result
         stored_bytes = result.current.raw
         assert stored_bytes is not None, "only listings leave values out"
-        if not are_equal(codec, expected_bytes, stored_bytes):
+        if not are_equal(codec, op.expected, stored_bytes):
             return result
-        request = request._replace(args=(key, stored_bytes, *request.args[2:]))
+        op = op._replace(expected=stored_bytes)
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     """Run a transaction, comparing JSON values by their decoded form."""
-    request = operation.txn(codec, txn)
+    if not isinstance(txn, Txn):
+        raise InvalidArgument("expected a transaction: build it with when(…)")
+    op = txn.to_wire(codec)
+    request = operation.txn(codec, txn, op)
     if not stores_json(codec):
         return (yield from _run_once(request))
     _check_comparable(txn)
     conditions = tuple(
         [
-            condition._replace(expected=encoded[-1])
-            for condition, encoded in zip(txn.conditions, request.args[0], strict=True)
+            condition._replace(expected=parse_condition(encoded).expected)
+            for condition, encoded in zip(txn.conditions, op.compare, strict=True)
         ]
     )
     if all(condition.field != "value" for condition in conditions):
@@ -79,7 +84,7 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     if any(step.name not in ("get", "range") for step in txn.else_steps):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         check_call(request.op, request.args)
-        return (yield from _run_optimistically(codec, request, conditions))
+        return (yield from _run_optimistically(codec, txn, op, conditions))
     while True:
         outcome = yield from _run_once(request)
         if outcome:
@@ -90,10 +95,10 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
             continue
         if not succeeded:
             return outcome
-        request = request._replace(args=(_encode_conditions(codec, conditions), *request.args[1:]))
+        request = operation.txn(codec, txn, op._replace(compare=_encode_conditions(codec, conditions)))
 
 
-def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple[Any, ...]:
+def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple[WireCondition, ...]:
     return tuple([condition.to_wire(codec) for condition in conditions])
 
 
@@ -117,25 +122,25 @@ def _run_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
 
 
 def _run_optimistically(
-    codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]
+    codec: Codec, txn: Txn, op: TxnOp, conditions: tuple[Condition, ...]
 ) -> RequestSequence[Outcome]:
     """Run a transaction optimistically.
 
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
     condition that they have not changed.
     """
-    _, steps, else_steps = request.args
     succeeded, guards = True, conditions
     for _ in range(OPTIMISTIC_ATTEMPTS_MAX):
-        args = (_encode_conditions(codec, guards), steps if succeeded else else_steps, ())
-        result, revision = yield Request("txn", args, tuple)
-        if result[0]:
-            outcome = request.decode((succeeded, result[1]))
+        guarded = TxnOp(compare=_encode_conditions(codec, guards), then=op.then if succeeded else op.else_)
+        result: TxnResult
+        result, revision = yield build_request(guarded, lambda result: result)
+        if result.succeeded:
+            outcome = txn.outcome(result._replace(succeeded=succeeded), codec)
             outcome.revision = revision
             return outcome
         succeeded, guards = yield from _evaluate_conditions(codec, conditions, None)
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
-    return (yield from _run_once(request))
+    return (yield from _run_once(operation.txn(codec, txn, op)))
 
 
 def _evaluate_conditions(
@@ -154,11 +159,11 @@ def _evaluate_conditions(
 def _evaluate_condition(
     codec: Codec, condition: Condition, revision: int | None
 ) -> RequestSequence[tuple[bool, Condition]]:
-    field, key, expected, *_ = condition
+    field, key, expected = condition.field, condition.key, condition.expected
     if not condition.is_simple:
         return (yield from _evaluate_relational_condition(codec, condition, revision))
     if field == EMPTY:
-        page, _ = yield operation.list_records(codec, Range(key, 1, revision=revision, keys_only=True))
+        page, _ = yield operation.list_records(codec, RangeOp(prefix=key, limit=1, revision=revision, keys_only=True))
         is_empty = not page.items
         return is_empty == expected, Condition(EMPTY, key, is_empty)
     record, _ = yield operation.get(codec, key, revision)
@@ -183,7 +188,7 @@ def _evaluate_relational_condition(
         records = [] if record is None else [record]
     else:
         page, _ = yield operation.list_records(
-            codec, Range("", start=key, end=end or None, revision=revision, keys_only=True)
+            codec, RangeOp(start=key, end=end or None, revision=revision, keys_only=True)
         )
         records = page.items
     for record in records:

@@ -107,7 +107,8 @@ class Keyring:
         if not reason:
             return ""
         with contextlib.suppress(ConfigInvalid):
-            self._keys = self._to_curve_keys(load_keys(*self._key_arguments)[0]) or self._keys
+            user_keys, _ = load_keys(*self._key_arguments)
+            self._keys = self._to_curve_keys(user_keys) or self._keys
         keys = self._keys
         self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]
         return f"{endpoint} {reason}"

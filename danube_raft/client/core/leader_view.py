@@ -7,11 +7,13 @@ than VALIDITY_MS, the leader is unknown. The last known term is kept.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.link import OwnerProcess, now_ms
+from danube_raft.wire.cluster_operations import LeadershipPollOp
+from danube_raft.wire.codec import WireArray
 
 LONG_POLL_MS = 2_000
 """A node replies to a poll after this time, even if nothing has changed."""
@@ -83,16 +85,22 @@ class LeaderView:
         state = self.state
         return None if self._is_stopped or state == known else state
 
-    def _build_poll(self) -> tuple[Endpoints, str, tuple[Any, ...]]:
+    def _build_poll(self) -> tuple[Endpoints, str, WireArray]:
         """The next poll: its endpoint, operation and arguments."""
-        args = (self._last_state.term, self._last_state.current_leader or 0, LONG_POLL_MS if self._valid_until else 0)
-        return Endpoints((self._endpoint,)), "leadership_poll", args
+        op = LeadershipPollOp(
+            known_term=self._last_state.term,
+            known_leader=self._last_state.current_leader or 0,
+            wait_ms=LONG_POLL_MS if self._valid_until else 0,
+        )
+        return Endpoints((self._endpoint,)), op.declaration.name, op.to_wire()
 
     def _apply_poll(self, poll: Call | None) -> None:
         """Process the reply to a poll. Without a reply, the leader is unknown."""
         if poll is None or poll.result is None:
             self._valid_until = 0.0
             return
-        leader, term = poll.result[:2]
-        self._last_state = Leadership(leader == poll.node_id, leader or None, poll.node_id, term)
+        result = LeadershipPollOp.read_result(poll.result)
+        self._last_state = Leadership(
+            result.leader_id == poll.node_id, result.leader_id or None, poll.node_id, result.term
+        )
         self._valid_until = now_ms() + VALIDITY_MS

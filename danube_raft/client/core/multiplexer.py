@@ -157,14 +157,17 @@ class Multiplexer:
     def wake_at(self) -> float:
         """When to call `expire`; infinite if there is no timer."""
         timers = self._timers
-        while timers and timers[0][1] not in self.pending_calls:
+        while timers:
+            timer_at, call_id = timers[0]
+            if call_id in self.pending_calls:
+                return timer_at
             heappop(timers)
-        return timers[0][0] if timers else math.inf
+        return math.inf
 
     def expire(self, now: float) -> None:
         """Retry or fail the calls that are due."""
         due_calls = []
-        while self._timers and self._timers[0][0] <= now:
+        while self.wake_at <= now:
             timer_at, call_id = heappop(self._timers)
             pending = self.pending_calls.get(call_id)
             if pending is not None and pending.timer_at == timer_at:

@@ -1,8 +1,9 @@
 """Request builders and result decoders. No I/O.
 
 A `Request` consists of a wire operation, its arguments, and a function that decodes the result fields for the caller.
-The client builds trivial requests inline, and this module builds the others. A listing may span several pages: each
-`ResultPage` contains the request for the next page, at the same revision. The two clients only send the requests.
+The clients call `build_request` for trivial requests, and this module builds the others. A listing may span several
+pages: each `ResultPage` contains the request for the next page, at the same revision. The two clients only send the
+requests.
 """
 
 from __future__ import annotations
@@ -29,13 +30,64 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
 from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import prefix_end, to_key
-from danube_raft.wire.client import EMPTY_READ
+from danube_raft.wire.cluster_operations import (
+    ChangeMembersOp,
+    DigestReportsOp,
+    DigestReportsResult,
+    DigestRow,
+    MemberHistoryOp,
+    SnapshotChunkOp,
+    SnapshotRow,
+    SnapshotTakeOp,
+    SnapshotTakeResult,
+)
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.entry import MemberChangeRecord
+from danube_raft.wire.key_operations import (
+    EMPTY_RANGE_READ,
+    CompareAndSwapOp,
+    CompareAndSwapResult,
+    GetBulkOp,
+    GetBulkResult,
+    GetChildrenOp,
+    GetChildrenResult,
+    GetOp,
+    PagedOp,
+    PutOp,
+    PutWithTtlOp,
+    PutWithTtlResult,
+    RangeOp,
+    RangePageResult,
+)
+from danube_raft.wire.lease_operations import (
+    LeaseGrantOp,
+    LeaseKeepAliveOp,
+    LeaseKeepAliveResult,
+    LeaseListOp,
+    LeaseRevokeOp,
+    LeaseRow,
+    LeaseTimeToLiveOp,
+    LockListOp,
+    LockListResult,
+    LockOp,
+    LockRow,
+)
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_LEASE
 from danube_raft.wire.passwords import hash_password
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
+from danube_raft.wire.transactions import TxnOp
+from danube_raft.wire.user_operations import (
+    PermissionRow,
+    RoleListOp,
+    UserCreateOp,
+    UserListOp,
+    UserPasswordOp,
+    UserSetOp,
+)
 
 T = TypeVar("T")
-Result = tuple[Any, ...]
+PageResultT = TypeVar("PageResultT", RangePageResult, GetChildrenResult, GetBulkResult)
 NodeName = int | str
 """A node, identified by its Raft address or its node ID."""
 Paths = str | Sequence[str]
@@ -52,8 +104,8 @@ class Request(NamedTuple, Generic[T]):
     """A request and the decoder of its result."""
 
     op: str
-    args: tuple[Any, ...]
-    decode: Callable[[Result], T]
+    args: WireArray
+    decode: Callable[[WireArray], T]
 
 
 class ResultPage(NamedTuple, Generic[T]):
@@ -65,13 +117,20 @@ class ResultPage(NamedTuple, Generic[T]):
     cluster_id: int = 0
 
 
-def decode_number(result: Result) -> int:
-    """Read a result that is one integer."""
-    number: int = result[0]
-    return number
+def build_request(op: Operation[ResultT], convert: Callable[[ResultT], T], min_args: int | None = None) -> Request[T]:
+    """Build the request for an operation, whose result `convert` turns into the caller's result.
+
+    With `min_args`, trailing arguments that have their defaults are omitted, down to that number.
+    """
+    return Request(op.declaration.name, op.to_wire(min_args), lambda values: convert(op.read_result(values)))
 
 
-def estimate_size(fields: tuple[Any, ...]) -> int:
+def without_result(op: Operation[Any]) -> Request[None]:
+    """Build the request for an operation whose result the caller does not need."""
+    return Request(op.declaration.name, op.to_wire(), lambda _: None)
+
+
+def estimate_size(fields: Sequence[Any]) -> int:
     """The approximate size of arguments or results in bytes."""
     size = 8 * len(fields)
     for field in fields:
@@ -98,76 +157,85 @@ def put(
     """Store a value."""
     check_option(option)
     with_previous = prev or option is MetaOptions.WITH_PREV_KEY
-    args = (key, codec.encode(value), with_previous, lease_id(lease))
-    return Request("put", args, lambda result: PutResult.of(result, codec))
+    op = PutOp(key=key, value=codec.encode(value), prev=with_previous, lease=lease_id(lease))
+    return Request(op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec))
 
 
 def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: bool) -> Request[PutResult]:
     """Store a value with a private lease, or renew that lease."""
-    args = (key, codec.encode(value), ttl_ms, prev)
-    return Request("put_with_ttl", args, lambda result: PutResult.of(result, codec))
+
+    def convert(result: PutWithTtlResult) -> PutResult:
+        return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec), result.renewed)
+
+    return build_request(PutWithTtlOp(key=key, value=codec.encode(value), ttl_ms=ttl_ms, prev=prev), convert)
 
 
-def compare_and_swap(
-    codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
-) -> Request[SwapResult]:
-    """Store `new` if the key matches `expected`: a value, a Revision, or None for a missing key."""
-    encoded_expected: bytes | int | None
+def encode_expected(codec: Codec, expected: Any) -> bytes | int | None:
+    """Encode what `compare_and_swap` expects: a value, a Revision, or None for a missing key."""
     if expected is None:
-        encoded_expected = None
-    elif isinstance(expected, Revision):
-        encoded_expected = expected.number
-    else:
-        encoded_expected = codec.encode(expected)
-    args = (key, encoded_expected, codec.encode(new), ttl_ms)
-    return Request(
-        "compare_and_swap",
-        args,
-        lambda result: SwapResult(result[0], result[1], result[2], decode_record(result[3], codec)),
-    )
+        return None
+    return expected.number if isinstance(expected, Revision) else codec.encode(expected)
 
 
-def txn(codec: Codec, transaction: Txn) -> Request[Outcome]:
-    """Run a transaction."""
-    if not isinstance(transaction, Txn):
-        raise InvalidArgument("expected a transaction: build it with when(…)")
-    return Request("txn", transaction.to_wire(codec), lambda result: transaction.outcome(result, codec))
+def compare_and_swap(codec: Codec, op: CompareAndSwapOp) -> Request[SwapResult]:
+    """Store a new value if the key is as expected."""
+
+    def convert(result: CompareAndSwapResult) -> SwapResult:
+        return SwapResult(result.succeeded, result.mod_revision, result.version, decode_record(result.current, codec))
+
+    return build_request(op, convert)
+
+
+def txn(codec: Codec, transaction: Txn, op: TxnOp) -> Request[Outcome]:
+    """Run `op`, which is the encoded form of a transaction."""
+    return Request(op.declaration.name, op.to_wire(), lambda values: transaction.outcome(values, codec))
 
 
 def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
     """Renew leases."""
 
-    def decode(result: Result) -> tuple[int, ...]:
-        missing = [lease for lease, ttl_ms in zip(leases, result[0], strict=True) if not ttl_ms]
+    def convert(result: LeaseKeepAliveResult) -> tuple[int, ...]:
+        missing = [lease for lease, ttl_ms in zip(leases, result.ttls_ms, strict=True) if not ttl_ms]
         if missing:
             raise LeaseNotFound(
                 f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing))}"
                 + ("; all others were renewed" if len(missing) < len(leases) else ""),
                 missing,
             )
-        return tuple(result[0])
+        return result.ttls_ms
 
-    return Request("lease_keep_alive", (leases,), decode)
+    return build_request(LeaseKeepAliveOp(leases=leases), convert)
 
 
-def lease_grant(ttl_ms: int, lease: int) -> Request[int]:
+def lease_grant(ttl_ms: int, lease: int = 0) -> Request[int]:
     """Grant a lease with this ID, or with the next free ID if it is 0."""
-    return Request("lease_grant", (ttl_ms, lease) if lease else (ttl_ms,), decode_number)
+    return build_request(LeaseGrantOp(ttl_ms=ttl_ms, id=lease), lambda result: result.lease)
+
+
+def lease_revoke(lease: int) -> Request[int]:
+    """Revoke a lease. The result is the number of deleted keys."""
+    return build_request(LeaseRevokeOp(lease=lease), lambda result: result.removed_count)
 
 
 def lease_keys(lease: int) -> Request[list[str | bytes]]:
     """Read the keys of a lease."""
-    return Request("lease_time_to_live", (lease, True), lambda result: list(result[3]))
+    return build_request(LeaseTimeToLiveOp(lease=lease, keys=True), lambda result: list(result.keys))
 
 
 def lease_time_to_live(lease: int) -> Request[LeaseInfo]:
     """Read the TTL, remaining time and key count of a lease."""
-    return Request("lease_time_to_live", (lease,), lambda result: LeaseInfo(lease, *result[:3]))
+    op = LeaseTimeToLiveOp(lease=lease)
+    return build_request(op, lambda result: LeaseInfo(lease, result.ttl_ms, result.remaining_ms, result.key_count))
 
 
 def lease_list(first_id: int) -> Request[list[LeaseInfo]]:
     """List one page of leases, starting at this ID."""
-    return Request("lease_list", (first_id,), lambda result: [LeaseInfo(*row[:4]) for row in result[0]])
+
+    def convert_row(values: WireArray) -> LeaseInfo:
+        row = read_as(LeaseRow, values)
+        return LeaseInfo(row.lease, row.ttl_ms, row.remaining_ms, row.key_count)
+
+    return build_request(LeaseListOp(first=first_id), lambda result: [convert_row(row) for row in result.rows])
 
 
 def next_lease_page_start(first_id: int, page: list[LeaseInfo]) -> int | None:
@@ -193,16 +261,19 @@ def encode_lock_value(codec: Codec, value: Any) -> bytes:
 
 def lock(name: str, lease: int, wait_ms: int, data: bytes) -> Request[QueuePosition]:
     """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
-    return Request("lock", (name, lease, wait_ms, data), lambda result: QueuePosition(*result[:2]))
+    op = LockOp(name=name, lease=lease, wait_ms=wait_ms, value=data)
+    return build_request(op, lambda result: QueuePosition(result.fencing_token, result.queue_position), min_args=4)
 
 
 def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bool]]:
     """List the locks under a prefix."""
 
-    def decode(result: Result) -> tuple[list[LockInfo], bool]:
-        return [LockInfo(row[0], Record.of(row[1], codec), *row[2:4]) for row in result[0]], result[1]
+    def convert(result: LockListResult) -> tuple[list[LockInfo], bool]:
+        rows = [read_as(LockRow, values) for values in result.rows]
+        locks = [LockInfo(row.name, Record.of(row.holder, codec), row.remaining_ms, row.waiter_count) for row in rows]
+        return locks, result.is_complete
 
-    return Request("lock_list", (prefix,), decode)
+    return build_request(LockListOp(prefix=prefix), convert)
 
 
 # ---------------------------------------------------------------- reads
@@ -210,7 +281,10 @@ def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo]
 
 def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record | None]:
     """Read one record, at the current or a past revision."""
-    return Request("get", (key, revision), lambda result: decode_record(result[0], codec))
+    op = GetOp(key=key, revision=revision)
+    return Request(
+        op.declaration.name, op.to_wire(), lambda values: decode_record(op.read_result(values).record, codec)
+    )
 
 
 def users_prefix(status: NodeStatus) -> str:
@@ -220,54 +294,46 @@ def users_prefix(status: NodeStatus) -> str:
 
 def empty_read() -> Request[None]:
     """Send an empty read, to obtain the store revision that every reply carries."""
-    return Request(*EMPTY_READ, lambda _: None)
+    return without_result(EMPTY_RANGE_READ)
 
 
-class Range(NamedTuple):
-    """The arguments of the wire operation `range`, in wire order. `limit` is the maximum number of keys per page."""
-
-    prefix: str | bytes = ""
-    limit: int | None = None
-    token: bytes | None = None
-    revision: int | None = None
-    keys_only: bool = False
-    count_only: bool = False
-    reverse: bool = False
-    start: str | bytes | None = None
-    end: str | bytes | None = None
+def list_records(codec: Codec, query: RangeOp, max_items: int | None = None) -> Request[ResultPage[Record]]:
+    """List records, up to `max_items` in total across all pages. `query.limit` applies to each page."""
+    return _list_page(query, lambda result: [Record.of(fields, codec) for fields in result.records], max_items)
 
 
-def list_records(codec: Codec, query: Range, max_items: int | None = None) -> Request[ResultPage[Record]]:
-    """List records, up to `max_items` in total across all pages."""
-    return list_page("range", query, lambda result: [Record.of(fields, codec) for fields in result[0]], max_items)
-
-
-def count_keys(query: Range) -> Request[ResultPage[int]]:
+def count_keys(query: RangeOp) -> Request[ResultPage[int]]:
     """Count keys. The only item of a page is the number of its keys."""
-    return list_page("range", query._replace(count_only=True), lambda result: [result[3]])
+    return _list_page(query._replace(count_only=True), lambda result: [result.key_count])
+
+
+def get_children(path: str | bytes, revision: int | None) -> Request[ResultPage[str]]:
+    """List the keys under a path."""
+    # Like `Record.key`, the result is annotated as text, although a key that is not valid UTF-8 is bytes.
+    return _list_page(GetChildrenOp(path=path, revision=revision), lambda result: cast("list[str]", list(result.keys)))
 
 
 def get_bulk(prefix: str | bytes, revision: int | None) -> Request[ResultPage[VersionedValue]]:
-    """List (key, value bytes, version)."""
-    args = (prefix, None, None, revision)
-    return list_page("get_bulk", args, lambda result: [VersionedValue(*fields[:3]) for fields in result[0]])
+    """List the key, undecoded value and version of each key under a prefix."""
+    op = GetBulkOp(prefix=prefix, revision=revision)
+    return _list_page(op, lambda result: [read_as(VersionedValue, row) for row in result.rows])
 
 
-def list_page(
-    op: str, args: tuple[Any, ...], decode_items: Callable[[Result], list[T]], max_items: int | None = None
+def _list_page(
+    op: Operation[PageResultT], convert_items: Callable[[PageResultT], list[T]], max_items: int | None = None
 ) -> Request[ResultPage[T]]:
-    """Request a page. The first arguments of every listing are: what to list, limit, continue token, revision."""
+    """Request one page of a listing."""
 
-    def decode(result: Result) -> ResultPage[T]:
-        _, token, revision = result[:3]
-        items = decode_items(result)[:max_items]
+    def convert(result: PageResultT) -> ResultPage[T]:
+        items = convert_items(result)[:max_items]
         remaining = None if max_items is None else max_items - len(items)
-        if token is None or remaining == 0:
-            return ResultPage(items, revision, None)
-        next_args = (args[0], args[1], token, revision, *args[4:])
-        return ResultPage(items, revision, list_page(op, next_args, decode_items, remaining))
+        if result.token is None or remaining == 0:
+            return ResultPage(items, result.revision, None)
+        next_op = cast("PagedOp", op)._replace(token=result.token, revision=result.revision)
+        next_request = _list_page(cast("Operation[PageResultT]", next_op), convert_items, remaining)
+        return ResultPage(items, result.revision, next_request)
 
-    return Request(op, args, decode)
+    return build_request(op, convert)
 
 
 # ---------------------------------------------------------------- nodes
@@ -293,29 +359,43 @@ SavedMeta = SnapshotInfo
 def snapshot_take(index: int) -> Request[tuple[int, SnapshotInfo | None]]:
     """Request a snapshot that includes the log up to an index. The metadata is None until the snapshot is ready."""
 
-    def decode(result: Result) -> tuple[int, SnapshotInfo | None]:
-        requested_index, meta = result[:2]
-        return requested_index, None if meta is None else SnapshotInfo(*meta[:4])
+    def convert(result: SnapshotTakeResult) -> tuple[int, SnapshotInfo | None]:
+        if result.snapshot is None:
+            return result.requested_index, None
+        row = read_as(SnapshotRow, result.snapshot)
+        return result.requested_index, SnapshotInfo(row.last_index, row.last_term, row.size_bytes, row.sha256)
 
-    return Request("snapshot_take", (index,), decode)
+    return build_request(SnapshotTakeOp(index=index), convert)
 
 
 def snapshot_chunk(meta: SnapshotInfo, offset: int) -> Request[bytes | None]:
     """Read a chunk of a snapshot. The result is None if a newer snapshot has replaced it."""
-    return Request("snapshot_chunk", (meta.index, meta.term, offset), lambda result: result[0])
+    op = SnapshotChunkOp(index=meta.index, term=meta.term, offset=offset)
+    return build_request(op, lambda result: result.data, min_args=3)
 
 
-def change_members(
+def member_change_op(
     action: str,
     node: NodeName | None,
     *,
     learner: bool = False,
     replace: NodeName | None = None,
     force: bool = False,
-) -> Request[MemberChangeProgress]:
-    """Request a membership change. The caller repeats the request until the response has `done`."""
-    args = (action, _format_node(node), learner, _format_node(replace), force)
-    return Request("change_members", args, lambda result: cast("MemberChangeProgress", result[0]))
+) -> ChangeMembersOp:
+    """Return the operation for a membership change. The caller repeats it until the response has `done`."""
+    return ChangeMembersOp(
+        action=action, node=_format_node(node), learner=learner, replace=_format_node(replace), force=force
+    )
+
+
+def change_members(op: ChangeMembersOp) -> Request[MemberChangeProgress]:
+    """Start a membership change, or poll its progress."""
+    return build_request(op, lambda result: result.progress)
+
+
+def member_history() -> Request[list[MemberChangeRecord]]:
+    """List the recent membership changes."""
+    return build_request(MemberHistoryOp(), lambda result: [read_as(MemberChangeRecord, row) for row in result.rows])
 
 
 def _format_node(node: NodeName | None) -> str:
@@ -325,18 +405,13 @@ def _format_node(node: NodeName | None) -> str:
     return text
 
 
-def follow_up_request(
-    request: Request[MemberChangeProgress], response: MemberChangeProgress
-) -> Request[MemberChangeProgress]:
-    """Return the request to send after this response.
+def follow_up_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeMembersOp:
+    """Return the operation to send after this response.
 
     If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
     would choose a different one.
     """
-    action, node, *other_args = request.args
-    if node or not response["node_id"]:
-        return request
-    return request._replace(args=(action, str(response["node_id"]), *other_args))
+    return op if op.node or not response["node_id"] else op._replace(node=str(response["node_id"]))
 
 
 def change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Uncertain:
@@ -350,17 +425,7 @@ def change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Unc
 def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
     """Set the path permissions of a user."""
     read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
-    return Request("user_set", (name, read, write, admin), decode_number)
-
-
-def user_copies(enabled: bool) -> Request[int]:
-    """Turn the copies of user records on or off."""
-    return Request("user_copies", (enabled,), decode_number)
-
-
-def without_result(op: str, *args: Any) -> Request[None]:
-    """A write without a result."""
-    return Request(op, args, lambda _: None)
+    return build_request(UserSetOp(name=name, read=read, write=write, admin=admin), lambda result: result.mod_revision)
 
 
 def has_roles(status: NodeStatus) -> bool:
@@ -368,7 +433,9 @@ def has_roles(status: NodeStatus) -> bool:
     return status.get("feature_level", 1) >= 3
 
 
-def password_request(op: str, name: str, password: str | bytes | None) -> Request[None]:
+def password_request(
+    op_class: type[UserCreateOp | UserPasswordOp], name: str, password: str | bytes | None
+) -> Request[None]:
     """Build a `user_create` or `user_password` request. Hashing is slow, so an event loop calls this in a thread."""
     password_hash = None
     if password is not None:
@@ -376,7 +443,9 @@ def password_request(op: str, name: str, password: str | bytes | None) -> Reques
         if not data:
             raise InvalidArgument("the password must not be empty")
         password_hash = hash_password(data)
-    return without_result(op, name, password_hash, secrets.token_bytes(arguments.SECRET_BYTES))
+    return without_result(
+        op_class(name=name, password_hash=password_hash, secret=secrets.token_bytes(arguments.SECRET_BYTES))
+    )
 
 
 def _to_bytes(argument_name: str, value: str | bytes) -> bytes:
@@ -415,24 +484,22 @@ def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
         optional = {"roles": list(user["roles"]), "has_password": user["has_password"]}
         return description | {field: value for field, value in optional.items() if value}
 
-    return Request(
-        "user_list", (name,), lambda result: {user_name: describe_user(user) for user_name, user in result[0].items()}
+    return build_request(
+        UserListOp(name=name),
+        lambda result: {user_name: describe_user(user) for user_name, user in result.users.items()},
     )
 
 
 def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:
     """List roles with their permissions."""
 
-    def describe_permission(key: bytes, end: bytes, access: str, *_: Any) -> dict[str, Any]:
-        return {"access": access, "key": to_key(key), "end": to_key(end) if end else None}
+    def describe_permission(values: WireArray) -> dict[str, Any]:
+        row = read_as(PermissionRow, values)
+        return {"access": row.access, "key": to_key(row.key), "end": to_key(row.range_end) if row.range_end else None}
 
-    return Request(
-        "role_list",
-        (role,),
-        lambda result: {
-            name: [describe_permission(*permission) for permission in permissions]
-            for name, permissions in result[0].items()
-        },
+    return build_request(
+        RoleListOp(name=role),
+        lambda result: {name: [describe_permission(row) for row in rows] for name, rows in result.roles.items()},
     )
 
 
@@ -449,8 +516,9 @@ class NodeDigest(NamedTuple):
 
 def digest_reports(index: int) -> Request[tuple[int, list[NodeDigest]]]:
     """Read the hashes that a node has collected for an index, or for the latest digest if the index is 0."""
-    return Request(
-        "digest_reports",
-        (index,),
-        lambda result: (result[0], [NodeDigest(*row[:3]) for row in result[1]]),
-    )
+
+    def convert(result: DigestReportsResult) -> tuple[int, list[NodeDigest]]:
+        rows = [read_as(DigestRow, values) for values in result.rows]
+        return result.entry_index, [NodeDigest(row.node_id, row.format, row.sha256) for row in rows]
+
+    return build_request(DigestReportsOp(index=index), convert)

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import itertools
 import random
+from typing import NamedTuple
 
 from danube_raft.client.core.claim import Claim, new_atomic_section
 from danube_raft.wire import limits
+
+
+class SessionToken(NamedTuple):
+    """The `min_revision` of a request: the client's cluster, and the newest revision that it has seen there."""
+
+    cluster_id: int
+    revision: int
 
 
 class RevisionTracker:
@@ -16,27 +24,26 @@ class RevisionTracker:
     """
 
     def __init__(self) -> None:
-        self.token: tuple[int, int] | None = None
-        """(cluster id, newest revision)"""
+        self.token: SessionToken | None = None
         self._atomic = new_atomic_section()
 
     def observe(self, cluster_id: int, revision: int) -> None:
         """Remember the newest revision. Revisions of another cluster have no meaning here."""
         token = self.token
-        if token is not None and (token[0] != cluster_id or token[1] >= revision):
+        if token is not None and (token.cluster_id != cluster_id or token.revision >= revision):
             return
-        new_token = (cluster_id, revision)
+        new_token = SessionToken(cluster_id, revision)
         with self._atomic:
             token = self.token
-            if token is None or (token[0] == cluster_id and token[1] < revision):
+            if token is None or (token.cluster_id == cluster_id and token.revision < revision):
                 self.token = new_token
 
     def select_cluster(self, cluster_id: int) -> None:
         """Select a cluster. Switching to a different cluster resets the revision."""
-        initial_token = (cluster_id, 0)
+        initial_token = SessionToken(cluster_id, 0)
         with self._atomic:
             token = self.token
-            if token is None or token[0] != cluster_id:
+            if token is None or token.cluster_id != cluster_id:
                 self.token = initial_token
 
 
@@ -72,15 +79,15 @@ class ClientSession:
         self._atomic = new_atomic_section()
 
     @property
-    def token(self) -> tuple[int, int] | None:
-        """(cluster id, newest revision seen)"""
+    def token(self) -> SessionToken | None:
+        """The cluster and its newest seen revision, or None before the first reply."""
         return self.revisions.token
 
     @property
     def cluster_id(self) -> int:
         """The cluster that the client uses, or 0 before the first reply."""
         token = self.token
-        return 0 if token is None else token[0]
+        return 0 if token is None else token.cluster_id
 
     def observe(self, cluster_id: int, revision: int) -> None:
         """See `RevisionTracker`."""

@@ -74,7 +74,7 @@ def _is_interrupt(error: RuntimeError) -> bool:
     return error.__traceback__ is not None and error.__traceback__.tb_next is not None
 
 
-def _run_as_shielded(function: Callable[..., object], args: tuple[Any, ...]) -> None:
+def _run_as_shielded(function: Callable[..., object], args: tuple[object, ...]) -> None:
     _shielded_threads.add(threading.get_ident())
     try:
         function(*args)
@@ -82,7 +82,9 @@ def _run_as_shielded(function: Callable[..., object], args: tuple[Any, ...]) -> 
         _shielded_threads.discard(threading.get_ident())
 
 
-def _run_and_report(function: Callable[..., object], args: tuple[Any, ...], outcomes: queue.SimpleQueue[Any]) -> None:
+def _run_and_report(
+    function: Callable[..., object], args: tuple[object, ...], outcomes: queue.SimpleQueue[Any]
+) -> None:
     try:
         outcomes.put((function(*args), None))
     except Exception as error:  # noqa: BLE001 -- the caller raises it

@@ -12,7 +12,6 @@ steps return no further events.
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
 
 import zmq
 
@@ -24,6 +23,7 @@ from danube_raft.client.record import Event
 from danube_raft.errors import ClusterIdMismatch
 from danube_raft.wire import codec
 from danube_raft.wire.client import unpack_replies
+from danube_raft.wire.records import WireEvent
 
 CANCEL_LINGER_MS = 200
 """How long ZeroMQ tries to send the last message, which cancels the watch at its node."""
@@ -44,7 +44,7 @@ class WatchConnection:
         self._link: Link | None = None
         self._connect_deadline = 0.0
         """The deadline of the connection attempt in progress, or 0."""
-        self._raw_events: deque[tuple[Any, ...]] = deque()
+        self._raw_events: deque[WireEvent] = deque()
         """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
         """The events that are decoded but not yet returned."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
 from danube_raft.client.core.call import AUTH_FAILURES_MAX, NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS, decode_error
@@ -22,6 +22,8 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
+from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
+from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchOp, WatchProgressOp
 
 PROBE_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
@@ -38,8 +40,20 @@ class WatchedRevision(NamedTuple):
     """The undecoded events of one revision, and the credit in bytes that the node regains when they are consumed."""
 
     revision: int
-    raw_events: list[tuple[Any, ...]]
+    raw_events: list[WireEvent]
     credit: int
+
+
+class _SharedWatchArguments(TypedDict):
+    """The arguments that `WatchOp` and `WatchKeyOp` have in common."""
+
+    from_revision: int
+    credit_bytes: int
+    prev: bool
+    keys_only: bool
+    puts: bool
+    deletes: bool
+    latest: bool
 
 
 class WatchOptions(NamedTuple):
@@ -76,22 +90,24 @@ class WatchOptions(NamedTuple):
         if exact and len(prefix_list) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
         options = WatchOptions(tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
-        wire.check_call(options.op, options.to_wire(1 if from_revision is None else from_revision))
+        op = options.to_operation(1 if from_revision is None else from_revision)
+        wire.check_call(op.declaration.name, op.to_wire())
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")
         return options
 
-    @property
-    def op(self) -> str:
-        """The name of the wire operation."""
-        return "watch_key" if self.exact else "watch"
-
-    def to_wire(self, from_revision: int) -> tuple[Any, ...]:
-        """The arguments of the wire operation."""
-        return (
-            self.prefixes[0] if self.exact else self.prefixes, from_revision, self.credit_bytes, self.prev, self.keys_only,
-            self.puts, self.deletes, self.latest,
-        )  # fmt: skip
+    def to_operation(self, from_revision: int) -> WatchOp | WatchKeyOp:
+        """Return the operation that subscribes to the events from a revision on."""
+        options = _SharedWatchArguments(
+            from_revision=from_revision,
+            credit_bytes=self.credit_bytes,
+            prev=self.prev,
+            keys_only=self.keys_only,
+            puts=self.puts,
+            deletes=self.deletes,
+            latest=self.latest,
+        )
+        return WatchKeyOp(key=self.prefixes[0], **options) if self.exact else WatchOp(prefixes=self.prefixes, **options)
 
 
 class WatchProtocol:
@@ -126,7 +142,7 @@ class WatchProtocol:
         """The number of authentication failures since that reply."""
         self._watch_id = 0
         self._control_request_ids: deque[int] = deque(maxlen=8)
-        self._partial_events: dict[str, tuple[Any, ...]] = {}
+        self._partial_events: dict[str | bytes, WireEvent] = {}
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
         self._credit = 0
@@ -146,8 +162,7 @@ class WatchProtocol:
         self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
-        arguments = self._options.to_wire(self.next_revision)
-        return wire.pack_request(self._options.op, self._watch_id, *arguments) + self._build_probe()
+        return wire.pack_operation(self._options.to_operation(self.next_revision), self._watch_id) + self._build_probe()
 
     def due_requests(self, now: float) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
@@ -165,7 +180,7 @@ class WatchProtocol:
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
-        return wire.pack_request("watch_cancel", self._session.next_request_id(), self._watch_id)
+        return wire.pack_operation(WatchCancelOp(watch=self._watch_id), self._session.next_request_id())
 
     def on_disconnect(self, now: float, auth_failure: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
@@ -197,7 +212,7 @@ class WatchProtocol:
 
     # ---------------------------------------------------------------- in
 
-    def receive(self, reply: tuple[Any, ...], size_bytes: int, now: float) -> int:
+    def receive(self, reply: wire.WireReply, size_bytes: int, now: float) -> int:
         """Process one reply. `size_bytes` of its body are not counted as credit yet; returns how many remain.
 
         Only events use credit. They count for the whole body, together with the replies before them.
@@ -219,14 +234,14 @@ class WatchProtocol:
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
         self._cluster_id = cluster_id
-        frame = reply[wire.R_RESULT :]
-        if frame[0] == wire.FRAME_EVENTS:
-            self._on_events(frame[1], frame[2], frame[3], size_bytes)
+        frame = wire.read_frame(reply[wire.R_RESULT :])
+        if isinstance(frame, wire.EventsFrame):
+            self._on_events(frame, size_bytes)
             return 0
-        if self._partial_revision <= frame[1]:
+        if self._partial_revision <= frame.revision:
             # The rest of the buffered revision had no events for this watch.
             self._complete_revision()
-        self._advance_past(frame[1])
+        self._advance_past(frame.revision)
         return size_bytes
 
     def pop_revision(self) -> WatchedRevision:
@@ -240,13 +255,13 @@ class WatchProtocol:
     def _build_probe(self) -> bytes:
         request_id = self._session.next_request_id()
         self._control_request_ids.append(request_id)
-        return wire.pack_request("watch_progress", request_id, self._watch_id)
+        return wire.pack_operation(WatchProgressOp(watch=self._watch_id), request_id)
 
     def _build_credit_request(self) -> bytes:
         request_id, credit = self._session.next_request_id(), self._credit
         self._control_request_ids.append(request_id)
         self._credit = 0
-        return wire.pack_request("watch_credit", request_id, self._watch_id, credit)
+        return wire.pack_operation(WatchCreditOp(watch=self._watch_id, credit_bytes=credit), request_id)
 
     def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
@@ -267,21 +282,22 @@ class WatchProtocol:
         elif self.error is None:
             self.error = error
 
-    def _on_events(self, raw_events: tuple[Any, ...], last_revision: int, has_more: bool, size_bytes: int) -> None:
+    def _on_events(self, frame: wire.EventsFrame, size_bytes: int) -> None:
         ready_before = len(self.ready_revisions)
-        for fields in raw_events:
-            key, revision = fields[1][0], fields[1][3]
+        for event in frame.events:
+            record = event[EVENT_RECORD]
+            key, revision = record[KEY], record[MOD_REVISION]
             if revision < self.next_revision:
                 continue
             if revision != self._partial_revision:
                 self._complete_revision()
                 self._partial_revision = revision
             # A key changes only once in a revision. So a second event of a key is a duplicate.
-            self._partial_events[key] = fields
-        if not has_more:
+            self._partial_events[key] = event
+        if not frame.has_more:
             self._complete_revision()
-        self._advance_past(last_revision - 1 if has_more else last_revision)
-        if len(self.ready_revisions) > ready_before and not has_more:
+        self._advance_past(frame.revision - 1 if frame.has_more else frame.revision)
+        if len(self.ready_revisions) > ready_before and not frame.has_more:
             self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
         else:
             # The caller cannot consume a partial revision, so return the credit now, or the node could not send the

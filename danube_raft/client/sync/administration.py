@@ -6,7 +6,7 @@ Administrative methods of the synchronous client.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.call import uncertain_change_error
@@ -16,10 +16,9 @@ from danube_raft.client.core.operation import (
     NodeName,
     Paths,
     Progress,
-    Range,
-    Request,
     SnapshotInfo,
-    decode_number,
+    build_request,
+    without_result,
 )
 from danube_raft.client.record import LockInfo
 from danube_raft.client.sync.channel import run_in_thread, sleep_ms
@@ -34,8 +33,27 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.cluster_operations import ChangeMembersOp, DiagnosticsOp, DigestOp, MembersOp, StatusOp, UsageOp
 from danube_raft.wire.entry import MemberChangeRecord
+from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.user_operations import (
+    AuthDisableOp,
+    AuthEnableOp,
+    RoleAddOp,
+    RoleGrantOp,
+    RoleRemoveOp,
+    RoleRevokeOp,
+    UserCopiesOp,
+    UserCreateOp,
+    UserGrantRoleOp,
+    UserKeyAddOp,
+    UserKeyRemoveOp,
+    UserPasswordOp,
+    UserRemoveOp,
+    UserRevokeRoleOp,
+    WhoamiOp,
+)
 
 
 class Administration(StoreBase):
@@ -43,7 +61,7 @@ class Administration(StoreBase):
 
     def status(self, endpoint: str | None = None) -> NodeStatus:
         """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
-        return self._send(Request("status", (), lambda result: cast("NodeStatus", result[0])), None, endpoint)
+        return self._send(build_request(StatusOp(), lambda result: result.status), None, endpoint)
 
     def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
         """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
@@ -51,7 +69,7 @@ class Administration(StoreBase):
         This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
         information.
         """
-        return self._send(Request("diagnostics", (), lambda result: cast("NodeDiagnostics", result[0])), None, endpoint)
+        return self._send(build_request(DiagnosticsOp(), lambda result: result.diagnostics), None, endpoint)
 
     def usage(self, endpoint: str | None = None) -> NodeUsage:
         """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
@@ -62,7 +80,7 @@ class Administration(StoreBase):
         Returns:
             A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
-        return self._send(Request("usage", (), lambda result: cast("NodeUsage", result[0])), None, endpoint)
+        return self._send(build_request(UsageOp(), lambda result: result.usage), None, endpoint)
 
     def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
         """List the locks and elections under `prefix`, from one node's local state.
@@ -78,7 +96,7 @@ class Administration(StoreBase):
         In the result, `client_port` lists the public keys with which nodes authenticate to clients. For a user with
         roles, `roles` maps each role to the key, range end and access type of its permissions.
         """
-        return self._send(Request("whoami", (), lambda result: dict(result[0])))
+        return self._send(build_request(WhoamiOp(), lambda result: result.identity))
 
     def snapshot_take(self, index: int = 0) -> tuple[int, SnapshotInfo | None]:
         """Request a snapshot that includes the log up to `index`.
@@ -108,7 +126,7 @@ class Administration(StoreBase):
 
     def digest(self) -> int:
         """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
-        return self._send(Request("digest", (), decode_number))
+        return self._send(build_request(DigestOp(), lambda result: result.entry_index))
 
     def digest_reports(self, index: int = 0, endpoint: str | None = None) -> tuple[int, list[NodeDigest]]:
         """Return the state hashes that one node has collected for a digest.
@@ -128,13 +146,11 @@ class Administration(StoreBase):
         If the leader does not respond, another node reports its own view, in which the `match_index` of the other
         members is None.
         """
-        return self._send(Request("members", (), lambda result: list(result[0])))
+        return self._send(build_request(MembersOp(), lambda result: list(result.members)))
 
     def member_history(self) -> list[MemberChangeRecord]:
         """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return self._send(
-            Request("member_history", (), lambda result: [MemberChangeRecord(*row[:5]) for row in result[0]])
-        )
+        return self._send(operation.member_history())
 
     # ---------------------------------------------------------------- membership changes
 
@@ -165,8 +181,8 @@ class Administration(StoreBase):
             Uncertain: The change did not complete in time, or was rejected after it may have started. The cluster may
                 still complete it: call the method again to keep waiting.
         """
-        request = operation.change_members("add", address, learner=learner, replace=replace)
-        return self._change_members(request, timeout_ms, progress)
+        op = operation.member_change_op("add", address, learner=learner, replace=replace)
+        return self._change_members(op, timeout_ms, progress)
 
     def promote_member(
         self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
@@ -175,7 +191,7 @@ class Administration(StoreBase):
 
         `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
         """
-        return self._change_members(operation.change_members("promote", node), timeout_ms, progress)
+        return self._change_members(operation.member_change_op("promote", node), timeout_ms, progress)
 
     def demote_member(
         self,
@@ -190,7 +206,7 @@ class Administration(StoreBase):
         With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
         result and the errors are as in `add_member`.
         """
-        return self._change_members(operation.change_members("demote", node, force=force), timeout_ms, progress)
+        return self._change_members(operation.member_change_op("demote", node, force=force), timeout_ms, progress)
 
     def remove_member(
         self,
@@ -205,7 +221,7 @@ class Administration(StoreBase):
         With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
         result and the errors are as in `add_member`.
         """
-        return self._change_members(operation.change_members("remove", node, force=force), timeout_ms, progress)
+        return self._change_members(operation.member_change_op("remove", node, force=force), timeout_ms, progress)
 
     def transfer_leadership(
         self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
@@ -215,13 +231,14 @@ class Administration(StoreBase):
         Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
         `add_member`.
         """
-        return self._change_members(operation.change_members("transfer", node), timeout_ms, progress)
+        return self._change_members(operation.member_change_op("transfer", node), timeout_ms, progress)
 
     def _change_members(
-        self, request: Request[MemberChangeProgress], timeout_ms: int | None, progress: Progress | None
+        self, op: ChangeMembersOp, timeout_ms: int | None, progress: Progress | None
     ) -> MemberChangeProgress:
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         deadline = now_ms() + timeout_ms
+        request = operation.change_members(op)
         call = self._call(request, None, None, min(timeout_ms, self._timeout_ms))
         assert call.result is not None
         response = request.decode(call.result)
@@ -234,7 +251,8 @@ class Administration(StoreBase):
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
                 raise operation.change_timeout_error(response, timeout_ms)
-            request = operation.follow_up_request(request, response)
+            op = operation.follow_up_op(op, response)
+            request = operation.change_members(op)
             try:
                 call = self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
             except (NoConnection, NoLeader, ClusterIdMismatch, Uncertain) as error:
@@ -267,7 +285,7 @@ class Administration(StoreBase):
             with suppress(PermissionDenied):
                 return self._send(operation.user_list(name))
         prefix = operation.users_prefix(status)
-        records = self._list_records(Range(prefix), None)
+        records = self._list_records(RangeOp(prefix=prefix), None)
         users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
         return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
 
@@ -281,7 +299,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user already exists.
         """
-        self._send(run_in_thread(operation.password_request, "user_create", name, password))
+        self._send(run_in_thread(operation.password_request, UserCreateOp, name, password))
 
     def set_password(self, name: str, password: str | bytes) -> None:
         """Set a user's password (1 to 72 bytes), and invalidate the user's tokens.
@@ -289,7 +307,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user does not exist.
         """
-        self._send(run_in_thread(operation.password_request, "user_password", name, password or b""))
+        self._send(run_in_thread(operation.password_request, UserPasswordOp, name, password or b""))
 
     def remove_password(self, name: str) -> None:
         """Remove a user's password, and invalidate the user's tokens.
@@ -297,7 +315,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user does not exist.
         """
-        self._send(operation.password_request("user_password", name, None))
+        self._send(operation.password_request(UserPasswordOp, name, None))
 
     def grant_role(self, name: str, role: str) -> None:
         """Grant a role to the user `name`. The role `root` makes the user an admin.
@@ -305,7 +323,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user or the role does not exist.
         """
-        self._send(operation.without_result("user_grant_role", name, role))
+        self._send(without_result(UserGrantRoleOp(name=name, role=role)))
 
     def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role from the user `name`.
@@ -313,7 +331,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user does not have the role.
         """
-        self._send(operation.without_result("user_revoke_role", name, role))
+        self._send(without_result(UserRevokeRoleOp(name=name, role=role)))
 
     def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
         """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
@@ -334,7 +352,7 @@ class Administration(StoreBase):
 
     def remove_user(self, name: str) -> int:
         """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""
-        return self._send(Request("user_remove", (name,), decode_number))
+        return self._send(build_request(UserRemoveOp(name=name), lambda result: result.removed_count))
 
     def add_user_key(self, name: str, holder: str, public_key: str) -> int:
         """Register an access key for a user, and return the revision of the change.
@@ -344,11 +362,13 @@ class Administration(StoreBase):
             holder: Name of the key owner, which identifies this access key among those of the user.
             public_key: The public half of the access key, in Z85 encoding.
         """
-        return self._send(Request("user_key_add", (name, holder, public_key), decode_number))
+        op = UserKeyAddOp(name=name, holder=holder, key=public_key)
+        return self._send(build_request(op, lambda result: result.mod_revision))
 
     def remove_user_key(self, name: str, holder: str) -> int:
         """Revoke the user's access key whose owner is `holder`. Return the number of removed access keys (0 or 1)."""
-        return self._send(Request("user_key_remove", (name, holder), decode_number))
+        op = UserKeyRemoveOp(name=name, holder=holder)
+        return self._send(build_request(op, lambda result: result.removed_count))
 
     # ---------------------------------------------------------------- roles
 
@@ -367,7 +387,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role already exists.
         """
-        self._send(operation.without_result("role_add", role))
+        self._send(without_result(RoleAddOp(role=role)))
 
     def remove_role(self, role: str) -> None:
         """Remove a role, and revoke it from all users.
@@ -375,7 +395,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role does not exist.
         """
-        self._send(operation.without_result("role_remove", role))
+        self._send(without_result(RoleRemoveOp(role=role)))
 
     def grant_permission(
         self,
@@ -398,7 +418,8 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role does not exist, or the range is empty.
         """
-        self._send(operation.without_result("role_grant", role, *operation.permission_range(key, end, prefix), access))
+        key, range_end = operation.permission_range(key, end, prefix)
+        self._send(without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
 
     def revoke_permission(
         self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
@@ -408,7 +429,8 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role has no permission for exactly these keys.
         """
-        self._send(operation.without_result("role_revoke", role, *operation.permission_range(key, end, prefix)))
+        key, range_end = operation.permission_range(key, end, prefix)
+        self._send(without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
 
     # ---------------------------------------------------------------- copies of user records
 
@@ -420,7 +442,7 @@ class Administration(StoreBase):
         Returns:
             The number of deleted copies.
         """
-        return self._send(operation.user_copies(enabled=False))
+        return self._send(build_request(UserCopiesOp(enabled=False), lambda result: result.changed_count))
 
     def enable_user_copies(self) -> int:
         """Copy user records to `/users/` again, except where such a key already exists. Needs feature level 4.
@@ -428,7 +450,7 @@ class Administration(StoreBase):
         Returns:
             The number of created copies.
         """
-        return self._send(operation.user_copies(enabled=True))
+        return self._send(build_request(UserCopiesOp(enabled=True), lambda result: result.changed_count))
 
     # ---------------------------------------------------------------- authentication
 
@@ -442,14 +464,14 @@ class Administration(StoreBase):
                 from other hosts.
             Timeout: A member has not confirmed the level. The message names the member.
         """
-        self._send(operation.without_result("auth_enable"))
+        self._send(without_result(AuthEnableOp()))
 
     def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
         A cluster with a cluster key still requires credentials from clients on other hosts.
         """
-        self._send(operation.without_result("auth_disable"))
+        self._send(without_result(AuthDisableOp()))
 
     def auth_status(self) -> dict[str, Any]:
         """Return the authentication status of the etcd port. Requires a quorum.

@@ -33,6 +33,7 @@ from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.client.core.call import TIMEOUT_MAX_MS
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.operation import lease_revoke
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import (
     ThreadFinalizer,
@@ -208,7 +209,8 @@ class BackgroundThread:
         pool.session = self._pool.session
         # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
         with suppress(DanubeRaftError, ImportError):
-            pool.run(self._endpoints, "lease_revoke", (lease,), remaining_ms)
+            request = lease_revoke(lease)
+            pool.run(self._endpoints, request.op, request.args, remaining_ms)
         pool.close()
 
     def close(self) -> None:

@@ -153,12 +153,11 @@ class Bulk(StoreBase):
         def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
             if pool.owner.closed:
                 pool.check_usable()
-            op, args, _ = request
             return Call(
                 session,
                 self._endpoints,
-                op,
-                args,
+                request.op,
+                request.args,
                 now,
                 timeout_ms,
                 consistency,
@@ -212,4 +211,7 @@ def _report_writes(
             else:
                 run_callback(on_error, job.item, job.error)
             backlog.remove_first()
-    return backlog.failures[min(backlog.failures)][1] if backlog.failures else None
+    if not backlog.failures:
+        return None
+    _, first_error = backlog.failures[min(backlog.failures)]
+    return first_error

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from danube_raft.client.core.operation import Range
 from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.client.sync.lease import Lock
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.key_operations import RangeOp
 
 
 class Election:
@@ -34,5 +34,5 @@ class Election:
 
     def leader(self) -> Record | None:
         """Return the current leader's record, or None if there is no leader. The read is linearizable."""
-        records = self._store._list_records(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
+        records = self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
         return next(iter(sort_lock_queue(self.name, records)), None)

@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Protocol
 
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL, Call
 from danube_raft.client.core.claim import Claim, run_claimed
@@ -31,6 +31,7 @@ from danube_raft.client.sync.permits import ClaimSemaphore, WritePermits
 from danube_raft.client.sync.shared_channel import SharedChannel
 from danube_raft.errors import Overloaded
 from danube_raft.wire.client import needs_serial
+from danube_raft.wire.codec import WireArray
 
 CHANNELS_MAX = 128
 """Requests of one store at the same time. More threads wait for a channel."""
@@ -97,7 +98,7 @@ class Pool:
         self,
         endpoints: Endpoints,
         op: str,
-        args: tuple[Any, ...],
+        args: WireArray,
         timeout_ms: int,
         consistency: str | None = None,
         single_attempt: bool = False,
@@ -113,7 +114,7 @@ class Pool:
         claim: Claim,
         endpoints: Endpoints,
         op: str,
-        args: tuple[Any, ...],
+        args: WireArray,
         timeout_ms: int,
         consistency: str | None,
         single_attempt: bool,

@@ -1,6 +1,6 @@
 """Generated from `aio/requests.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
-Request dispatch for the synchronous client: endpoint and cluster discovery, pagination, and opening watches.
+Request dispatch for the synchronous client: discovery, pagination, and opening watches.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
 from danube_raft.client.core.mirror_state import memory_limit_error
-from danube_raft.client.core.operation import Range, Request, ResultPage
+from danube_raft.client.core.operation import Request, ResultPage
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.record import Listing, Record
@@ -33,6 +33,8 @@ from danube_raft.errors import (
     NoConnection,
 )
 from danube_raft.wire.client import SESSION, STALE, check_call
+from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
+from danube_raft.wire.key_operations import RangeOp
 
 Consistency = str | None
 """`session`, `linearizable` or `stale`. None selects the client's default consistency level."""
@@ -124,11 +126,11 @@ class StoreBase:
                 self._endpoints, "members", (), max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
             )
             assert poll.result is not None
-            members, is_leader_view = poll.result
-            self._endpoints.add_members([member["client_addr"] for member in members])
-            leader_ids = [member["node_id"] for member in members if member["is_leader"]]
+            result = MembersOp.read_result(poll.result)
+            self._endpoints.add_members([member["client_addr"] for member in result.members])
+            leader_ids = [member["node_id"] for member in result.members if member["is_leader"]]
             self._endpoints.leader_index = self._endpoints.index_by_node_id.get(leader_ids[0]) if leader_ids else None
-            if not is_leader_view:
+            if not result.is_leader_view:
                 self._endpoints.deprioritize(self._endpoints.preferred_index)
 
     def _discover_cluster(self, remaining_ms: float) -> None:
@@ -179,8 +181,9 @@ class StoreBase:
                 assert poll.result is not None
                 # On this host, a discovered member address may lead to a node of another cluster.
                 if is_configured or poll.cluster_id == self._pool.session.cluster_id:
+                    leader_id = LeadershipPollOp.read_result(poll.result).leader_id
                     replies.append(
-                        cluster.PollReply(endpoint_index, poll.cluster_id, poll.revision, poll.node_id, poll.result[0])
+                        cluster.PollReply(endpoint_index, poll.cluster_id, poll.revision, poll.node_id, leader_id)
                     )
         return replies
 
@@ -211,7 +214,7 @@ class StoreBase:
             # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
             consistency = SESSION
 
-    def _list_records(self, query: Range, consistency: Consistency) -> list[Record]:
+    def _list_records(self, query: RangeOp, consistency: Consistency) -> list[Record]:
         request = operation.list_records(self._codec, query, query.limit)
         return [record for page in self._iter_pages(request, consistency) for record in page.items]
 
@@ -304,7 +307,7 @@ class StoreBase:
     def _list_and_watch(
         self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None
     ) -> Listing[Watch]:
-        request = operation.list_records(self._codec, Range(prefix, keys_only=keys_only))
+        request = operation.list_records(self._codec, RangeOp(prefix=prefix, keys_only=keys_only))
         records: list[Record] = []
         revision = cluster_id = size = 0
         # A watch consumer must never go back in time, so the listing cannot be a stale read.

@@ -13,7 +13,7 @@ from typing import Any, Literal, SupportsIndex, TypeVar, overload
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.operation import Range, Request, decode_number
+from danube_raft.client.core.operation import Request, build_request
 from danube_raft.client.record import (
     Event,
     LeaseInfo,
@@ -35,6 +35,7 @@ from danube_raft.client.sync.requests import Consistency
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
+from danube_raft.wire.key_operations import AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
 
 T = TypeVar("T")
 MIRROR_MAX_BYTES = 256 << 20
@@ -137,7 +138,7 @@ class MetadataStore(Bulk, Administration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        query = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
+        query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
         return self._list_records(query, consistency)
 
     def range(
@@ -162,7 +163,7 @@ class MetadataStore(Bulk, Administration):
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
-        query = Range("", limit, None, revision, keys_only, False, reverse, start, end)
+        query = RangeOp(start=start, end=end, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
         return self._list_records(query, consistency)
 
     def pages(
@@ -190,7 +191,7 @@ class MetadataStore(Bulk, Administration):
         Raises:
             Compacted: The revision was compacted before the last page was read.
         """
-        query = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
+        query = RangeOp(prefix=prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
         with closing(self._iter_pages(operation.list_records(self._codec, query), consistency)) as pages:
             for page in pages:
                 yield page.items
@@ -204,7 +205,7 @@ class MetadataStore(Bulk, Administration):
 
     def count(self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
-        request = operation.count_keys(Range(prefix, revision=revision))
+        request = operation.count_keys(RangeOp(prefix=prefix, revision=revision))
         return sum([page_count for page in self._iter_pages(request, consistency) for page_count in page.items])
 
     def get_children(
@@ -214,8 +215,7 @@ class MetadataStore(Bulk, Administration):
 
         For example, `/a` matches `/a/b` and `/a/b/c`, but not `/ab`. `revision` and `consistency` work as in `get`.
         """
-        args = (path, None, None, revision)
-        request = operation.list_page("get_children", args, lambda result: list(result[0]))
+        request = operation.get_children(path, revision)
         return [key for page in self._iter_pages(request, consistency) for key in page.items]
 
     def get_childrens(self, path: str | bytes) -> list[str]:
@@ -287,7 +287,7 @@ class MetadataStore(Bulk, Administration):
 
     def delete(self, key: str | bytes) -> int:
         """Delete a key, and return the number of deleted keys (0 or 1)."""
-        return self._send(Request("delete", (key,), decode_number))
+        return self._send(build_request(DeleteOp(key=key), lambda result: result.removed_count, min_args=1))
 
     def delete_prefix(self, prefix: str | bytes) -> int:
         """Delete all keys that start with `prefix`, and return the number of deleted keys.
@@ -298,7 +298,7 @@ class MetadataStore(Bulk, Administration):
         Raises:
             KeyEmpty: The prefix is empty.
         """
-        return self._send(Request("delete_prefix", (prefix,), decode_number))
+        return self._send(build_request(DeletePrefixOp(prefix=prefix), lambda result: result.removed_count))
 
     def compare_and_swap(self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None) -> SwapResult:
         """Atomically set the value of a key if its current state matches `expected`.
@@ -320,7 +320,8 @@ class MetadataStore(Bulk, Administration):
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
-        return self._send(Request("allocate_id", (counter, count), decode_number))
+        op = AllocateIdOp(counter=counter, count=count)
+        return self._send(build_request(op, lambda result: result.first_id))
 
     def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
@@ -340,7 +341,7 @@ class MetadataStore(Bulk, Administration):
 
         Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
         """
-        return self._send(Request("compact", (revision,), decode_number))
+        return self._send(build_request(CompactOp(revision=revision), lambda result: result.revision))
 
     def _run_sequence(self, sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
@@ -395,7 +396,7 @@ class MetadataStore(Bulk, Administration):
 
     def lease_revoke(self, lease: SupportsIndex) -> int:
         """Revoke a lease and delete its keys in a single revision. Return the number of deleted keys."""
-        return self._send(Request("lease_revoke", (lease_id(lease),), decode_number))
+        return self._send(operation.lease_revoke(lease_id(lease)))
 
     def lease_time_to_live(self, lease: SupportsIndex) -> LeaseInfo:
         """Return the TTL, remaining time and key count of a lease."""

@@ -15,7 +15,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from operator import length_hint
-from typing import Self
+from typing import NamedTuple, Self
 
 import zmq
 
@@ -148,6 +148,14 @@ class _EventBuffer:
         return None if self.first_unread() is None else self._positions[self._index]
 
 
+class _CachedPoller(NamedTuple):
+    """The poller of the last wait, which the next wait reuses if it has the same link and flags."""
+
+    link: Link | None
+    flags: int
+    poller: zmq.Poller
+
+
 class _Receiver:
     """The part of a watch that its pool and its finalizer refer to: the connection, and the buffered events."""
 
@@ -165,8 +173,7 @@ class _Receiver:
         """Held by the thread that uses the connection."""
         self._pipe = WakePipe()
         """Becomes readable when the watch is closed. The first read opens it."""
-        self._poller: tuple[Link | None, int, zmq.Poller] | None = None
-        """The link and flags of the last wait, and their poller."""
+        self._poller: _CachedPoller | None = None
 
     @property
     def delivered_revision(self) -> int:
@@ -256,11 +263,12 @@ class _Receiver:
             steps.close()
 
     def _wait(self, wait: Wait) -> None:
-        if self._poller is None or self._poller[:2] != (wait.link, wait.flags):
+        cached = self._poller
+        if cached is None or cached.link is not wait.link or cached.flags != wait.flags:
             poller = new_poller()
             poller.register(self._pipe.read_end, zmq.POLLIN)
             if wait.link is not None:
                 poller.register(wait.link.monitor, zmq.POLLIN)
                 poller.register(wait.link.socket, wait.flags)
-            self._poller = (wait.link, wait.flags, poller)
-        self._poller[2].poll(poll_timeout_ms(wait.deadline - now_ms()))
+            cached = self._poller = _CachedPoller(wait.link, wait.flags, poller)
+        cached.poller.poll(poll_timeout_ms(wait.deadline - now_ms()))
