@@ -216,7 +216,7 @@ def complete_chunk_reads(node, data=b"x" * 1_000):
     for chunk in node.pop_sent(local.ReadChunk):
         part = data[chunk.offset : chunk.offset + chunk.max_bytes]
         node.receive(LOG, local.Chunk(chunk.index, chunk.term, chunk.offset, part))
-    return node.to_peers(peer.SnapshotChunk)
+    return node.pop_peer_messages(peer.SnapshotChunk)
 
 
 def chunk(index=30, offset=0, term=2, data=b"p" * 50, **changes):
