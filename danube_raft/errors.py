@@ -224,9 +224,10 @@ class HistoryConflict(Corrupt):
         """Create the error for a conflicting log entry. For internal use."""
         leader = f"the leader (node {leader_id})" if leader_id else "the leader"
         return cls(
-            f"log conflict: entry {index} of this node belongs to another history, and conflicts with the log of {leader}. A node "
-            "has lost data, for example because its VM or volume was reverted, and the cluster has continued without "
-            "it. This node may have the only copy of acknowledged writes, so it is exiting with its data unchanged. "
+            f"log conflict: entry {index} of this node belongs to another history, and conflicts with the log of "
+            f"{leader}. A node has lost data, for example because its VM or volume was reverted, and the cluster has "
+            "continued without it. This node may have the only copy of acknowledged writes, so it is exiting with "
+            "its data unchanged. "
             'Keep its data directory, and see "Conflicting histories" in docs/guides/recover.md'
         )
 
@@ -342,6 +343,6 @@ class Incomplete(Uncertain):
     An item that was in flight fails as `Uncertain`.
     """
     results: list[tuple[int, Any, Any]]
-    """The `(index, item, result)` of each applied item that the call had yet to report to `on_result`, in input order."""
+    """The `(index, item, result)` of each applied item that was not yet reported to `on_result`, in input order."""
     unsent: list[Any]
     """The items that were taken from the input but not attempted, in input order."""

@@ -1,7 +1,7 @@
 """The Python client: `MetadataStore`, `AsyncMetadataStore`, and their argument and result types.
 
     record, value, transaction, state    the types that applications use; pickles refer to these module paths
-    core/                                what both clients share: operations, retries, sessions, connections, the watch protocol
+    core/                                what both clients share: operations, retries, sessions, connections, watches
     aio/                                 the asyncio client
     sync/                                the synchronous client, with mostly the same module names
 

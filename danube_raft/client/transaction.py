@@ -15,7 +15,8 @@
 
 Record fields support comparison operators, and transactions can be nested:
 
-    when(Key("/config").mod_revision < 7, Prefix("/brokers/").version == 1).then(when(Key("/a").exists()).then(Key("/b").delete()))
+    nested = when(Key("/a").exists()).then(Key("/b").delete())
+    when(Key("/config").mod_revision < 7, Prefix("/brokers/").version == 1).then(nested)
 """
 
 from __future__ import annotations
@@ -471,8 +472,8 @@ class Txn(NamedTuple):
         branch = self.steps if succeeded else self.else_steps
         if results is None:
             raise Uncertain(
-                f"the transaction was applied, and its conditions {'held' if succeeded else 'did not hold'}, but its results are "
-                "unavailable: the first response was lost, and they were too large for the nodes to keep"
+                f"the transaction was applied, and its conditions {'held' if succeeded else 'did not hold'}, but its "
+                "results are unavailable: the first response was lost, and they were too large for the nodes to keep"
             )
         return Outcome(
             succeeded,

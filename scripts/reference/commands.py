@@ -12,9 +12,9 @@ from danube_raft_cli.options import hide_env_variables
 from scripts.reference.markdown import escape, render_code, render_table
 
 INTRODUCTION = """\
-This page lists every command with its arguments and options. The options of `danube-raft` itself can also follow a command that
-accepts them; such a command names them under "Shared options". See the [command-line guide](../guides/command-line.md) for examples
-and exit codes."""
+This page lists every command with its arguments and options. The options of `danube-raft` itself can also follow a
+command that accepts them; such a command names them under "Shared options". See the [command-line
+guide](../guides/command-line.md) for examples and exit codes."""
 
 
 def render_blocks() -> Iterator[str]:

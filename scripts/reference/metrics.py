@@ -80,14 +80,15 @@ def _render_metrics() -> Iterator[str]:
         f"metrics require `backup_dir`, and the `{metrics.PREFIX}etcd_*` metrics require the etcd port."
     )
     yield (
-        "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds of "
-        f"its buckets are {', '.join(f'{bound:g}' for bound in BOUNDS_S)} seconds and `+Inf`."
+        "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds "
+        f"of its buckets are {', '.join(f'{bound:g}' for bound in BOUNDS_S)} seconds and `+Inf`."
     )
     yield _render_metric_table([metric for metric in exported_metrics if metric.name.startswith(metrics.PREFIX)])
     yield "## etcd-compatible metrics"
     yield (
-        "These metrics have etcd's names, so that etcd's standard dashboard and alerts work unmodified. They are derived "
-        "from the metrics above. The `grpc_server_*` metrics cover all clients, including those that do not use gRPC."
+        "These metrics have etcd's names, so that etcd's standard dashboard and alerts work unmodified. They are "
+        "derived from the metrics above. The `grpc_server_*` metrics cover all clients, including those that do not "
+        "use gRPC."
     )
     yield _render_metric_table([metric for metric in exported_metrics if not metric.name.startswith(metrics.PREFIX)])
 
@@ -109,8 +110,9 @@ def _describe_metric(metric: ExportedMetric) -> str:
 def _render_alerts() -> Iterator[str]:
     yield "## Alerts"
     yield (
-        f"These rules are in [contrib/{ALERT_RULES_FILE.name}](../../contrib/{ALERT_RULES_FILE.name}). Prometheus replaces a placeholder "
-        "such as `<instance>` with that label of the alert, and `<value>` with the value of the expression."
+        f"These rules are in [contrib/{ALERT_RULES_FILE.name}](../../contrib/{ALERT_RULES_FILE.name}). Prometheus "
+        "replaces a placeholder such as `<instance>` with that label of the alert, and `<value>` with the value of "
+        "the expression."
     )
     for group in yaml.safe_load(ALERT_RULES_FILE.read_text())["groups"]:
         for rule in group["rules"]:

@@ -12,11 +12,12 @@ from scripts.reference.markdown import ensure_period, render_table
 
 TABLE_HEADER = ("Setting", "Default", "Range", "Description")
 INTRODUCTION = """\
-A setting can be specified in the YAML file, in the environment variable `DANUBE_RAFT_` followed by its name in upper case, or with
-`--set NAME=VALUE`. [Configuration](../guides/configuration.md) describes the syntax and the precedence. The suffix of a name is its unit."""
+A setting can be specified in the YAML file, in the environment variable `DANUBE_RAFT_` followed by its name in
+upper case, or with `--set NAME=VALUE`. [Configuration](../guides/configuration.md) describes the syntax and the
+precedence. The suffix of a name is its unit."""
 UNSTABLE_NOTICE = """\
-These settings exist for tests and internal tuning. Later releases keep accepting them, but their effect may change. Leave them at their
-defaults in production, unless an error message or a guide tells you to change one."""
+These settings exist for tests and internal tuning. Later releases keep accepting them, but their effect may change.
+Leave them at their defaults in production, unless an error message or a guide tells you to change one."""
 
 
 def render_blocks() -> Iterator[str]:

@@ -138,7 +138,8 @@ def test_put_many_continues_after_on_error(store):
     assert count == 2
     assert [item for item, _ in reports] == items
     assert [type(outcome).__name__ for _, outcome in reports] == [
-        "PutResult", "KeyEmpty", "InvalidArgument", "InvalidArgument", "InvalidArgument", "RequestTooLarge", "PutResult",
+        "PutResult", "KeyEmpty", "InvalidArgument", "InvalidArgument", "InvalidArgument", "RequestTooLarge",
+        "PutResult",
     ]  # fmt: skip
     assert has_no_writes_in_flight(store)
     assert all(store._pool.serial_permits.try_acquire() for _ in range(limits.SESSION_SERIALS))

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 LINUX_ONLY_NAMES = {
-    "os": "eventfd fdatasync memfd_create pidfd_open posix_fallocate sched_getaffinity sched_getscheduler sched_setscheduler splice",
+    "os": "eventfd fdatasync memfd_create pidfd_open posix_fallocate sched_getaffinity sched_getscheduler "
+    "sched_setscheduler splice",
     "select": "epoll",
     "signal": "SIGPWR SIGSTKFLT pthread_getcpuclockid sigtimedwait sigwaitinfo",
     "socket": "AF_NETLINK AF_PACKET SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
@@ -15,8 +16,8 @@ LINUX_ONLY_NAMES = {
 }
 POSIX_ONLY_NAMES = {
     "asyncio": "new_event_loop",  # its loop has no `add_reader`
-    "os": "O_CLOEXEC O_DIRECTORY O_NOCTTY chown fork getpgrp geteuid getuid killpg mkfifo nice register_at_fork set_blocking statvfs "
-    "sysconf tcgetpgrp uname waitstatus_to_exitcode",
+    "os": "O_CLOEXEC O_DIRECTORY O_NOCTTY chown fork getpgrp geteuid getuid killpg mkfifo nice "
+    "register_at_fork set_blocking statvfs sysconf tcgetpgrp uname waitstatus_to_exitcode",
     "select": "poll",
     "signal": "SIGALRM SIGCHLD SIGHUP SIGKILL SIGPIPE SIGQUIT SIGUSR1 SIGUSR2 pthread_sigmask",
     "time": "CLOCK_MONOTONIC clock_gettime clock_gettime_ns",

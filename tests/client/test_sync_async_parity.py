@@ -27,7 +27,8 @@ from danube_raft import (
 
 SYNC_ASYNC_PAIRS = [
     (MetadataStore, AsyncMetadataStore), (Watch, AsyncWatch), (LeadershipHandle, AsyncLeadershipHandle),
-    (Connection, AsyncConnection), (Mirror, AsyncMirror), (Lease, AsyncLease), (Lock, AsyncLock), (Election, AsyncElection),
+    (Connection, AsyncConnection), (Mirror, AsyncMirror), (Lease, AsyncLease), (Lock, AsyncLock),
+    (Election, AsyncElection),
 ]  # fmt: skip
 NON_BLOCKING_METHODS = {
     MetadataStore: {"watch", "leadership", "connection", "mirror", "lease", "lock", "election"},

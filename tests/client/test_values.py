@@ -36,9 +36,9 @@ GET, PUT, LIST = Key("/a").get(), Key("/a").put(2, prev=True), Prefix("/").get()
 TXN = when(Key("/a").exists()).then(GET, PUT, LIST, Key("/b").delete())
 OUTCOME = Outcome(True, (GET, PUT), [RECORD, PutResult(7, 3, RECORD)])
 VALUES = [
-    RECORD, Event("put", RECORD), Event("delete", RECORD, RECORD), PutResult(5, 1, RECORD), SwapResult(False, 0, 0, RECORD),
-    VersionedValue("/a", b"1", 1), Revision(5), LeaseInfo(7, 1_000, 500, 2), QueuePosition(5, 0), Leadership(True, 1, 1, 3),
-    SnapshotInfo(1, 1, 10, b""), NodeDigest(1, 1, b""),
+    RECORD, Event("put", RECORD), Event("delete", RECORD, RECORD), PutResult(5, 1, RECORD),
+    SwapResult(False, 0, 0, RECORD), VersionedValue("/a", b"1", 1), Revision(5), LeaseInfo(7, 1_000, 500, 2),
+    QueuePosition(5, 0), Leadership(True, 1, 1, 3), SnapshotInfo(1, 1, 10, b""), NodeDigest(1, 1, b""),
 ]  # fmt: skip
 
 
@@ -105,7 +105,10 @@ def test_key_prefix_and_counter_expose_name():
 
 @pytest.mark.parametrize(
     "value",
-    [datetime.now(UTC), Decimal(1), uuid4(), {1}, b"a", RECORD, {"a": [datetime.now(UTC)]}, float("nan"), {1: 1, "a": 1}],
+    [
+        datetime.now(UTC), Decimal(1), uuid4(), {1}, b"a", RECORD, {"a": [datetime.now(UTC)]},
+        float("nan"), {1: 1, "a": 1},
+    ],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
 def test_non_json_value_is_rejected_with_remedy(value):

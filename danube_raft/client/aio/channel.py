@@ -30,8 +30,7 @@ T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
 EARLY_FLUSH_REQUESTS = 128
-"""This many queued requests are sent without waiting for the end of the event-loop iteration, so that the node and the client work in
-parallel."""
+"""This many queued requests are sent before the event-loop iteration ends, so that the node can start on them."""
 
 
 async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -60,7 +59,7 @@ async def run_callback(callback: Callable[..., object], *args: Any) -> None:
 class _LinkDriver:
     """Connects the link to one endpoint with the event loop.
 
-    Calls `on_polled` after each turn, and `on_lost` when the link is refused or lost.
+    Calls `on_polled` after each poll, and `on_lost` when the link is refused or lost.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class _LinkDriver:
     def flush(self) -> None:
         """Send the queued requests.
 
-        A turn must be scheduled, because sending may consume an event of the descriptor.
+        A poll must be scheduled, because sending may consume an event of the descriptor.
         """
         assert self._is_scheduled
         self._multiplexer.flush(self._link)

@@ -85,7 +85,8 @@ class AsyncLease(AsyncManagedResource):
         super().__init__(store)
         if type(ttl_ms) is not int or ttl_ms < TTL_MIN_MS:
             raise InvalidArgument(
-                f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, because a shorter lease cannot be renewed in time"
+                f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, because a shorter lease cannot be "
+                "renewed in time"
             )
         self._ttl_ms = ttl_ms
         self._name = "the lease"
@@ -328,10 +329,16 @@ class AsyncLease(AsyncManagedResource):
             return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
         callback, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
         if duration_ms >= self._ttl_ms / RENEWALS_PER_TTL:
-            return f"{reason}, because {callback} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block lease renewals"
+            return (
+                f"{reason}, because {callback} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block "
+                "lease renewals"
+            )
         lag_ms = max(self._timer_lag_ms, now_ms() - self._timer_at)
         if lag_ms >= self._ttl_ms / RENEWALS_PER_TTL:
-            return f"{reason}, because the event loop stalled for {lag_ms / 1_000:.3g} s: a task blocked it, or the process was paused"
+            return (
+                f"{reason}, because the event loop stalled for {lag_ms / 1_000:.3g} s: a task blocked it, or the "
+                "process was paused"
+            )
         return f"{reason}, because no node confirmed a renewal"
 
     def _mark_lost(self, reason: str) -> None:
@@ -459,7 +466,8 @@ class AsyncLock(AsyncLease):
             if now_ms() >= deadline:
                 if self._last_error is not None:
                     raise Timeout(
-                        f"could not determine within {self._wait_ms} ms whether {self._name} is free: {self._last_error}"
+                        f"could not determine within {self._wait_ms} ms whether {self._name} is free: "
+                        f"{self._last_error}"
                     ) from self._last_error
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.

@@ -40,8 +40,8 @@ WRITES_MAX = 1_024
 """Permits for writes in flight."""
 PERMIT_BYTES = 4_096
 PERMITS_PER_WRITE_MAX = 4
-"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_PER_WRITE_MAX in all. With a thousand large writes in flight, they would wait
-in the node until their attempts time out and are retried."""
+"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_PER_WRITE_MAX in all. Otherwise a thousand large
+writes would wait in the node until their attempts time out and are retried."""
 OTHER_REQUESTS_MAX = 1_024
 """Reads and other requests in flight at the same time."""
 LOCKS_MAX = 16_384

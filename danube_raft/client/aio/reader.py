@@ -29,7 +29,7 @@ from danube_raft.client.core.pipeline import Job
 
 IDLE_MS = 5
 LINGER_MS = 100
-"""A batch that is not full is sent when the input has yielded nothing for IDLE_MS, or LINGER_MS after its first item."""
+"""A partial batch is sent when the input has yielded nothing for IDLE_MS, or LINGER_MS after its first item."""
 GRACE_MS = 2_000
 """How long a failed call waits for a pending `__anext__` before it cancels it."""
 

@@ -163,6 +163,6 @@ class IncompleteReporter:
             # Some exceptions, such as frozen dataclasses, reject notes.
             with suppress(AttributeError):
                 error.add_note(
-                    f"the bulk write left items unwritten ({len(incomplete.unsent)} not sent, {len(incomplete.failures)} "
-                    "failed or uncertain); pass on_incomplete to receive them"
+                    f"the bulk write left items unwritten ({len(incomplete.unsent)} not sent, "
+                    f"{len(incomplete.failures)} failed or uncertain); pass on_incomplete to receive them"
                 )

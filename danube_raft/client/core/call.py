@@ -1,9 +1,9 @@
 """The lifecycle of one request: all retry, failover and timeout decisions of the client, without I/O.
 
-The caller owns the sockets and the clock (`now` is monotonic milliseconds). It sends what `next` returns, reports the
-outcome with `sent` or `unreachable`, passes every reply to `receive`, and waits until `wait_until`. The call is
-complete when `result` is set or `next` raises. The synchronous and asyncio clients share this code, so they behave
-identically.
+The caller owns the sockets and the clock (`now` is monotonic milliseconds). It sends what `next_attempt` returns,
+reports the outcome with `on_sent` or `on_unreachable`, passes every reply to `receive`, and waits until `wait_until`.
+The call is complete when `result` is set or `next_attempt` raises. The synchronous and asyncio clients share this code,
+so they behave identically.
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. If an endpoint does not
   respond, it fails over after at most 1 s. Retries continue until the deadline.
@@ -453,7 +453,8 @@ def uncertain_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftEr
         # No request can change a member that does not exist.
         return error
     return errors.Uncertain(
-        f"the outcome of the membership change is unknown, because an earlier request may have started it: {error.message}"
+        "the outcome of the membership change is unknown, because an earlier request may have started it: "
+        f"{error.message}"
     )
 
 

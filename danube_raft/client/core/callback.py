@@ -33,7 +33,7 @@ class _Invocation(NamedTuple):
 
 
 class CallbackTimer:
-    """The callbacks of one event loop. Any thread may use `slowest`."""
+    """The callbacks of one event loop. Any thread may use `find_slowest`."""
 
     def __init__(self) -> None:
         self._slow_calls: tuple[_Invocation, ...] = ()

@@ -51,8 +51,8 @@ def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequen
             for cluster_id in clusters_with_leader
         ]
         raise ClusterIdMismatch(
-            f"the endpoints belong to different clusters, and each has a leader: {'; '.join(parts)}. Use the endpoints of one "
-            "cluster only"
+            f"the endpoints belong to different clusters, and each has a leader: {'; '.join(parts)}. Use the "
+            "endpoints of one cluster only"
         )
     if replies:
         session.select_cluster(

@@ -107,8 +107,9 @@ def _check_comparable(txn: Txn, *, is_nested: bool = False) -> None:
     for condition in txn.conditions:
         if condition.field == "value" and (is_nested or not condition.is_simple):
             raise InvalidArgument(
-                "JSON values can be compared only with has(value=…) in a top-level transaction, because equal JSON can have "
-                "different bytes: to compare bytes, open the store with raw=True, or use `txn --compare-bytes`"
+                "JSON values can be compared only with has(value=…) in a top-level transaction, because equal JSON "
+                "can have different bytes: to compare bytes, open the store with raw=True, or use `txn "
+                "--compare-bytes`"
             )
     for step in (*txn.steps, *txn.else_steps):
         if isinstance(step, Nested):

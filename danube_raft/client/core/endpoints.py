@@ -113,7 +113,7 @@ class Endpoints:
     def record_success(
         self, index: int, is_leader_shortcut: bool, is_write: bool, latency_ms: float, now: float
     ) -> None:
-        """Record that `place` served a request.
+        """Record that the endpoint at `index` served a request.
 
         `is_leader_shortcut` means that it was chosen only because it is the leader.
         """

@@ -99,8 +99,8 @@ class Keyring:
         """
         if status == _ZAP_UNKNOWN_KEY:
             reason = (
-                f"rejected the access key ({self._source}): it was removed, or belongs to another cluster; an admin can generate "
-                "a new key: danube-raft user key add USER HOLDER"
+                f"rejected the access key ({self._source}): it was removed, or belongs to another cluster; an admin "
+                "can generate a new key: danube-raft user key add USER HOLDER"
             )
         else:
             reason = "" if status else self._describe_mismatch(address, key)
@@ -119,9 +119,10 @@ class Keyring:
             return f"requires an access key: set {KEY_FILE_ENV_VAR} or --key-file"
         if mechanism == b"CURVE" and key is not None and not _rejects_unknown_key(address, key.server):
             return (
-                f"failed to authenticate as a node of the cluster that {self._source} is for: check that this is a client port "
-                "(default 7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or the cluster "
-                "key was rotated; an admin can generate a new one: danube-raft user key add USER HOLDER"
+                f"failed to authenticate as a node of the cluster that {self._source} is for: check that this is a "
+                "client port (default 7750), not a Raft port (7650). Otherwise the access key belongs to another "
+                "cluster, or the cluster key was rotated; an admin can generate a new one: danube-raft user key add "
+                "USER HOLDER"
             )
         if mechanism == b"NULL" and key is not None:
             return (

@@ -64,7 +64,7 @@ _EVENT = struct.Struct("=hi")
 Connect: TypeAlias = Callable[[str], "Link"]
 """Opens a link to an endpoint."""
 HandshakeDiagnosis: TypeAlias = Callable[[], str]
-"""Diagnoses a failed handshake (`Keyring.refusal`). It may block briefly."""
+"""Diagnoses a failed handshake (`Keyring.diagnose_handshake`). It may block briefly."""
 
 
 _CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
@@ -266,7 +266,7 @@ class Link:
         return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._key, status)
 
     def wait_connected(self, deadline: float) -> bool:
-        """Block until the connection is established, refused or lost, or until `deadline`. Returns `connected`."""
+        """Block until the connection is established, refused or lost, or until `deadline`. Returns `is_connected`."""
         poller = new_poller()
         poller.register(self.socket, zmq.POLLOUT)
         poller.register(self.monitor, zmq.POLLIN)
@@ -282,7 +282,7 @@ class Link:
     def descriptors(self) -> tuple[int, ...]:
         """The descriptors for an event loop.
 
-        They are edge-triggered: call `ready` after each event, and before each wait.
+        They are edge-triggered: call `is_ready` after each event, and before each wait.
         """
         return tuple(int(socket.getsockopt(zmq.FD)) for socket in (self.socket, self.monitor))
 

@@ -192,7 +192,8 @@ if hasattr(os, "register_at_fork"):
 def memory_limit_error(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
     """Return the error for records that exceed the memory limit."""
     return RequestTooLarge(
-        f"the records under {prefix!r} need more than {max_bytes} bytes of memory: use a longer prefix or a higher max_bytes"
+        f"the records under {prefix!r} need more than {max_bytes} bytes of memory: use a longer prefix or a higher "
+        "max_bytes"
     )
 
 
@@ -257,4 +258,7 @@ class MirrorMapping(Mapping[str, Record]):
         return self._contents.size_bytes
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._contents.prefix!r}: {self._contents.count} keys, revision {self.revision}>"
+        return (
+            f"<{type(self).__name__} of {self._contents.prefix!r}: {self._contents.count} keys, revision "
+            f"{self.revision}>"
+        )

@@ -32,7 +32,7 @@ RECEIVES_MAX = 64
 class PendingCall:
     """One call in flight.
 
-    `on_done` is called once, when the call has a result or `error` is set, unless the flight is cancelled.
+    `on_done` is called once, when the call has a result or `error` is set, unless the call is cancelled.
     """
 
     __slots__ = (
@@ -81,7 +81,7 @@ class Multiplexer:
         self._prepare = prepare
         self._by_request_id: dict[int, PendingCall] = {}
         self._timers: list[tuple[float, int]] = []
-        """A heap of (time, flight number). Obsolete entries stay until they reach the top."""
+        """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
         self._call_ids = itertools.count(1)
 
     def start(self, pending: PendingCall, now: float) -> None:
@@ -91,14 +91,14 @@ class Multiplexer:
         self._advance(pending, now)
 
     def cancel(self, pending: PendingCall) -> None:
-        """Forget a flight, unless it has landed. A queued request is not sent, and a late reply is dropped."""
+        """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
         if self.pending_calls.pop(pending.call_id, None) is not None:
             self._dequeue(pending)
             for request_id in pending.request_ids:
                 del self._by_request_id[request_id]
 
     def abort(self, message: str) -> None:
-        """Fail all flights: as Uncertain if a write may be applied, otherwise as Rejected."""
+        """Fail all calls: as Uncertain if a write may be applied, otherwise as Rejected."""
         for pending in list(self.pending_calls.values()):
             self._complete(pending, pending.call.classify_local_error(Rejected(message)))
 
@@ -136,7 +136,7 @@ class Multiplexer:
         return False
 
     def park(self, endpoint: str) -> list[PendingCall]:
-        """Suspend the flights at an endpoint whose connection was refused or lost. Pass them to `resume`."""
+        """Suspend the calls at an endpoint whose connection was refused or lost. Pass them to `resume`."""
         parked_calls = [
             pending for pending in self.pending_calls.values() if pending.endpoint == endpoint and not pending.is_parked
         ]
@@ -146,7 +146,7 @@ class Multiplexer:
         return parked_calls
 
     def resume(self, parked_calls: list[PendingCall], auth_failure: str = "") -> None:
-        """Move flights on to their next attempt. `auth_failure`: why the handshake failed, if it did."""
+        """Start the next attempt of each parked call. `auth_failure` is why the handshake failed, if it did."""
         now = now_ms()
         for pending in parked_calls:
             pending.is_parked = False

@@ -417,8 +417,8 @@ def follow_up_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeM
 def change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Uncertain:
     """Return the error for a membership change that is incomplete at its deadline."""
     return Uncertain(
-        f"membership change not done within {timeout_ms} ms: {response['raft_addr']}: {response['waiting']}. The cluster may still "
-        "finish the change: send the request again to wait for it"
+        f"membership change not done within {timeout_ms} ms: {response['raft_addr']}: {response['waiting']}. The "
+        "cluster may still finish the change: send the request again to wait for it"
     )
 
 

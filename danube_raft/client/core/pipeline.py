@@ -1,4 +1,4 @@
-"""The pipeline behind `put_many`, `get_many` and `txn_many`: which requests are in flight, and which results are ready. No I/O.
+"""The pipeline behind `put_many`, `get_many` and `txn_many`: the requests in flight and the finished results. No I/O.
 
 The store takes a batch from its backlog (`backlog.py`), runs it through a sliding window, and then reports its results
 in input order.
@@ -40,8 +40,8 @@ WINDOW_REQUESTS = 2_048
 WINDOW_BYTES = 4 << 20
 """Limits of what is in flight. The window leaves half of the session's serials to other writers."""
 SLOW_RESPONSE_MS = 400
-"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_MIN. Otherwise requests
-would queue in a slow cluster until they are retried, which adds to its load."""
+"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_MIN.
+Otherwise requests would queue in a slow cluster until they are retried, which adds to its load."""
 STARTS_PER_ADVANCE = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
 SIZE_DECAY = 0.99
@@ -148,8 +148,8 @@ P = TypeVar("P", bound=SerialPermits)
 class Pipeline(Generic[P]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
-    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to
-    land if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
+    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a call to
+    complete if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
     """
 
     def __init__(
@@ -166,13 +166,13 @@ class Pipeline(Generic[P]):
         self.queued_jobs: deque[Job] = deque()
         """The jobs of the batch that have not started."""
         self.is_starved = False
-        """Whether the next write lacks a permit, and no flight of this pipeline can free one."""
+        """Whether the next write lacks a permit, and no call of this pipeline can free one."""
         self.has_timed_out = False
         """Whether a job has used up its retries. No further job starts until the store resets this."""
         self.has_stopped = False
         """Whether a job has failed, and `stops_at_error` keeps all further jobs from starting."""
         self.wake: Callable[[], object] = lambda: None
-        """Called when a flight lands and no other landed flight is waiting for `advance`."""
+        """Called when a call completes and no other completed call is waiting for `advance`."""
         self._new_call = new_call
         self._stops_at_error = stops_at_error
         self._can_start = False
@@ -192,7 +192,7 @@ class Pipeline(Generic[P]):
 
     @property
     def must_wait(self) -> bool:
-        """Whether `advance` has nothing to do until a flight lands."""
+        """Whether `advance` has nothing to do until a call completes."""
         return bool(self._in_flight) and not self._completed and not self._can_start
 
     @property
@@ -207,7 +207,7 @@ class Pipeline(Generic[P]):
         return finished
 
     def advance(self, multiplexer: Multiplexer) -> None:
-        """Process the flights that have landed, and refill the window."""
+        """Process the completed calls, and refill the window."""
         now = now_ms()
         self._process_completed(now)
         self.is_starved = self._can_start = False

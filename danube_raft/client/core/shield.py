@@ -123,7 +123,7 @@ def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) ->
 
 
 class ThreadFinalizer:
-    """Like `weakref.finalize`, but runs the function in a thread, because Python discards an interrupt in a finalizer."""
+    """Like `weakref.finalize`, but runs in a thread, because Python discards an interrupt in a finalizer."""
 
     def __init__(self, target: object, function: Callable[[], object]) -> None:
         self._function = function
@@ -146,7 +146,7 @@ class ThreadFinalizer:
 
 
 def release_in_thread(owner: object, resource: object) -> None:
-    """Keep `resource` alive as long as `owner`, and then drop it in a thread, because its finalizers run Python code."""
+    """Keep `resource` alive as long as `owner`, then drop it in a thread, because its finalizers run Python code."""
     ThreadFinalizer(owner, partial(id, resource))
 
 

@@ -203,7 +203,7 @@ class WatchProtocol:
         self.next_revision = revision + 1
 
     def next_timer(self) -> float:
-        """The time at which `due` or `silent` may change."""
+        """The time at which `due_requests` or `has_timed_out` may change."""
         return min(self._next_probe_at, self._reply_deadline)
 
     def has_timed_out(self, now: float) -> bool:
@@ -245,7 +245,7 @@ class WatchProtocol:
         return size_bytes
 
     def pop_revision(self) -> WatchedRevision:
-        """Take the next complete revision. `ready` must not be empty."""
+        """Remove and return the next complete revision. `ready_revisions` must not be empty."""
         changes = self.ready_revisions.popleft()
         self._credit += changes.credit
         return changes
@@ -269,8 +269,8 @@ class WatchProtocol:
             self.on_disconnect(now)
         if self._disconnects > self._endpoint_count or self._session.cluster_id not in (0, self._cluster_id):
             self.error = errors.ClusterIdMismatch(
-                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not valid: list "
-                "and watch again"
+                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not "
+                "valid: list and watch again"
             )
 
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:

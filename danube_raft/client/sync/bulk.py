@@ -46,7 +46,7 @@ class Bulk(StoreBase):
         Args:
             items: A mapping, or an iterable of `(key, value)` pairs of any length.
             lease: A lease or lease ID to attach all keys to.
-            on_result: Called as `on_result(item, written)` for each successful put.
+            on_result: Called as `on_result(item, result)` for each successful put.
             on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
                 the first failure stops the call once the puts in flight have completed.
             on_incomplete: Called once before any exception leaves the call, including a cancellation or
@@ -82,7 +82,7 @@ class Bulk(StoreBase):
             txns: An iterable of transactions of any length.
             on_result: Called as `on_result(txn, outcome)` for each transaction that was applied.
             on_error: Called as `on_error(txn, error)` for each failed transaction, after which the call continues.
-            on_incomplete: Called once with the unreported transactions if any exception ends the call, as in `put_many`.
+            on_incomplete: Called once with the unreported transactions if an exception ends the call, as in `put_many`.
 
         Returns:
             The number of transactions whose conditions held.

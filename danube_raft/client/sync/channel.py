@@ -112,9 +112,10 @@ class Channel:
             self._open(endpoint)
 
     def exchange(self, multiplexer: Multiplexer, should_wait: bool) -> bool:
-        """Send and receive on all links. With `should_wait`, first block until a link or `wake_fd` is ready, or a call is due.
+        """Send and receive on all links.
 
-        Returns whether `wake_fd` was readable.
+        With `should_wait`, first block until a link or `wake_fd` is ready, or a call is due. Returns whether `wake_fd`
+        was readable.
         """
         is_woken = False
         if should_wait:

@@ -68,7 +68,7 @@ class WritePermits:
         self._waiters = waiters
 
     def try_acquire(self) -> bool:
-        """Reserve a serial if the window has room."""
+        """Reserve a serial if the window has a free one."""
         return (self._session.can_write or self._session.advance_low_water() > 0) and self.acquire(0)
 
     def acquire(self, timeout_ms: float) -> bool:

@@ -129,8 +129,18 @@ class Pool:
             concurrency = self._admit(claim, started_at + timeout_ms - now_ms())
             is_idle = concurrency == 1 and not self._open_handles
             call = Call(
-                self.session, endpoints, op, args, started_at, timeout_ms, consistency, single_attempt, cluster_id, is_idle, claim
-            )  # fmt: skip
+                self.session,
+                endpoints,
+                op,
+                args,
+                started_at,
+                timeout_ms,
+                consistency,
+                single_attempt,
+                cluster_id,
+                is_idle,
+                claim,
+            )
             if concurrency >= SHARING_THRESHOLD and not single_attempt and (shared := self._shared_channel()):
                 shared.run(claim, call)
                 return call
@@ -210,7 +220,7 @@ class Pool:
     def register(self, handle: Closeable, uses_context: bool = False) -> None:
         """Record a watch or handle, so that the store closes it.
 
-        With `uses_context`, the context stays open until `ended`.
+        With `uses_context`, the context stays open until `unregister`.
         """
         self._open_handles[handle] = uses_context
         if self.owner.closed:

@@ -44,9 +44,9 @@ class SharedChannel:
         """Set while a thread drives, and still set if an exception has stopped that thread."""
         self._is_polling = False
         self._arrivals: deque[PendingCall] = deque()
-        """Flights that the driver has yet to start."""
+        """The calls that the driver has yet to start."""
         self._waiters: dict[PendingCall, queue.SimpleQueue[None]] = {}
-        """How to wake the thread of each flight that has not landed."""
+        """How to wake the thread of each call that has not completed."""
 
     @property
     def is_driven_by_caller(self) -> bool:
@@ -90,12 +90,13 @@ class SharedChannel:
     def _drive_once(self, own_call: PendingCall) -> None:
         now = now_ms()
         while self._arrivals:
-            # The flight leaves the queue only after it has a number, so `_reset` cannot overlook it.
+            # The call leaves the queue only after it has an ID, so `_reset` cannot overlook it.
             pending = self._arrivals[0]
             if pending in self._waiters:
                 self._multiplexer.start(pending, now)
             self._arrivals.popleft()
-        # A thread first adds its flight and then reads the flag, so either it rings or the driver sees its flight.
+        # A thread first adds its call and then reads the flag, so either it wakes the driver or the driver sees its
+        # call.
         self._is_polling = True
         if self._channel.exchange(self._multiplexer, should_wait=not self._arrivals and own_call in self._waiters):
             assert self._pipe.read_end is not None
@@ -121,7 +122,7 @@ class SharedChannel:
                 has_woken = True
             finally:
                 if not has_woken:
-                    # An interrupt has kept this thread from ringing, so the next thread must ring.
+                    # An interrupt has kept this thread from waking the driver, so the next thread must do it.
                     self._is_polling = True
 
     def _on_call_done(self, pending: PendingCall) -> None:

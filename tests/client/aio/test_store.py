@@ -1,4 +1,4 @@
-"""Behaviour specific to the asynchronous store: the shared connection, task cancellation, its event loop, and closing."""
+"""Behaviour specific to the asyncio store: the shared connection, task cancellation, its event loop, and closing."""
 
 import asyncio
 import time

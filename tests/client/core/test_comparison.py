@@ -159,8 +159,8 @@ def test_txn_compares_json_values(driver, else_steps):
 @pytest.mark.parametrize(
     "failing_condition",
     [
-        KEY.has(value=3), KEY.has(version=2), KEY.is_absent(), OTHER_KEY.exists(), OTHER_KEY.has(value=1), OTHER_KEY.has(lease=5),
-        Prefix("/k").is_empty(), Prefix("/none/").is_not_empty(),
+        KEY.has(value=3), KEY.has(version=2), KEY.is_absent(), OTHER_KEY.exists(), OTHER_KEY.has(value=1),
+        OTHER_KEY.has(lease=5), Prefix("/k").is_empty(), Prefix("/none/").is_not_empty(),
     ],
     ids=str,
 )  # fmt: skip
