@@ -6,7 +6,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from real_node import ran
+from real_node import run_command
 
 from danube_raft import errors
 from danube_raft.node.supervisor.child import Child
@@ -36,7 +36,7 @@ def test_alias_is_same_object_as_class(module_name, alias, name):
 
 
 def test_star_import_provides_aliases_without_warnings():
-    process = ran(sys.executable, "-W", "error", "-c", f"from danube_raft import *; {', '.join(RESULT_ALIASES)}")
+    process = run_command(sys.executable, "-W", "error", "-c", f"from danube_raft import *; {', '.join(RESULT_ALIASES)}")
     assert (process.returncode, process.stderr) == (0, "")
 
 
