@@ -61,7 +61,7 @@ CONSTRUCTIBLE_CLASSES = {
     "Counter",
 }
 """Classes that applications instantiate. A store creates the others."""
-INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps"}
+INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps", "contents"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
@@ -196,7 +196,7 @@ def _list_declarations(cls: type) -> list[tuple[str, str | None]]:
             if isinstance(next_node, ast.Expr) and isinstance(next_node.value, ast.Constant):
                 doc = " ".join([*parts, str(next_node.value.value)])
             pattern = r"(\w+)" if node in tree.body else r"self\.(\w+)"
-            if (parts or doc) and (match := re.fullmatch(pattern, ast.unparse(target))):
+            if match := re.fullmatch(pattern, ast.unparse(target)):
                 fields.append((match[1], doc))
     return fields + [(function.name, None) for function in functions]
 

@@ -36,7 +36,9 @@ def test_alias_is_same_object_as_class(module_name, alias, name):
 
 
 def test_star_import_provides_aliases_without_warnings():
-    process = run_command(sys.executable, "-W", "error", "-c", f"from danube_raft import *; {', '.join(RESULT_ALIASES)}")
+    process = run_command(
+        sys.executable, "-W", "error", "-c", f"from danube_raft import *; {', '.join(RESULT_ALIASES)}"
+    )
     assert (process.returncode, process.stderr) == (0, "")
 
 
@@ -66,7 +68,7 @@ def test_restart_cause_keeps_textual_code():
     assert Child.failure_cause(child) == "PromisesLost"
 
 
-def run_command(node, monkeypatch, operation, *arguments):
+def run_cli(node, monkeypatch, operation, *arguments):
     """Run a command against a node that fails the given operation, and return its exit code."""
     monkeypatch.setattr(node, f"_{operation}", lambda *_: ERROR)
     with pytest.raises(SystemExit) as caught:
@@ -75,10 +77,10 @@ def run_command(node, monkeypatch, operation, *arguments):
 
 
 def test_command_error_keeps_textual_code_and_exit_code(node, monkeypatch, capsys):
-    assert run_command(node, monkeypatch, "get", "get", "/a") == 1
+    assert run_cli(node, monkeypatch, "get", "get", "/a") == 1
     assert "PromisesLost: the log is empty" in capsys.readouterr().err
 
 
 def test_node_status_json_keeps_textual_code(node, monkeypatch, capsys):
-    run_command(node, monkeypatch, "status", "node", "status", "--output", "json")
+    run_cli(node, monkeypatch, "status", "node", "status", "--output", "json")
     assert "PromisesLost: the log is empty" in json.dumps(json.loads(capsys.readouterr().out))
