@@ -223,7 +223,7 @@ class Machine:
     # ---------------------------------------------------------------- commands
 
     @key_ops.PutOp.handler(_handlers)
-    def _put(self, op: key_ops.PutOp) -> key_ops.PutResult:
+    def _put(self, op: key_ops.PutOp) -> key_ops.PutOpResult:
         key, lease, history = op.key, op.lease, self.history
         self._check_not_reserved(key)
         self._check_space()
@@ -235,7 +235,7 @@ class Machine:
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         record = next_version(old, key, op.value, history.revision + 1, lease, self.wall_ms)
         history.put(old, record)
-        return new_tuple(key_ops.PutResult, (record[MOD_REVISION], record[VERSION], old if op.prev else None))
+        return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], old if op.prev else None))
 
     @key_ops.PutWithTtlOp.handler(_handlers)
     def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:

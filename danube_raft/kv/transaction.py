@@ -44,7 +44,7 @@ from danube_raft.wire.key_operations import (
     DeletePrefixOp,
     DeleteResult,
     GetResult,
-    PutResult,
+    PutOpResult,
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
 from danube_raft.wire.records import RECORD_FIELDS
@@ -217,7 +217,7 @@ class Draft:
     # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
 
     @PutStep.handler(_handlers)
-    def _put(self, step: PutStep) -> PutResult:
+    def _put(self, step: PutStep) -> PutOpResult:
         key, value, lease = step.key, step.value, step.lease
         self._check_not_reserved(key)
         if lease and not step.keep_lease:
@@ -230,7 +230,7 @@ class Draft:
             lease = current[LEASE] if step.keep_lease else lease
         old, record = self._write(key, value, lease)
         previous = self._charge_and_render(old) if step.prev and old is not None else None
-        return PutResult(self._revision, record[VERSION], previous)
+        return PutOpResult(self._revision, record[VERSION], previous)
 
     @DeleteOp.handler(_handlers)
     def _delete(self, step: DeleteOp) -> DeleteResult:

@@ -31,7 +31,7 @@ TokenArg: TypeAlias = Annotated[bytes | None, arguments.check_continue_token]
 # ---------------------------------------------------------------- writes
 
 
-class PutResult(NamedTuple):
+class PutOpResult(NamedTuple):
     """The new revision and version of the key, and its previous record if `prev` was set."""
 
     mod_revision: int
@@ -39,7 +39,7 @@ class PutResult(NamedTuple):
     previous: WireRecord | None
 
 
-class PutOp(Operation[PutResult], name="put", kind=WRITE, writes_data=True):
+class PutOp(Operation[PutOpResult], name="put", kind=WRITE, writes_data=True):
     """Store a value. Result: mod_revision, version, previous record or nil."""
 
     key: KeyArg
@@ -52,7 +52,7 @@ class PutOp(Operation[PutResult], name="put", kind=WRITE, writes_data=True):
 
 
 class PutWithTtlResult(NamedTuple):
-    """The fields of `PutResult`, and whether the value was unchanged, so that only the TTL was renewed."""
+    """The fields of `PutOpResult`, and whether the value was unchanged, so that only the TTL was renewed."""
 
     mod_revision: int
     version: int
