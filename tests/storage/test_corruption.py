@@ -20,13 +20,13 @@ pytestmark = pytest.mark.timeout(LIMIT_S + 10)
 
 BROKEN = """
 import sys
-import corrupt_trial
+import corruption_trial
 from danube_raft.storage import mark_keeper
 from danube_raft.storage.log_store import RocksLogStore
 
 import runpy
 
-real = corrupt_trial.attempt
+real = corruption_trial.run_trial
 
 
 def attempt(*given):
@@ -34,7 +34,7 @@ def attempt(*given):
     return real(*given)
 
 
-corrupt_trial.attempt = attempt
+corruption_trial.run_trial = attempt
 sys.argv[:] = ["corruption", *sys.argv[1:]]
 runpy.run_path("tests/storage/corruption/__main__.py", run_name="__main__")
 """

@@ -153,7 +153,7 @@ def test_purge_waits_for_two_usable_snapshots():
 
 def request_verification(node, index):
     """Consensus requests verification of a snapshot."""
-    node.receive_from_peer(local.CheckSnapshot(index, 1))
+    node.receive_from_consensus(local.CheckSnapshot(index, 1))
     node.advance(20)
     return node.pop_sent(local.SnapshotUnusable)
 
@@ -223,7 +223,7 @@ def test_older_snapshot_is_kept_until_two_new_ones_exist(tmp_path):
     """After a start the node tracks only the snapshot that it loaded. It becomes corrupt, and the next may too."""
     kv_with_snapshots(tmp_path, 10, 20)
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
-    node.receive_from_peer(local.LoadSnapshot(20, 1))
+    node.receive_from_consensus(local.LoadSnapshot(20, 1))
     node.commit(*puts(21, 25))
     flip_bit(next(tmp_path.glob("*-*20.snap")))
     assert request_verification(node, 20) == [local.SnapshotUnusable(20, 1)]
