@@ -187,14 +187,14 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
     import secrets
 
     from danube_raft.offline.recover import create_cluster, read_data_dir
-    from danube_raft.storage.ownership import ROOT
+    from danube_raft.storage.ownership import ROOT_UID
     from danube_raft.storage.recovered_dir import RecoveredDir
 
     directory = RecoveredDir(config.data_dir)
-    is_finished = directory.hold(empty=state is not None)
+    is_finished = directory.acquire_for_recovery(empty=state is not None)
     try:
         if not is_finished:
-            old_identity = directory.last_identity()
+            old_identity = directory.last_known_identity()
             with ProgressBar("reading the data directory"):
                 state = state or read_data_dir(directory.path, old_identity)
             for text in state.describe():
@@ -203,7 +203,7 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
                 _confirm(old_identity.node_id, yes)
             with ProgressBar("writing the new cluster"):
                 create_cluster(directory, state, config.raft_address, config.client_address, secrets.randbelow)
-        new_identity = directory.identity()
+        new_identity = directory.read_identity()
     finally:
         directory.release()
     assert new_identity is not None, "a recovered directory has an identity"
@@ -213,7 +213,7 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
     )
     if (directory.path / "set-aside").exists():
         print_line(f"the old files are in {directory.path / 'set-aside'}")
-    if (directory.path / "identity.json").stat().st_uid == ROOT:
+    if (directory.path / "identity.json").stat().st_uid == ROOT_UID:
         print_line(
             "the files are owned by root: if the node runs as another user, first run "
             f"`chown -R USER {shlex.quote(str(directory.path))}`"

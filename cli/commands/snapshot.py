@@ -126,17 +126,17 @@ def snapshot_path(file: Path) -> Iterator[Path]:
 
     Raises typer.BadParameter if the file is missing or this user may not read it, and DiskFailed.
     """
-    from danube_raft.storage.files import guarded
-    from danube_raft.storage.ownership import wrong_owner
+    from danube_raft.storage.files import convert_os_errors
+    from danube_raft.storage.ownership import describe_wrong_owner
 
     from .stream import staged_input
 
-    with guarded(file, "read"):
+    with convert_os_errors(file, "read"):
         try:
             with staged_input(file) as path:
                 yield path
         except PermissionError as error:
-            cause = wrong_owner(file) or error.strerror
+            cause = describe_wrong_owner(file) or error.strerror
             raise typer.BadParameter(
                 f"cannot read {file}: {cause}. Pass `-` as the file name, and redirect stdin from the file as its owner"
             ) from None

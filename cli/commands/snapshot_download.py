@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 from danube_raft.errors import Corrupt, PermissionDenied, Timeout
-from danube_raft.storage.files import DISK, guarded
-from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta, verify
+from danube_raft.storage.files import DISK, convert_os_errors
+from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
 from ..progress import ProgressBar
 
@@ -33,8 +33,8 @@ MAX_ATTEMPTS = 3
 
 def check_writable(file: Path) -> None:
     """Check that the file is writable before a node is made to take a snapshot. Raises DiskFailed."""
-    temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
-    with guarded(file, "write"):
+    temp_path = file.with_name(file.name + TEMP_SUFFIX)
+    with convert_os_errors(file, "write"):
         os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT, 0o600))
         temp_path.unlink()
 
@@ -70,9 +70,9 @@ def _download(
     store: MetadataStore, remote_meta: SnapshotInfo, file: Path, progress: ProgressBar
 ) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
-    temp_path = file.with_name(file.name + UNFINISHED_SUFFIX)
+    temp_path = file.with_name(file.name + TEMP_SUFFIX)
     try:
-        with guarded(file, "write"):
+        with convert_os_errors(file, "write"):
             descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as output:
                 is_complete = _write_chunks(store, remote_meta, output, progress)
@@ -87,7 +87,7 @@ def _download(
                 "the downloaded snapshot differs from the snapshot that the node announced for index "
                 f"{remote_meta.index}"
             )
-        with guarded(file, "finish"):
+        with convert_os_errors(file, "finish"):
             DISK.rename(temp_path, file)
         return meta
     finally:

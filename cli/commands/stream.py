@@ -79,12 +79,12 @@ def _open_output_stream(file: Path) -> IO[bytes] | None:
 @contextmanager
 def _convert_write_errors(file: Path) -> Iterator[None]:
     """Convert OSError to DiskFailed. This includes a broken pipe, because the snapshot was not delivered."""
-    from danube_raft.storage.files import disk_failed
+    from danube_raft.storage.files import disk_error
 
     try:
         yield
     except OSError as error:
-        raise disk_failed(error, f"cannot write to {file}: {error.strerror or error}") from None
+        raise disk_error(error, f"cannot write to {file}: {error.strerror or error}") from None
 
 
 @contextmanager
@@ -111,13 +111,13 @@ def staged_input(file: Path) -> Iterator[Path]:
 
 def _stage(chunks: Iterator[bytes], path: Path, name: str) -> None:
     """Write the decompressed content of the file `name` to `path`."""
-    from danube_raft.storage.files import disk_failed
+    from danube_raft.storage.files import disk_error
 
     try:
         with ProgressBar("decompressing the snapshot"), path.open("wb") as copy:
             copy.writelines(chunks)
     except OSError as error:
-        raise disk_failed(
+        raise disk_error(
             error,
             f"cannot decompress {name} into {path.parent}: {error.strerror or error}; if that disk is full, set "
             "TMPDIR to a directory with enough space",

@@ -93,7 +93,7 @@ def read_cluster_keys(config: Config) -> tuple[ClusterKey, ...]:
 
 def read_node_keys(cluster_keys: tuple[ClusterKey, ...], data_dir: DataDir) -> NodeKeys | None:
     """Return the credentials of the node in `data_dir`; None if there is no cluster key."""
-    return NodeKeys(cluster_keys, data_dir.secret_key()) if cluster_keys else None
+    return NodeKeys(cluster_keys, data_dir.read_secret_key()) if cluster_keys else None
 
 
 def next_boot(
@@ -103,7 +103,7 @@ def next_boot(
 
     `cluster_keys` comes from `read_cluster_keys`.
     """
-    stored_identity = data_dir.identity()
+    stored_identity = data_dir.read_identity()
     if stored_identity is None:
         raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
     assert stored_identity.cluster_id, "the processes start once the node belongs to a cluster"
@@ -113,7 +113,7 @@ def next_boot(
     return Boot(
         config,
         identity,
-        data_dir.founding(),
+        data_dir.read_founding(),
         os.getpid(),
         read_only,
         stored_identity.replaces,

@@ -26,7 +26,7 @@ BUFFER_BYTES = 1 << 16
 
 def convert(path: Path) -> None:
     """Write the converted snapshot to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
-    cluster_id = snapshot_file.glance(path).cluster_id
+    cluster_id = snapshot_file.read_meta(path).cluster_id
     size, chunks = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
     with os.fdopen(sys.stdout.fileno(), "wb", BUFFER_BYTES, closefd=False) as output:
         output.write(size.to_bytes(8))

@@ -31,9 +31,9 @@ def ensure_identity(config: Config, data_dir: DataDir) -> None:
     """Ensure that the node has a usable identity. Raises Corrupt, NewerFormat or DiskFailed."""
     try:
         data_dir.load_or_create_identity(secrets.randbelow)
-        data_dir.boot_epoch()
-        data_dir.founding()
-        data_dir.secret_key()
+        data_dir.read_boot_epoch()
+        data_dir.read_founding()
+        data_dir.read_secret_key()
     except Corrupt as error:
         assign_new_id(config, data_dir, error.message)
 
@@ -43,7 +43,7 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
 
     Raises Corrupt if there is no other node to rejoin, DiskFailed if the disk loses data repeatedly, or NewerFormat.
     """
-    old_identity = data_dir.last_identity()
+    old_identity = data_dir.last_known_identity()
     configuration = _newest_configuration(data_dir)
     own_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
     has_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
@@ -63,7 +63,7 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
             new_identity.node_id,
         )
         return
-    new_identity = data_dir.renew(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
+    new_identity = data_dir.assign_new_id(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
     log.warning(
         "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d",
         loss_reason,
@@ -82,11 +82,11 @@ def _newest_configuration(data_dir: DataDir) -> Configuration:
         from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415
 
         with closing(InspectedLog(data_dir.log_path)) as inspected_log, suppress(Corrupt):
-            log_state, _ = inspected_log.examine()
+            log_state, _ = inspected_log.open_intact_prefix()
             if log_state.configurations:
                 return unpack_configuration(log_state.configurations[-1][1])
     with suppress(Corrupt):
-        founding = data_dir.founding()
+        founding = data_dir.read_founding()
         if founding is not None:
             return unpack_configuration(founding.configuration)
     return Configuration()

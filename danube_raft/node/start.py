@@ -71,7 +71,7 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     if etcd_member is not None and data_dir.is_new():
         raise data_dir.etcd_data_error(etcd_member)
     if config.expect_data:
-        data_dir.expect_data()
+        data_dir.check_has_data()
     data_dir.acquire(config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable)
     try:
         if etcd_member is not None:
@@ -109,7 +109,7 @@ def ensure_cluster(
 
     Raises PortInUse, ConfigInvalid, and the errors of the data directory.
     """
-    identity = data_dir.identity()
+    identity = data_dir.read_identity()
     assert identity is not None, "the directory has an identity as long as it is held"
     for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
@@ -122,7 +122,7 @@ def ensure_cluster(
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
-    founding = data_dir.founding()
+    founding = data_dir.read_founding()
     if founding is not None:
         raise ConfigInvalid(
             f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster {founding.cluster_id}: start "
@@ -162,7 +162,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     check_libzmq()
     cluster_keys = read_cluster_keys(config)
     with locked_data_dir(config, inheritable=True) as data_dir:
-        identity = data_dir.identity()
+        identity = data_dir.read_identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
         log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
         if not config.cluster_key_file:

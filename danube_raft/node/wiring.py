@@ -121,17 +121,19 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     from danube_raft.node.log_writer.handler import LogWriter  # noqa: PLC0415
     from danube_raft.node.log_writer.snapshot_io import SnapshotIo  # noqa: PLC0415
     from danube_raft.storage import durable_mark  # noqa: PLC0415
-    from danube_raft.storage.disk_space import room  # noqa: PLC0415
+    from danube_raft.storage.disk_space import reclaim_space  # noqa: PLC0415
     from danube_raft.storage.log_store import RocksLogStore  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     data_dir, cluster_id = Path(boot.config.data_dir), boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", report_progress)
-    mark_file = durable_mark.MarkFile(data_dir / durable_mark.NAME)
+    mark_file = durable_mark.MarkFile(data_dir / durable_mark.FILE_NAME)
     snapshots = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
     snapshot_io = SnapshotIo(snapshots, cluster_id, partial(report_progress, ""))
     min_free_bytes = SET_ASIDE_FACTOR * boot.config.low_space_bytes
-    return LogWriter(boot, store, mark_file, snapshot_io, time.perf_counter_ns, lambda: room(data_dir, min_free_bytes))
+    return LogWriter(
+        boot, store, mark_file, snapshot_io, time.perf_counter_ns, lambda: reclaim_space(data_dir, min_free_bytes)
+    )
 
 
 def _build_kv_server(

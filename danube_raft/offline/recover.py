@@ -30,13 +30,13 @@ from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import MarkFile
-from danube_raft.storage.files import guarded, is_directory
+from danube_raft.storage.files import convert_os_errors, is_directory
 from danube_raft.storage.inspection import entries_after
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovered_dir import RecoveredDir
-from danube_raft.storage.recovery import Beginning, Point
-from danube_raft.storage.snapshot_file import NAME
+from danube_raft.storage.recovery import LogBase, LogPosition
+from danube_raft.storage.snapshot_file import NAME_PATTERN
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -58,7 +58,7 @@ class SurvivingState(NamedTuple):
     """
 
     machine: Machine
-    point: Point
+    point: LogPosition
     time: StateTime
     omissions: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -129,7 +129,7 @@ def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
 
 def _state_from_snapshot(loaded: LoadedSnapshot) -> SurvivingState:
     meta = loaded.meta
-    return SurvivingState(loaded.machine, Point(meta.index, meta.term, meta.chain), loaded.time())
+    return SurvivingState(loaded.machine, LogPosition(meta.index, meta.term, meta.chain), loaded.time())
 
 
 def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
@@ -148,9 +148,9 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
                 point, time = entry_point, time.after_entry(entry.wall_ms)
         except Corrupt as error:
             omissions.append(f"{error.message}; using the log up to entry {point.index}")
-    mark = MarkFile(path / durable_mark.NAME).known()
-    if mark is not None and mark.point.index > point.index:
-        omissions.append(f"entries up to {mark.point.index}, which this node had stored but has lost")
+    mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
+    if mark is not None and mark.position.index > point.index:
+        omissions.append(f"entries up to {mark.position.index}, which this node had stored but has lost")
     if not point.index:
         reasons = "; ".join(["", *omissions])
         raise Corrupt(f"{path} contains no recoverable state{reasons}. {_ALTERNATIVES}")
@@ -166,14 +166,14 @@ def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
 
 def _load_newest_snapshot(directory: Path, cluster_id: int, omissions: list[str]) -> SurvivingState:
     """Load the newest intact snapshot, or return an empty state if there is none."""
-    with guarded(directory, "read"):
+    with convert_os_errors(directory, "read"):
         names = [file.name for file in directory.iterdir()] if is_directory(directory) else []
-    for name in sorted(filter(NAME.fullmatch, names), reverse=True):
+    for name in sorted(filter(NAME_PATTERN.fullmatch, names), reverse=True):
         try:
             return _state_from_snapshot(LoadedSnapshot(*load_native(directory / name, cluster_id)))
         except Corrupt as error:
             omissions.append(error.message)
-    return SurvivingState(Machine(), Point(), StateTime())
+    return SurvivingState(Machine(), LogPosition(), StateTime())
 
 
 def create_cluster(
@@ -188,14 +188,14 @@ def create_cluster(
     The addresses are the node's advertised addresses. `random_below(n)` returns an unpredictable integer from 0 to n-1.
     Raises InvalidArgument or DiskFailed, in which case nothing has changed.
     """
-    with data_dir.replaced() as path:
+    with data_dir.replace_files() as path:
         new_dir = DataDir(path)
         new_dir.acquire()
         try:
             node_id, *_, key = new_dir.load_or_create_identity(random_below)
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
             members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
-            new_dir.promise(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
+            new_dir.save_founding(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
             identity = new_dir.join_cluster(cluster_id)
             if state.keeps_revisions:
                 _continue_etcd_revisions(state.machine, members)
@@ -241,6 +241,6 @@ def _write_log(path: Path, state: SurvivingState, identity: SavedIdentity) -> No
     with closing(RocksLogStore(path / "log")) as log:
         log.open()
         log.write([local.Write(1, 0, (), HardState(state.point.term))])
-        log.install_point(*state.point, Beginning(state.machine.cluster_ms, state.machine.configuration))
-    with closing(RocksLogStore(path / "log")) as log, closing(MarkFile(path / durable_mark.NAME)) as mark_file:
-        MarkKeeper(mark_file, log, 0, identity.node_id, identity.cluster_id).replace(log.open())
+        log.install_snapshot(*state.point, LogBase(state.machine.cluster_ms, state.machine.configuration))
+    with closing(RocksLogStore(path / "log")) as log, closing(MarkFile(path / durable_mark.FILE_NAME)) as mark_file:
+        MarkKeeper(mark_file, log, 0, identity.node_id, identity.cluster_id).recreate_mark(log.open())

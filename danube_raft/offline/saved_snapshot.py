@@ -24,7 +24,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.state_time import StateTime, derive_state_time
 from danube_raft.storage import snapshot_file
-from danube_raft.storage.files import guarded
+from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import Configuration, unpack_configuration
@@ -76,7 +76,7 @@ def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) ->
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
     path.
     """
-    with guarded(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
+    with convert_os_errors(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
         head = file.read(HEAD_BYTES)
         if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
             machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), on_progress)
@@ -92,7 +92,7 @@ def load_native(
 
     Raises Corrupt, NewerFormat or DiskFailed, with the file's path.
     """
-    meta = snapshot_file.glance(path, cluster_id)
+    meta = snapshot_file.read_meta(path, cluster_id)
     with _add_path_to_errors(path), gc_paused():
         # The file is fully verified only at the end of the iteration, which `restore` reaches.
         machine = restore(snapshot_file.read(path, cluster_id), on_progress)

@@ -21,13 +21,13 @@ from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, Fatal, NewerF
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.storage import durable_mark
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
-from danube_raft.storage.durable_mark import Mark, MarkFile
-from danube_raft.storage.files import exists, guarded, is_directory
+from danube_raft.storage.durable_mark import DurableMark, MarkFile
+from danube_raft.storage.files import convert_os_errors, exists, is_directory
 from danube_raft.storage.inspection import InspectedDir, InspectedLog
-from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, judge
-from danube_raft.storage.recovery import Point, Recovery
-from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, SnapshotMeta
-from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_IS_LEFT, UNREADABLE_IS_LEFT
+from danube_raft.storage.mark_keeper import MARK_MISSING, MARK_UNREADABLE, describe_loss
+from danube_raft.storage.recovery import LogPosition, LogSummary
+from danube_raft.storage.snapshot_file import NAME_PATTERN, TEMP_SUFFIX, SnapshotMeta
+from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_SNAPSHOT_MESSAGE, UNREADABLE_SNAPSHOT_MESSAGE
 
 _IDENTITY_PARTS = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is corrupt, the node gets a new ID at its next start."""
@@ -72,7 +72,7 @@ def verify_data_dir(path: Path, on_progress: Callable[[], None] = lambda: None) 
     Raises ConfigInvalid, DataDirInUse, DiskFailed or Corrupt if the directory cannot be read at all.
     """
     data_dir = InspectedDir(path)
-    data_dir.acquire_to_read()
+    data_dir.acquire_read_only()
     try:
         return _Verifier(data_dir, on_progress).run()
     finally:
@@ -122,7 +122,7 @@ class _Verifier:
     def _check_identity(self) -> None:
         has_identity = False
         with self._checking("identity"):
-            identity = self._data_dir.identity()
+            identity = self._data_dir.read_identity()
             if identity is None:
                 self._report_ok("identity", "none yet: the node was never started")
                 self._was_started = False
@@ -134,16 +134,16 @@ class _Verifier:
             self._node_id = identity.node_id
         if has_identity:
             with self._checking("node key"):
-                self._data_dir.secret_key()
+                self._data_dir.read_secret_key()
                 self._report_ok("node key", "belongs to this node")
         with self._checking("boot epoch"):
-            self._boot_epoch = self._data_dir.boot_epoch()
+            self._boot_epoch = self._data_dir.read_boot_epoch()
             self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
         with self._checking("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
             should_check = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.founding() if should_check else None
+            bootstrap_record = self._data_dir.read_founding() if should_check else None
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",
@@ -154,15 +154,15 @@ class _Verifier:
     def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR
         names: list[str] = []
-        with self._checking(SNAPSHOTS_DIR), guarded(directory, "read"), suppress(FileNotFoundError):
+        with self._checking(SNAPSHOTS_DIR), convert_os_errors(directory, "read"), suppress(FileNotFoundError):
             names = sorted((file.name for file in directory.iterdir()), reverse=True)
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
-            if name.endswith(UNFINISHED_SUFFIX):
+            if name.endswith(TEMP_SUFFIX):
                 self._report_ok(part, "incomplete; the node deletes it at its next start")
             elif DIVERGED_NAME.fullmatch(name):
                 self._report_error(part, Corrupt(_DIVERGED))
-            elif not NAME.fullmatch(name):
+            elif not NAME_PATTERN.fullmatch(name):
                 self._report_ok(part, "not a snapshot file name; the node ignores this file")
             else:
                 self._check_snapshot(part, directory / name)
@@ -209,7 +209,7 @@ class _Verifier:
             with self._checking("start"):
                 self._report_ok("start", self._describe_startup(recovery, log))
 
-    def _scan_boot_epochs(self, recovery: Recovery, log: InspectedLog) -> None:
+    def _scan_boot_epochs(self, recovery: LogSummary, log: InspectedLog) -> None:
         """Find the highest boot epoch of this node among the origins of the log entries."""
         index = recovery.purged.index + 1
         while index <= recovery.last.index:
@@ -222,37 +222,37 @@ class _Verifier:
             index += len(entries)
 
     def _check_missing_log(self) -> None:
-        mark = Mark()
+        mark = DurableMark()
         with self._checking("mark"):
-            mark = self._read_mark() if self._was_started else Mark()
-        if mark != Mark():
+            mark = self._read_mark() if self._was_started else DurableMark()
+        if mark != DurableMark():
             self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
         elif self._intact_snapshots:
             self._report_error("log", Corrupt("is missing, but there are snapshots"))
         else:
             self._report_ok("log", "none yet: the node has written nothing")
 
-    def _read_mark(self) -> Mark:
+    def _read_mark(self) -> DurableMark:
         """Read the durable mark. Raises Corrupt, NewerFormat or DiskFailed."""
-        file = self._data_dir.path / durable_mark.NAME
-        mark = MarkFile(file).known()
+        file = self._data_dir.path / durable_mark.FILE_NAME
+        mark = MarkFile(file).read_mark()
         if mark is None:
-            raise Corrupt(UNREADABLE if exists(file) else MISSING)
+            raise Corrupt(MARK_UNREADABLE if exists(file) else MARK_MISSING)
         return mark
 
-    def _check_mark(self, recovery: Recovery, log: InspectedLog) -> None:
+    def _check_mark(self, recovery: LogSummary, log: InspectedLog) -> None:
         """Compare mark and log as the log-writer does. Raises Corrupt, NewerFormat or DiskFailed."""
         mark = self._read_mark()
-        loss = judge(mark, recovery, log)
+        loss = describe_loss(mark, recovery, log)
         if loss:
             raise Corrupt(loss)
-        (index, term, _), (current_term, vote) = mark.point, mark.hard_state
+        (index, term, _), (current_term, vote) = mark.position, mark.hard_state
         self._report_ok(
             "mark",
             f"covers entries up to {index} of term {term}; records term {current_term} and vote {vote or 'none'}",
         )
 
-    def _describe_startup(self, recovery: Recovery, log: InspectedLog) -> str:
+    def _describe_startup(self, recovery: LogSummary, log: InspectedLog) -> str:
         """Describe the snapshot and the entries that the node would start from.
 
         Raises Corrupt if the node cannot start. Raises NewerFormat or DiskFailed if a matching snapshot might be
@@ -264,8 +264,8 @@ class _Verifier:
                 position = "after the last entry of the log" if is_after_log else "before the start of the log"
                 self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position}")
                 continue
-            log_point = log.point(meta.index)
-            if log_point == Point(meta.index, meta.term, meta.chain):
+            log_point = log.position_at(meta.index)
+            if log_point == LogPosition(meta.index, meta.term, meta.chain):
                 return (
                     f"from the snapshot at entry {meta.index}, replaying {recovery.last.index - meta.index} log entries"
                 )
@@ -276,9 +276,13 @@ class _Verifier:
         if recovery.purged.index == 0:
             return f"from an empty store, replaying {recovery.last.index} log entries"
         if self._unreadable_snapshot:
-            raise DiskFailed(UNREADABLE_IS_LEFT.format(index=recovery.purged.index, name=self._unreadable_snapshot))
+            raise DiskFailed(
+                UNREADABLE_SNAPSHOT_MESSAGE.format(index=recovery.purged.index, name=self._unreadable_snapshot)
+            )
         if self._newer_format_snapshot:
-            raise NewerFormat(NEWER_IS_LEFT.format(index=recovery.purged.index, newer=self._newer_format_snapshot))
+            raise NewerFormat(
+                NEWER_SNAPSHOT_MESSAGE.format(index=recovery.purged.index, newer=self._newer_format_snapshot)
+            )
         raise Corrupt(
             f"the log is purged up to entry {recovery.purged.index}, and no intact snapshot matches it. If the other "
             "nodes have a leader, start the node, and it will load the leader's snapshot. Otherwise, see "

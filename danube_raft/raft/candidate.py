@@ -4,8 +4,8 @@
   Only with a quorum of granted pre-votes does it become a candidate and increment its term. A partitioned node
   therefore does not drive up the cluster's term.
 - A process that exits closes its connections, so a follower treats its leader as unresponsive as soon as the connection
-  closes or is refused (`RaftState.lose_contact`). If only that link has failed, Pre-Vote makes this harmless, because
-  the other nodes are still in contact with the leader and reject the request.
+  closes or is refused (`RaftState.lose_leader_contact`). If only that link has failed, Pre-Vote makes this harmless,
+  because the other nodes are still in contact with the leader and reject the request.
 - The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
 - Replies are recorded per voter, and are cleared at the start of each round.
 - A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then. No election
@@ -25,84 +25,84 @@ from danube_raft.wire import peer
 # ---------------------------------------------------------------- time and disk
 
 
-def follower_timer(state: RaftState) -> None:
+def tick_follower(state: RaftState) -> None:
     """Start an election if the leader has been silent for an election timeout."""
     if state.now < state.election_at:
         return
     state.leader_id = 0
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
-    elif state.writes.is_stuck(state.now, state.config.election_max_ms):
-        state.election_at = state.now + state.retry_ms()
+    elif state.writes.is_stalled(state.now, state.config.election_max_ms):
+        state.election_at = state.now + state.random_retry_ms()
     else:
-        pre_campaign(state)
+        become_pre_candidate(state)
 
 
-def candidate_timer(state: RaftState) -> None:
+def tick_candidate(state: RaftState) -> None:
     """Start a new round with Pre-Vote, because the previous round was lost or split."""
     if state.now < state.election_at:
         return
-    if state.writes.is_stuck(state.now, state.config.election_max_ms):
-        state.election_at = state.now + state.retry_ms()
+    if state.writes.is_stalled(state.now, state.config.election_max_ms):
+        state.election_at = state.now + state.random_retry_ms()
         return
     if state.role == CANDIDATE and False not in state.votes.values():
-        state.silent_elections += 1
-    pre_campaign(state)
+        state.timed_out_elections += 1
+    become_pre_candidate(state)
 
 
 def on_durable(state: RaftState) -> None:
     """Count the candidate's own vote once it is durable, and start the timer, because the requests are sent now."""
     if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_seq:
         state.votes[state.node_id] = True
-        pause = state.retry_ms() << min(state.silent_elections, 8)
-        state.election_at = state.now + min(pause, state.config.election_max_ms)
+        backoff_ms = state.random_retry_ms() << min(state.timed_out_elections, 8)
+        state.election_at = state.now + min(backoff_ms, state.config.election_max_ms)
         _count_votes(state)
 
 
-def campaign_if_alone(state: RaftState) -> None:
+def campaign_if_sole_voter(state: RaftState) -> None:
     """Start an election immediately if this node is the sole voter."""
     if (
         state.role == FOLLOWER
         and state.membership.is_sole_voter(state.node_id)
         and state.can_campaign()
-        and not state.writes.is_stuck(state.now, state.config.election_max_ms)
+        and not state.writes.is_stalled(state.now, state.config.election_max_ms)
     ):
-        pre_campaign(state)
+        become_pre_candidate(state)
 
 
 def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.TimeoutNow) -> None:
     """Campaign immediately and skip Pre-Vote, because the leader is transferring leadership to this node."""
-    if state.can_campaign() and not state.writes.is_stuck(state.now, state.config.election_max_ms):
-        _campaign(state, transfer=True)
+    if state.can_campaign() and not state.writes.is_stalled(state.now, state.config.election_max_ms):
+        become_candidate(state, transfer=True)
 
 
 # ---------------------------------------------------------------- requests
 
 
-def pre_campaign(state: RaftState) -> None:
+def become_pre_candidate(state: RaftState) -> None:
     """Start a Pre-Vote round to find out whether this node could win an election."""
     assert state.can_campaign()
     state.role = PRE_CANDIDATE
     state.leader_id = 0
     state.votes = {state.node_id: True}
-    state.election_at = state.now + state.retry_ms()
+    state.election_at = state.now + state.random_retry_ms()
     request = peer.RequestPreVote(state.term + 1, state.log.last_index, state.log.last_term)
     for voter in state.membership.other_voters(state.node_id):
         state.send(voter, request)
     _count_pre_votes(state)
 
 
-def _campaign(state: RaftState, transfer: bool = False) -> None:
+def become_candidate(state: RaftState, transfer: bool = False) -> None:
     state.role = CANDIDATE
     state.leader_id = 0
     state.votes = {}
     state.election_at = NEVER
     state.verified_index = state.commit_index
     state.set_hard_state(state.term + 1, state.node_id)
-    state.vote_seq = state.writes.barrier
+    state.vote_seq = state.writes.barrier_seq
     request = peer.RequestVote(state.log.last_index, state.log.last_term, transfer)
     for voter in state.membership.other_voters(state.node_id):
-        state.hold(voter, request)
+        state.send_when_durable(voter, request)
 
 
 # ---------------------------------------------------------------- replies
@@ -119,18 +119,18 @@ def on_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply
     """Count a granted or rejected vote of this term. A rejection may bring the next round forward."""
     state.votes[header.sender] = message.granted
     if not message.granted and state.election_at != NEVER:
-        state.election_at = min(state.election_at, state.now + state.retry_ms())
+        state.election_at = min(state.election_at, state.now + state.random_retry_ms())
     _count_votes(state)
 
 
 def _count_pre_votes(state: RaftState) -> None:
     if quorum.tally(state.membership.voters, state.membership.outgoing, state.votes) == quorum.WON:
-        _campaign(state)
+        become_candidate(state)
 
 
 def _count_votes(state: RaftState) -> None:
     if quorum.tally(state.membership.voters, state.membership.outgoing, state.votes) == quorum.WON:
-        leader.take_over(state)
+        leader.become_leader(state)
 
 
 # ---------------------------------------------------------------- another node has won
@@ -138,15 +138,15 @@ def _count_votes(state: RaftState) -> None:
 
 def on_append_entries(state: RaftState, header: peer.Header, message: peer.AppendEntries) -> None:
     """Follow the leader of this term, and append its entries."""
-    _yield_to(state, header)
+    _follow_sender(state, header)
     follower.on_append_entries(state, header, message)
 
 
 def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat) -> None:
     """Follow the leader of this term, and reply to its heartbeat."""
-    _yield_to(state, header)
+    _follow_sender(state, header)
     follower.on_heartbeat(state, header, message)
 
 
-def _yield_to(state: RaftState, header: peer.Header) -> None:
-    state.follow(state.term, header.sender)
+def _follow_sender(state: RaftState, header: peer.Header) -> None:
+    state.become_follower(state.term, header.sender)

@@ -19,39 +19,39 @@ from __future__ import annotations
 class ClusterClock:
     """This node's view of cluster time, in ms."""
 
-    __slots__ = ("_called_at", "_gap_max_ms", "_leading", "_term", "time_ms")
+    __slots__ = ("_gap_max_ms", "_is_running", "_last_read_at", "_term", "time_ms")
 
     def __init__(self, time_ms: int, gap_max_ms: int) -> None:
         self.time_ms = time_ms
         self._gap_max_ms = gap_max_ms
-        self._leading = False
-        self._called_at = 0
+        self._is_running = False
+        self._last_read_at = 0
         self._term = 0
         """Term of the leader that `time_ms` is from."""
 
     def observe(self, term: int, time_ms: int) -> None:
         """Adopt the time that the leader of `term` reports, in a message or at the end of its snapshot."""
-        assert not self._leading, "a leader follows no other leader's clock"
+        assert not self._is_running, "a leader follows no other leader's clock"
         if term > self._term or time_ms > self.time_ms:
             self.time_ms = time_ms
         self._term = max(self._term, term)
 
-    def lead(self, term: int, last_stamp_ms: int, now: int) -> None:
+    def start(self, term: int, last_stamp_ms: int, now: int) -> None:
         """Start the clock: this node leads `term`, with a log that ends with stamp `last_stamp_ms`."""
         self._term = term
         self.time_ms = max(self.time_ms, last_stamp_ms)
-        self._leading = True
-        self._called_at = now
+        self._is_running = True
+        self._last_read_at = now
 
     def stop(self) -> None:
         """Stop the clock because this node is no longer the leader. It stays stopped until a leader reports a time."""
-        self._leading = False
+        self._is_running = False
 
     def read(self, now: int) -> int:
         """Cluster time at monotonic `now`. Each call advances the clock, which the gap rule relies on."""
-        if self._leading:
-            gap = now - self._called_at
+        if self._is_running:
+            gap = now - self._last_read_at
             if gap <= self._gap_max_ms:
                 self.time_ms += gap
-            self._called_at = now
+            self._last_read_at = now
         return self.time_ms

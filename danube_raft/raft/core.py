@@ -3,8 +3,8 @@
 - It is deterministic and synchronous, and does no I/O. `now` is monotonic time in ms, and the source of randomness is
   an argument.
 - After any number of inputs, the caller takes one `Output` and executes it (see output.py). It then sleeps until
-  `next_timer()`.
-- table.py dispatches each message by its term, its type and the node's role.
+  `next_tick_at()`.
+- dispatch.py dispatches each message by its term, its type and the node's role.
 - `Invariants` is checked before any output leaves the core.
 
 Each role's behavior is in its own module. The node's state is in state.py.
@@ -13,11 +13,11 @@ Each role's behavior is in its own module. The node's state is in state.py.
 from __future__ import annotations
 
 from danube_raft.config import Config
-from danube_raft.raft import candidate, change, follower, leader, transfer
-from danube_raft.raft.output import Output, RandomSource, ReadId, Refusal
+from danube_raft.raft import candidate, follower, leader, membership_change, transfer
+from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS, adopt_term, reject_stale_term
+from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, Installing, RaftState
-from danube_raft.raft.table import RAFT_MESSAGES, TABLE, TIMERS, adopt_term, answer_older
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_CONFIGURATION, NO_ORIGIN, Configuration, Entry, pack_configuration
 
@@ -37,14 +37,14 @@ class Core:
     ) -> None:
         assert node_id > 0
         self._state = RaftState(node_id, config, recovered, random, now, passive, boot_nonce)
-        self._last_reported: tuple[str, int, int, bool] | None = None
-        self._configuration: Configuration | None = None
+        self._reported_role: tuple[str, int, int, bool] | None = None
+        self._reported_configuration: Configuration | None = None
         """The configuration in the last output."""
         self._invariants = Invariants()
 
     # ---------------------------------------------------------------- inputs
 
-    def has(self, index: int, term: int) -> bool:
+    def has_durable_entry(self, index: int, term: int) -> bool:
         """Whether the log durably contains the entry (index, term), or is purged exactly up to it.
 
         Only a snapshot that ends at such an entry may be loaded. If a crash interrupted a snapshot installation, the
@@ -53,37 +53,37 @@ class Core:
         state = self._state
         return index <= state.writes.durable_index and state.log.matches(index, term)
 
-    def loaded(self, index: int, now: int) -> None:
+    def on_state_loaded(self, index: int, now: int) -> None:
         """Report that the state machine is loaded and includes all entries up to `index`.
 
-        Either it has loaded a snapshot whose last entry this log `has`, or it is empty and nothing is purged. The node
+        Either it has loaded a snapshot that passes `has_durable_entry`, or it is empty and nothing is purged. The node
         may campaign from now on; voting and acknowledging do not wait for this call. Committed entries up to `index`
         may already have been delivered, and the state machine does not need them.
         """
         state = self._state
-        state.enter(now)
-        assert state.log.purged_index <= index <= state.writes.durable_index, "a gap behind the snapshot"
-        state.hold_snapshot(index)
-        state.may_campaign = True
+        state.advance_time(now)
+        assert state.log.purged_index <= index <= state.writes.durable_index, "gap between the snapshot and the log"
+        state.advance_to_snapshot(index)
+        state.is_state_loaded = True
         state.resume_election_timer()
-        candidate.campaign_if_alone(state)
+        candidate.campaign_if_sole_voter(state)
 
     def bootstrap(self, configuration: Configuration, wall_ms: int, now: int) -> None:
         """Initialize an empty log with `configuration` as entry 1 of term 1. A leader commits it later."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         assert state.log.last_index == 0, "only an empty log is bootstrapped"
         state.set_hard_state(max(state.term, 1), state.vote)
         payload = pack_configuration(configuration)
         state.append(Entry(1, 1, KIND_CONFIGURATION, 0, wall_ms, NO_ORIGIN, payload))
         # This cluster has never had a leader, so there is none to wait for.
-        state.election_at = state.now + state.retry_ms()
-        candidate.campaign_if_alone(state)
+        state.election_at = state.now + state.random_retry_ms()
+        candidate.campaign_if_sole_voter(state)
 
     def step(self, header: peer.Header, message: peer.Message, now: int) -> None:
         """Process a Raft message from a peer (`RAFT_MESSAGES`). A message addressed to another node is ignored."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         kind = type(message)
         if kind not in RAFT_MESSAGES or header.receiver != state.node_id or header.sender == state.node_id:
             return
@@ -91,74 +91,78 @@ class Core:
             adopt_term(state, header, message)
         # The two pre-vote messages are about the next term, which no node has entered yet.
         if header.term == state.term or kind in (peer.RequestPreVote, peer.PreVoteReply):
-            TABLE[state.role][kind](state, header, message)
+            MESSAGE_HANDLERS[state.role][kind](state, header, message)
         elif header.term < state.term:
-            answer_older(state, header, message)
+            reject_stale_term(state, header, message)
 
     def follow_unverified(self, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int) -> None:
         """Like `step`, for a leader whose log may belong to another history. Its term must not be older."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         assert header.term >= state.term
         if header.term > state.term:
             adopt_term(state, header, message)
         follower.follow_unverified(state, header.sender, message)
 
-    def propose(self, origin: tuple[int, int, int], payload: bytes, wall_ms: int, now: int) -> Refusal | None:
+    def propose(self, origin: tuple[int, int, int], payload: bytes, wall_ms: int, now: int) -> Rejection | None:
         """Append one batch of `origin`, stamped with cluster time. Returns None if it was appended."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         if state.role != LEADER:
-            return Refusal("not-leader" if state.leader_id else "no-leader", state.leader_id)
+            return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
         return leader.propose(state, origin, payload, wall_ms)
 
-    def change(self, wanted: Configuration, wall_ms: int, now: int) -> Refusal | None:
-        """Change the membership to `wanted`. Returns None if the change has started or there is nothing to change."""
+    def change_membership(self, target: Configuration, wall_ms: int, now: int) -> Rejection | None:
+        """Change the membership to `target`. Returns None if the change has started or there is nothing to change."""
         state = self._state
-        state.enter(now)
-        if state.lead is None:
-            return Refusal("not-leader" if state.leader_id else "no-leader", state.leader_id)
-        return change.begin(state, state.lead, wanted, wall_ms)
+        state.advance_time(now)
+        if state.leader_state is None:
+            return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
+        return membership_change.start(state, state.leader_state, target, wall_ms)
 
-    def bring_up(self, node_id: int, now: int, *, wanted: bool = True) -> None:
-        """On a leader, start or stop replicating to a node that is not yet a member. `followers` shows its progress."""
+    def set_joining(self, node_id: int, now: int, *, is_joining: bool = True) -> None:
+        """On a leader, start or stop replicating to a node that is not yet a member.
+
+        `match_indexes` shows its progress.
+        """
         state = self._state
-        state.enter(now)
-        if state.lead is not None:
-            change.bring_up(state, state.lead, node_id, wanted=wanted)
+        state.advance_time(now)
+        if state.leader_state is not None:
+            membership_change.set_joining(state, state.leader_state, node_id, is_joining=is_joining)
 
-    def transfer(self, to: int, now: int) -> Refusal | None:
+    def transfer_leadership(self, to: int, now: int) -> Rejection | None:
         """Transfer leadership to voter `to`. Returns None if the transfer has started or is already in progress.
 
         If `to` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects proposals
         during the transfer, and aborts it after the minimum election timeout.
         """
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         if state.role != LEADER:
-            return Refusal("not-leader" if state.leader_id else "no-leader", state.leader_id)
+            return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
         # A leader that is low on disk space transfers only to a voter that has reported enough space.
-        to = to or transfer.successor(state, unreported=not state.low_space)
-        return transfer.begin(state, to)
+        to = to or transfer.pick_target(state, include_unreported=not state.low_space)
+        return transfer.start(state, to)
 
-    def read_index(self, id: ReadId, now: int, witnessed_term: int = 0) -> None:  # noqa: A002 -- the wire's name for it
-        """Request the index that a linearizable read must wait for. The reply is in `Output.read_answers`.
+    def read_index(self, read_id: ReadId, now: int, witnessed_term: int = 0) -> None:
+        """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
 
-        `witnessed_term` is the term in which node `id[0]` forwarded the read, or 0 if that node must not be counted.
+        `witnessed_term` is the term in which node `read_id[0]` forwarded the read, or 0 if that node must not be
+        counted.
         """
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         if state.role == LEADER:
-            leader.read_index(state, id, id[0] if witnessed_term == state.term else 0)
+            leader.read_index(state, read_id, read_id[0] if witnessed_term == state.term else 0)
         else:
-            state.read_answers.append((id, NOT_LEADER))
+            state.read_results.append((read_id, NOT_LEADER))
 
-    def durable(self, seq: int, now: int) -> None:
-        """All writes up to `seq` are on disk."""
+    def on_durable(self, seq: int, now: int) -> None:
+        """Report that all writes up to `seq` are on disk."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         state.messages += state.writes.ack(seq)
-        if state.installing is not None:
+        if state.pending_snapshot is not None:
             state.finish_install(seq)
         state.log.evict(state.writes.durable_index)
         if state.role == LEADER:
@@ -166,32 +170,37 @@ class Core:
         elif state.role == CANDIDATE:
             candidate.on_durable(state)
         else:
-            candidate.campaign_if_alone(state)
+            candidate.campaign_if_sole_voter(state)
 
     @property
-    def waits_for_peers(self) -> bool:
+    def is_waiting_for_peers(self) -> bool:
         """Whether no progress is possible until a peer replies, so that the log-writer's replies can wait."""
         state = self._state
-        lead = state.lead
+        leader_state = state.leader_state
         # Sending a snapshot to a peer also requires reads from the local disk.
         return (
-            lead is not None and not lead.needs_snapshot and state.installing is None and leader.waits_for_peers(state)
+            leader_state is not None
+            and not leader_state.needs_snapshot
+            and state.pending_snapshot is None
+            and leader.is_waiting_for_peers(state)
         )
 
-    def applied(self, index: int) -> None:
-        """The state machine has applied everything up to `index`."""
-        self._state.delivery.applied(index)
+    def on_applied(self, index: int) -> None:
+        """Report that the state machine has applied everything up to `index`."""
+        self._state.delivery.applied_to(index)
 
     def purge(self, index: int, now: int) -> None:
         """Drop the log up to `index`, which a durable snapshot replaces. The caller purges the disk."""
         state = self._state
-        state.enter(now)
-        assert index <= state.delivery.applied_index, "only what is applied is purged"
+        state.advance_time(now)
+        assert index <= state.delivery.applied_index, "only applied entries may be purged"
         if index > state.log.purged_index:
-            state.membership.install(index, state.membership.at(index))
+            state.membership.install_snapshot(index, state.membership.configuration_at(index))
             state.log.purge(index)
 
-    def install(self, index: int, term: int, configuration: Configuration, stamp_ms: int, now: int) -> int | None:
+    def install_snapshot(
+        self, index: int, term: int, configuration: Configuration, stamp_ms: int, now: int
+    ) -> int | None:
         """Install a snapshot from the leader that is already on disk and whose last entry is (index, term).
 
         `configuration` and the cluster time `stamp_ms` are as of that entry. Returns the seq of the write with which
@@ -201,77 +210,83 @@ class Core:
         The caller must take the pending output first, so that the installation does not overtake an earlier write.
         """
         state = self._state
-        state.enter(now)
-        if state.role != FOLLOWER or state.passive or state.installing is not None or index <= state.commit_index:
+        state.advance_time(now)
+        if state.role != FOLLOWER or state.passive or state.pending_snapshot is not None or index <= state.commit_index:
             return None
-        seq = state.writes.install(state.now, state.log.last_index)
-        state.installing = Installing(seq, index, term, configuration, stamp_ms)
+        seq = state.writes.issue_install(state.now, state.log.last_index)
+        state.pending_snapshot = PendingSnapshot(seq, index, term, configuration, stamp_ms)
         return seq
 
-    def log_chunk(self, first: int, entries: tuple[Entry, ...], now: int) -> None:
-        """Take the entries that a ReadLog from `first` on has returned."""
+    def on_log_chunk(self, first_index: int, entries: tuple[Entry, ...], now: int) -> None:
+        """Process the entries that a ReadLog from `first_index` on has returned."""
         state = self._state
-        state.enter(now)
-        entries = state.log.answered(first, entries)
-        state.delivery.offer(entries, state.safe_index())
+        state.advance_time(now)
+        entries = state.log.complete_read(first_index, entries)
+        state.delivery.add_prefetched(entries, state.deliverable_index())
         if state.role == LEADER:
-            leader.chunk_read(state, entries)
+            leader.on_log_chunk(state, entries)
 
-    def unreachable(self, peer: int, now: int) -> None:
-        """The link could not send a message to `peer`."""
+    def report_unreachable(self, peer_id: int, now: int) -> None:
+        """Report that the link could not send a message to `peer_id`."""
         state = self._state
-        state.enter(now)
+        state.advance_time(now)
         if state.role == LEADER:
-            leader.unreachable(state, peer)
+            leader.report_unreachable(state, peer_id)
 
-    def disconnected(self, peer: int, now: int) -> None:
-        """The connection to `peer` was closed, or an attempt to connect was refused."""
+    def report_disconnected(self, peer_id: int, now: int) -> None:
+        """Report that the connection to `peer_id` was closed, or an attempt to connect was refused."""
         state = self._state
-        state.enter(now)
-        if state.role == FOLLOWER and state.leader_id == peer:
-            state.lose_contact()
+        state.advance_time(now)
+        if state.role == FOLLOWER and state.leader_id == peer_id:
+            state.lose_leader_contact()
 
-    def timer(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Run the timer that is due at `now`: a heartbeat or an election."""
         state = self._state
-        state.enter(now)
-        TIMERS[state.role](state)
+        state.advance_time(now)
+        TICK_HANDLERS[state.role](state)
 
-    def next_timer(self) -> int:
-        """When to call `timer` next, or NEVER if no timer is pending."""
-        lead = self._state.lead
-        return self._state.election_at if lead is None else min(lead.heartbeat_at, lead.later_at)
+    def next_tick_at(self) -> int:
+        """When to call `tick` next, or NEVER if no timer is pending."""
+        leader_state = self._state.leader_state
+        return (
+            self._state.election_at
+            if leader_state is None
+            else min(leader_state.heartbeat_at, leader_state.flush_deferred_at)
+        )
 
     # ---------------------------------------------------------------- output
 
     def take_output(self) -> Output:
         """Return the accumulated effects of all inputs since the last call."""
         state = self._state
-        if state.lead is not None:
+        if state.leader_state is not None:
             leader.flush(state)
         log = state.log
         write = None
         if state.writes.is_dirty and not state.passive:
-            write = state.writes.take(state.now, log.last_index)
+            write = state.writes.issue_write(state.now, log.last_index)
         committed: tuple[Entry, ...] = ()
         # While a snapshot is being installed, deliver no more entries of the log that it replaces.
-        if state.delivery.handed_index < state.commit_index and state.installing is None:
-            committed = state.delivery.take(state.safe_index(), log)
+        if state.delivery.delivered_index < state.commit_index and state.pending_snapshot is None:
+            committed = state.delivery.next_entries(state.deliverable_index(), log)
         messages, state.messages = state.messages, []
-        answers, state.read_answers = state.read_answers, []
-        requests, log.requests = log.requests, []
+        read_results, state.read_results = state.read_results, []
+        requests, log.read_requests = log.read_requests, []
         lost_acks, state.lost_acks = tuple(state.lost_acks), []
         role = None
-        is_member = state.membership.has(state.node_id)
-        if self._last_reported != (present := (state.role, state.term, state.leader_id, is_member)):
-            self._last_reported = present
-            role = local.Role(*present[:3], state.clock.time_ms, state.now, state.commit_index, is_member)
-        changed = None
-        if self._configuration is not state.membership.configuration:
-            self._configuration = changed = state.membership.configuration
+        is_member = state.membership.has_member(state.node_id)
+        if self._reported_role != (current_role := (state.role, state.term, state.leader_id, is_member)):
+            self._reported_role = current_role
+            role = local.Role(*current_role[:3], state.clock.time_ms, state.now, state.commit_index, is_member)
+        new_configuration = None
+        if self._reported_configuration is not state.membership.configuration:
+            self._reported_configuration = new_configuration = state.membership.configuration
         # Check before anything leaves this node.
         self._invariants.check(state)
-        return Output(write, tuple(messages), committed, tuple(requests), tuple(answers), role, changed, lost_acks)
+        return Output(
+            write, tuple(messages), committed, tuple(requests), tuple(read_results), role, new_configuration, lost_acks
+        )
 
     # ---------------------------------------------------------------- state, read-only
 
@@ -328,80 +343,80 @@ class Core:
     @property
     def committed_configuration(self) -> tuple[int, Configuration]:
         """The newest configuration that is known to be committed, with its index."""
-        return self._state.membership.newest(self._state.commit_index)
+        return self._state.membership.latest_up_to(self._state.commit_index)
 
     @property
-    def is_changing(self) -> bool:
+    def is_changing_membership(self) -> bool:
         """Whether a membership change is in progress."""
         membership = self._state.membership
         return bool(membership.outgoing) or membership.index > self._state.commit_index
 
     @property
-    def successor(self) -> int:
+    def transfer_target(self) -> int:
         """The target of this leader's leadership transfer, or 0."""
-        lead = self._state.lead
-        return 0 if lead is None or lead.transfer is None else lead.transfer.to
+        leader_state = self._state.leader_state
+        return 0 if leader_state is None or leader_state.transfer is None else leader_state.transfer.target
 
-    def sync_waits_ms(self, now: int) -> int:
+    def oldest_write_age_ms(self, now: int) -> int:
         """How long the oldest write that is not durable yet has waited for the disk."""
-        issued = self._state.writes.issued
-        return now - issued[0].issued_at if issued else 0
+        inflight = self._state.writes.inflight
+        return now - inflight[0].issued_at if inflight else 0
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
         log = self._state.log
         return log.term(index) if log.purged_index <= index <= log.last_index else None
 
-    def last_at_most(self, index: int, term: int) -> int:
+    def find_conflict_by_term(self, index: int, term: int) -> int:
         """Return the last index up to `index` whose term is at most `term`, or else the purged index."""
         log = self._state.log
-        return log.last_at_most(max(index, log.purged_index), term)
+        return log.find_conflict_by_term(max(index, log.purged_index), term)
 
     def is_awaiting_first_acks(self, now: int) -> bool:
         """Whether this leader cannot yet distinguish a failed member from a member whose first ack is in flight."""
-        state, lead = self._state, self._state.lead
-        if lead is None or now - lead.elected_at >= state.config.election_min_ms:
+        state, leader_state = self._state, self._state.leader_state
+        if leader_state is None or now - leader_state.elected_at >= state.config.election_min_ms:
             return False
-        return any(self.has_member(to) and not progress.match_index for to, progress in lead.peers.items())
+        return any(self.has_member(to) and not progress.match_index for to, progress in leader_state.peers.items())
 
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""
-        return self._state.membership.has(node_id)
+        return self._state.membership.has_member(node_id)
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration in force after the entry at `index`, which must not be below the purged index."""
-        return self._state.membership.at(index)
+        return self._state.membership.configuration_at(index)
 
     @property
-    def followers(self) -> dict[int, int]:
+    def match_indexes(self) -> dict[int, int]:
         """On a leader: the match index of each other member. Empty in other roles."""
-        peers = {} if self._state.lead is None else self._state.lead.peers
+        peers = {} if self._state.leader_state is None else self._state.leader_state.peers
         return {to: progress.match_index for to, progress in peers.items()}
 
     @property
-    def progress(self) -> dict[int, str]:
+    def progress_states(self) -> dict[int, str]:
         """On a leader: probe, replicate or snapshot for each other member. Empty in other roles.
 
         A member in `snapshot` receives no entries: the ones that it needs are purged.
         """
-        lead = self._state.lead
-        return {} if lead is None else {to: progress.state for to, progress in lead.peers.items()}
+        leader_state = self._state.leader_state
+        return {} if leader_state is None else {to: progress.state for to, progress in leader_state.peers.items()}
 
     @property
-    def is_alone(self) -> bool:
+    def was_always_sole_voter(self) -> bool:
         """Whether this node is the only voter."""
-        return self._state.membership.is_alone(self._state.node_id)
+        return self._state.membership.was_always_sole_voter(self._state.node_id)
 
     @property
     def needs_snapshot(self) -> bool:
         """Whether this node leads, and a member needs entries that are purged, as of the last output."""
-        lead = self._state.lead
-        return lead is not None and lead.needs_snapshot
+        leader_state = self._state.leader_state
+        return leader_state is not None and leader_state.needs_snapshot
 
     @property
-    def installing(self) -> bool:
+    def is_installing_snapshot(self) -> bool:
         """Whether a snapshot is being installed."""
-        return self._state.installing is not None
+        return self._state.pending_snapshot is not None
 
     @property
     def low_space(self) -> bool:
@@ -409,21 +424,21 @@ class Core:
         return self._state.low_space
 
     @low_space.setter
-    def low_space(self, low: bool) -> None:
-        self._state.low_space = low
+    def low_space(self, is_low: bool) -> None:
+        self._state.low_space = is_low
 
     @property
-    def low_on_space(self) -> dict[int, bool | None]:
+    def peer_low_space(self) -> dict[int, bool | None]:
         """On a leader, whether each other member last reported that its disk is nearly full. Empty in other roles.
 
         The value is None for a member that has not reported in this term.
         """
-        peers = {} if self._state.lead is None else self._state.lead.peers
+        peers = {} if self._state.leader_state is None else self._state.leader_state.peers
         return {to: progress.low_space for to, progress in peers.items()}
 
     @property
     def leader_low_space(self) -> bool:
-        """Whether another node leads, its disk is nearly full, and no voter can take over from it."""
+        """Whether another node leads, its disk is nearly full, and no voter can replace it."""
         state = self._state
         return state.leader_id not in (0, state.node_id) and state.leader_low_space
 
@@ -433,16 +448,16 @@ class Core:
         return self._state.passive
 
     @property
-    def passive_index(self) -> int:
+    def passive_commit_index(self) -> int:
         """On a passive node: the commit index, once it covers every committed entry of its log; -1 before."""
         state = self._state
         commit = state.commit_index
         if not state.passive:
             return -1
-        if state.membership.is_alone(state.node_id):
+        if state.membership.was_always_sole_voter(state.node_id):
             return commit
-        known = state.leader_id and 0 < min(state.leader_commit, state.log.last_index) <= commit
-        return commit if known else -1
+        is_final = state.leader_id and 0 < min(state.leader_commit, state.log.last_index) <= commit
+        return commit if is_final else -1
 
     def cluster_time(self, now: int) -> int:
         """Cluster time in ms at monotonic `now`."""
@@ -452,27 +467,27 @@ class Core:
 class Invariants:
     """The invariants that are asserted before each output, in production too.
 
-        purged ≤ applied ≤ handed ≤ min(commit, durable) ≤ last
+        purged ≤ applied ≤ delivered ≤ min(commit, durable) ≤ last
 
     Term, commit index and applied index never decrease. The durable index decreases only when the log is truncated or
     is reset by a snapshot.
     """
 
     def __init__(self) -> None:
-        self._seen = (0, 0, 0)
-        self._durable = (0, 0)
+        self._previous = (0, 0, 0)
+        self._previous_durable = (0, 0)
 
     def check(self, state: RaftState) -> None:
         """Raise AssertionError if an invariant is violated, because continuing could spread the corruption."""
         log, delivery = state.log, state.delivery
         commit, durable, applied = state.commit_index, state.writes.durable_index, delivery.applied_index
-        assert log.purged_index <= applied <= delivery.handed_index <= commit <= log.last_index
-        assert delivery.handed_index <= durable <= log.last_index
-        seen = self._seen
-        assert seen[0] <= state.term, "the term never shrinks"
-        assert seen[1] <= commit, "the commit index never shrinks"
-        assert seen[2] <= applied, "the applied index never shrinks"
-        self._seen = (state.term, commit, applied)
-        seen_durable = (log.truncations, durable)
-        assert self._durable <= seen_durable, "the durable index shrinks only by truncation"
-        self._durable = seen_durable
+        assert log.purged_index <= applied <= delivery.delivered_index <= commit <= log.last_index
+        assert delivery.delivered_index <= durable <= log.last_index
+        previous = self._previous
+        assert previous[0] <= state.term, "the term never decreases"
+        assert previous[1] <= commit, "the commit index never decreases"
+        assert previous[2] <= applied, "the applied index never decreases"
+        self._previous = (state.term, commit, applied)
+        current_durable = (log.truncation_count, durable)
+        assert self._previous_durable <= current_durable, "the durable index decreases only by truncation"
+        self._previous_durable = current_durable

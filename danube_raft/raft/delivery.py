@@ -1,9 +1,9 @@
 """Delivers committed entries to the state machine.
 
 - Each entry after the purged index is delivered once per boot, in order, when it is both committed and locally durable:
-  `applied ≤ handed ≤ min(commit, durable)`.
-- A state machine that has loaded a snapshot receives only the entries after it (`jump`).
-- At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `applied` returns the
+  `applied ≤ delivered ≤ min(commit, durable)`.
+- A state machine that has loaded a snapshot receives only the entries after it (`skip_to`).
+- At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `applied_to` returns the
   credit.
 - Entries that are not in memory are read from disk in chunks. Replay after a restart takes the same path.
 """
@@ -20,63 +20,69 @@ class Delivery:
     """Tracks the delivered and applied indexes, and the flow-control credit between them."""
 
     __slots__ = (
-        "_max_bytes", "_owed", "_owed_bytes", "_read_bytes", "_staged", "applied_index", "handed_index",
+        "_max_bytes",
+        "_prefetched",
+        "_read_bytes",
+        "_unapplied",
+        "_unapplied_bytes",
+        "applied_index",
+        "delivered_index",
     )  # fmt: skip
 
     def __init__(self, index: int, max_bytes: int, read_bytes: int) -> None:
-        self.handed_index = index
+        self.delivered_index = index
         self.applied_index = index
         self._max_bytes = max_bytes
         self._read_bytes = read_bytes
-        self._owed: deque[tuple[int, int]] = deque()
-        self._owed_bytes = 0
-        self._staged: deque[Entry] = deque()
+        self._unapplied: deque[tuple[int, int]] = deque()
+        self._unapplied_bytes = 0
+        self._prefetched: deque[Entry] = deque()
 
-    def applied(self, index: int) -> None:
+    def applied_to(self, index: int) -> None:
         """The state machine has applied everything up to `index`. A duplicate report has no effect."""
-        assert index <= self.handed_index, "only what was handed over can be applied"
-        owed = self._owed
-        while owed and owed[0][0] <= index:
-            self._owed_bytes -= owed.popleft()[1]
+        assert index <= self.delivered_index, "only delivered entries can be applied"
+        unapplied = self._unapplied
+        while unapplied and unapplied[0][0] <= index:
+            self._unapplied_bytes -= unapplied.popleft()[1]
         self.applied_index = max(self.applied_index, index)
 
-    def jump(self, index: int) -> None:
+    def skip_to(self, index: int) -> None:
         """The state machine has loaded a snapshot up to `index`: deliver only the entries after it."""
-        if index <= self.handed_index:
+        if index <= self.delivered_index:
             # The state machine skips these entries and never reports them as applied. Return their credit.
-            self.applied(index)
+            self.applied_to(index)
             return
-        self.handed_index = self.applied_index = index
-        self._owed.clear()
-        self._owed_bytes = 0
-        self._staged.clear()
+        self.delivered_index = self.applied_index = index
+        self._unapplied.clear()
+        self._unapplied_bytes = 0
+        self._prefetched.clear()
 
-    def offer(self, entries: tuple[Entry, ...], limit: int) -> None:
-        """Take entries that were read from disk, up to index `limit`, if they continue the stream."""
-        if entries and not self._staged and entries[0].index == self.handed_index + 1:
-            self._staged.extend(entry for entry in entries if entry.index <= limit)
+    def add_prefetched(self, entries: tuple[Entry, ...], max_index: int) -> None:
+        """Buffer entries that were read from disk, up to index `max_index`, if they continue the stream."""
+        if entries and not self._prefetched and entries[0].index == self.delivered_index + 1:
+            self._prefetched.extend(entry for entry in entries if entry.index <= max_index)
 
-    def take(self, limit: int, log: Log) -> tuple[Entry, ...]:
-        """The entries to deliver now, up to index `limit`. Requests from `log` what is not in memory."""
-        handed: list[Entry] = []
-        staged = self._staged
-        index = self.handed_index
-        while index < limit:
-            if self._owed and self._owed_bytes >= self._max_bytes:
+    def next_entries(self, max_index: int, log: Log) -> tuple[Entry, ...]:
+        """The entries to deliver now, up to index `max_index`. Requests from `log` what is not in memory."""
+        entries: list[Entry] = []
+        prefetched = self._prefetched
+        index = self.delivered_index
+        while index < max_index:
+            if self._unapplied and self._unapplied_bytes >= self._max_bytes:
                 break
-            entry = staged[0] if staged else log.get(index + 1)
+            entry = prefetched[0] if prefetched else log.get(index + 1)
             if entry is None:
-                log.request(index + 1, self._read_bytes)
+                log.request_read(index + 1, self._read_bytes)
                 break
             size = len(entry.payload) + ENTRY_OVERHEAD_BYTES
-            if self._owed and self._owed_bytes + size > self._max_bytes:
+            if self._unapplied and self._unapplied_bytes + size > self._max_bytes:
                 break
-            if staged:
-                staged.popleft()
+            if prefetched:
+                prefetched.popleft()
             index += 1
             assert entry.index == index
-            self._owed.append((index, size))
-            self._owed_bytes += size
-            handed.append(entry)
-        self.handed_index = index
-        return tuple(handed)
+            self._unapplied.append((index, size))
+            self._unapplied_bytes += size
+            entries.append(entry)
+        self.delivered_index = index
+        return tuple(entries)

@@ -8,7 +8,7 @@
   first compares the logs (`log_comparison.py`). Until then the follower only keeps contact (`follow_unverified`).
 - An ack asserts that the entries are durable, so it is held until they are. A rejection asserts nothing about the disk
   and is sent immediately. Its `match_index` is the rejected index, which lets the leader detect a stale rejection, and
-  its hint is the entry to probe next (see `Log.last_at_most`).
+  its hint is the entry to probe next (see `Log.find_conflict_by_term`).
 - An empty AppendEntries that establishes no new match only carries the commit index. The follower does not reply to it,
   which halves the number of messages per commit. If an ack is lost, the next heartbeat reply reports the same match.
 - A node votes for at most one candidate per term, whose log must be at least as up-to-date as its own, and holds the
@@ -34,37 +34,37 @@ from danube_raft.wire.entry import Entry
 
 def on_append_entries(state: RaftState, header: peer.Header, message: peer.AppendEntries) -> None:
     """Append the leader's entries, replacing any that conflict. The ack is held until the entries are durable."""
-    state.leader_contact(header.sender, message.commit_index, message.time_ms)
-    if state.installing is not None or state.writes.unacked_bytes >= state.config.unacked_write_max_bytes:
+    state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
+    if state.pending_snapshot is not None or state.writes.unacked_bytes >= state.config.unacked_write_max_bytes:
         return
-    prev, entries = message.prev_index, message.entries
-    if prev <= state.commit_index:
-        known = state.commit_index - prev
-        _require_same(state, header.sender, prev, message.prev_term)
-        for entry in entries[:known]:
-            _require_same(state, header.sender, entry.index, entry.term)
-        prev, entries = state.commit_index, entries[known:]
-    elif not state.log.matches(prev, message.prev_term):
-        _refuse(state, header.sender, message)
+    prev_index, entries = message.prev_index, message.entries
+    if prev_index <= state.commit_index:
+        committed_count = state.commit_index - prev_index
+        _check_committed_term(state, header.sender, prev_index, message.prev_term)
+        for entry in entries[:committed_count]:
+            _check_committed_term(state, header.sender, entry.index, entry.term)
+        prev_index, entries = state.commit_index, entries[committed_count:]
+    elif not state.log.matches(prev_index, message.prev_term):
+        _reject_append(state, header.sender, message)
         return
     if state.passive:
-        _compare(state, prev, entries)
+        _verify_entries(state, prev_index, entries)
         state.commit_to(min(message.commit_index, state.verified_index))
         return
     # Acknowledge only what this message covers. Committed entries after it are not yet compared with the
     # leader's log.
-    last = message.prev_index + len(message.entries)
-    is_news = bool(message.entries) or last > state.verified_index
-    _take(state, entries)
-    state.verified_index = max(state.verified_index, last)
+    last_index = message.prev_index + len(message.entries)
+    should_ack = bool(message.entries) or last_index > state.verified_index
+    _append_entries(state, entries)
+    state.verified_index = max(state.verified_index, last_index)
     state.commit_to(min(message.commit_index, state.verified_index))
-    if is_news:
-        state.hold(header.sender, peer.AppendReply(True, last, 0, 0, True))
+    if should_ack:
+        state.send_when_durable(header.sender, peer.AppendReply(True, last_index, 0, 0, True))
 
 
 def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat) -> None:
     """Confirm the leader of this term, and report how far this log is known to match."""
-    state.leader_contact(header.sender, message.commit_index, message.time_ms)
+    state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
     state.commit_to(min(message.commit_index, state.verified_index))
     match_index = min(state.verified_index, state.writes.durable_index)
     state.leader_low_space = message.low_space
@@ -81,52 +81,52 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
 
 def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntries | peer.Heartbeat) -> None:
     """Follow a leader whose log is not compared with this log yet. Nothing is appended, committed or acknowledged."""
-    state.follow(state.term, leader_id)
+    state.become_follower(state.term, leader_id)
     state.verified_index = state.commit_index
-    state.leader_contact(leader_id, 0, message.time_ms)
+    state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
         reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)
         state.send(leader_id, reply)
 
 
-def _take(state: RaftState, entries: tuple[Entry, ...]) -> None:
+def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:
     log = state.log
-    for place, entry in enumerate(entries):
+    for position, entry in enumerate(entries):
         if entry.index > log.last_index:
-            for new in entries[place:]:
-                state.append(new)
+            for new_entry in entries[position:]:
+                state.append(new_entry)
             return
         if log.term(entry.index) != entry.term:
             state.truncate(entry.index)
             state.append(entry)
 
 
-def _compare(state: RaftState, prev: int, entries: tuple[Entry, ...]) -> None:
+def _verify_entries(state: RaftState, prev_index: int, entries: tuple[Entry, ...]) -> None:
     """Find out how far the log of a passive node matches the leader's, without changing it."""
-    known = prev
+    match_index = prev_index
     for entry in entries:
         if entry.index > state.log.last_index or state.log.term(entry.index) != entry.term:
             break
-        known = entry.index
-    state.verified_index = max(state.verified_index, known)
+        match_index = entry.index
+    state.verified_index = max(state.verified_index, match_index)
 
 
-def _refuse(state: RaftState, leader_id: int, message: peer.AppendEntries) -> None:
+def _reject_append(state: RaftState, leader_id: int, message: peer.AppendEntries) -> None:
     log = state.log
-    hint = log.last_at_most(message.prev_index, message.prev_term)
+    hint = log.find_conflict_by_term(message.prev_index, message.prev_term)
     hint = max(hint, state.commit_index)
     counted = not state.passive
     state.send(leader_id, peer.AppendReply(False, message.prev_index, hint, log.term(hint), counted))
 
 
-def _require_same(state: RaftState, leader: int, index: int, term: int) -> None:
+def _check_committed_term(state: RaftState, leader: int, index: int, term: int) -> None:
     """Raise HistoryConflict if the leader's term at a committed index differs from the local term.
 
     For purged entries, only the last term is known. It is an upper bound for the terms of the earlier entries.
     """
-    purged = state.log.purged_index
-    ours = state.log.term(max(index, purged))
-    if term > ours or (term < ours and index >= purged):
+    purged_index = state.log.purged_index
+    local_term = state.log.term(max(index, purged_index))
+    if term > local_term or (term < local_term and index >= purged_index):
         raise HistoryConflict.at(index, leader)
 
 
@@ -135,16 +135,16 @@ def _require_same(state: RaftState, leader: int, index: int, term: int) -> None:
 
 def on_request_vote(state: RaftState, header: peer.Header, message: peer.RequestVote) -> None:
     """Grant this term's single vote to a candidate whose log is at least as up-to-date as this node's."""
-    free = state.vote == header.sender or (state.vote == 0 and state.leader_id == 0)
-    up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
-    if not (free and up_to_date and not state.passive):
+    can_vote = state.vote == header.sender or (state.vote == 0 and state.leader_id == 0)
+    is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
+    if not (can_vote and is_up_to_date and not state.passive):
         state.send(header.sender, peer.VoteReply(False))
         return
     if state.vote == 0:
         state.set_hard_state(state.term, header.sender)
     if state.election_at != NEVER:
         state.election_at = state.now + state.election_timeout_ms
-    state.hold(header.sender, peer.VoteReply(True))
+    state.send_when_durable(header.sender, peer.VoteReply(True))
 
 
 def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:
@@ -152,12 +152,12 @@ def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.Req
     granted = (
         message.next_term > state.term
         and not state.passive
-        and not state.is_led()
+        and not state.has_active_leader()
         and state.log.is_up_to_date(message.last_index, message.last_term)
     )
     state.send(header.sender, peer.PreVoteReply(message.next_term, granted))
 
 
-def refuse_vote(state: RaftState, header: peer.Header, _message: peer.RequestVote) -> None:
+def reject_vote(state: RaftState, header: peer.Header, _message: peer.RequestVote) -> None:
     """Reject the request, because this node has voted for itself in this term."""
     state.send(header.sender, peer.VoteReply(False))

@@ -2,9 +2,9 @@
 
 - `term(i)` is known for every index from `purged_index` to `last_index`. Terms are stored as runs (first index, term),
   of which there are few regardless of the log's length.
-- Entries from `cache_first` to `last_index` are in memory: the most recent `log_cache_bytes`, and all entries that are
-  not yet durable. Older entries are read from disk with ReadLog, with at most one request in flight per first index.
-  They are all durable, so the log-writer always finds them.
+- Entries from `first_cached_index` to `last_index` are in memory: the most recent `log_cache_bytes`, and all entries
+  that are not yet durable. Older entries are read from disk with ReadLog, with at most one request in flight per first
+  index. They are all durable, so the log-writer always finds them.
 - Terms never decrease along the log, and (index, term) identifies an entry uniquely (the Log Matching Property). A
   delayed chunk is therefore compared with the runs and used up to the first mismatch.
 
@@ -23,41 +23,51 @@ class Log:
     """Terms of all entries that are not purged, and payloads of the newest."""
 
     __slots__ = (
-        "_cache", "_cache_bytes", "_cache_max_bytes", "_first", "_term", "asked", "cache_first",
-        "last_index", "last_term", "purged_index", "requests", "truncations",
+        "_cache",
+        "_cache_bytes",
+        "_cache_max_bytes",
+        "_run_starts",
+        "_run_terms",
+        "first_cached_index",
+        "inflight_reads",
+        "last_index",
+        "last_term",
+        "purged_index",
+        "read_requests",
+        "truncation_count",
     )  # fmt: skip
 
     def __init__(self, recovered: local.Recovered, cache_max_bytes: int) -> None:
         self.purged_index = recovered.purged_index
         self.last_index = recovered.last_index
         # The purged entry opens the runs, so that every known index lies in one of them.
-        self._first = [recovered.purged_index, *[first for first, _ in recovered.runs]]
-        self._term = [recovered.purged_term, *[term for _, term in recovered.runs]]
-        self.last_term = self._term[-1]
+        self._run_starts = [recovered.purged_index, *[first_index for first_index, _ in recovered.runs]]
+        self._run_terms = [recovered.purged_term, *[term for _, term in recovered.runs]]
+        self.last_term = self._run_terms[-1]
         self._cache: dict[int, Entry] = {}
         self._cache_bytes = 0
         self._cache_max_bytes = cache_max_bytes
-        self.cache_first = self.last_index + 1
-        self.asked: set[int] = set()
+        self.first_cached_index = self.last_index + 1
+        self.inflight_reads: set[int] = set()
         """The first index of each disk read in flight."""
-        self.requests: list[local.ReadLog] = []
-        self.truncations = 0
+        self.read_requests: list[local.ReadLog] = []
+        self.truncation_count = 0
         assert self.purged_index <= self.last_index
-        assert self._term == sorted(self._term), "terms never decrease along the log"
+        assert self._run_terms == sorted(self._run_terms), "terms never decrease along the log"
 
     def term(self, index: int) -> int:
         """Term of the entry at `index`, which lies between `purged_index` and `last_index`."""
-        if index >= self._first[-1]:
+        if index >= self._run_starts[-1]:
             assert index <= self.last_index
-            return self._term[-1]
+            return self._run_terms[-1]
         assert index >= self.purged_index
-        return self._term[bisect_right(self._first, index) - 1]
+        return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def matches(self, index: int, term: int) -> bool:
         """Whether this log has the entry (index, term), or is purged exactly up to it."""
         return self.purged_index <= index <= self.last_index and self.term(index) == term
 
-    def last_at_most(self, index: int, term: int) -> int:
+    def find_conflict_by_term(self, index: int, term: int) -> int:
         """The last index ≤ `index` whose term is ≤ `term`, or the purged index if there is none.
 
         A leader uses this to find the last entry that its log shares with a follower's (probing). Each rejection skips
@@ -78,11 +88,11 @@ class Log:
         greater term before i.
         """
         index = min(index, self.last_index)
-        run = bisect_right(self._first, index) - 1
-        while run > 0 and self._term[run] > term:
-            index = self._first[run] - 1
+        run = bisect_right(self._run_starts, index) - 1
+        while run > 0 and self._run_terms[run] > term:
+            index = self._run_starts[run] - 1
             run -= 1
-        return index if run > 0 or self._term[0] <= term else self.purged_index
+        return index if run > 0 or self._run_terms[0] <= term else self.purged_index
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this end is at least as up to date as this one (§5.4.1 of the Raft paper)."""
@@ -94,81 +104,84 @@ class Log:
         assert index == self.last_index + 1, "entries are appended in order"
         assert term >= self.last_term, "terms never decrease along the log"
         if term != self.last_term:
-            self._first.append(index)
-            self._term.append(term)
+            self._run_starts.append(index)
+            self._run_terms.append(term)
             self.last_term = term
         self.last_index = index
         self._cache[index] = entry
         self._cache_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
 
-    def truncate(self, first: int) -> None:
-        """Drop the entries from `first` on."""
-        assert self.purged_index < first <= self.last_index
-        while len(self._first) > 1 and self._first[-1] >= first:
-            self._first.pop()
-            self._term.pop()
-        for index in range(max(first, self.cache_first), self.last_index + 1):
+    def truncate(self, first_index: int) -> None:
+        """Drop the entries from `first_index` on."""
+        assert self.purged_index < first_index <= self.last_index
+        while len(self._run_starts) > 1 and self._run_starts[-1] >= first_index:
+            self._run_starts.pop()
+            self._run_terms.pop()
+        for index in range(max(first_index, self.first_cached_index), self.last_index + 1):
             self._cache_bytes -= len(self._cache.pop(index).payload) + ENTRY_OVERHEAD_BYTES
-        self.cache_first = min(self.cache_first, first)
-        self.last_index = first - 1
-        self.last_term = self._term[-1]
-        self.truncations += 1
+        self.first_cached_index = min(self.first_cached_index, first_index)
+        self.last_index = first_index - 1
+        self.last_term = self._run_terms[-1]
+        self.truncation_count += 1
 
     def purge(self, index: int) -> None:
         """Drop the entries up to `index`. Only the term of the last one stays known."""
         assert self.purged_index <= index <= self.last_index
-        run = bisect_right(self._first, index)
-        self._first[:run] = [index]
-        self._term[:run] = [self._term[run - 1]]
-        for old in range(self.cache_first, index + 1):
-            self._cache_bytes -= len(self._cache.pop(old).payload) + ENTRY_OVERHEAD_BYTES
-        self.cache_first = max(self.cache_first, index + 1)
+        run = bisect_right(self._run_starts, index)
+        self._run_starts[:run] = [index]
+        self._run_terms[:run] = [self._run_terms[run - 1]]
+        for purged in range(self.first_cached_index, index + 1):
+            self._cache_bytes -= len(self._cache.pop(purged).payload) + ENTRY_OVERHEAD_BYTES
+        self.first_cached_index = max(self.first_cached_index, index + 1)
         self.purged_index = index
 
     def reset(self, index: int, term: int) -> None:
         """Drop all entries and restart the log after (index, term), the last entry of an installed snapshot."""
         self.purged_index = self.last_index = index
-        self._first, self._term, self.last_term = [index], [term], term
+        self._run_starts, self._run_terms, self.last_term = [index], [term], term
         self._cache.clear()
         self._cache_bytes = 0
-        self.cache_first = index + 1
-        self.truncations += 1
+        self.first_cached_index = index + 1
+        self.truncation_count += 1
 
     def evict(self, durable_index: int) -> None:
         """Evict the oldest payloads from a full cache, but only durable ones: they can be read back."""
-        while self._cache_bytes > self._cache_max_bytes and self.cache_first <= durable_index:
-            entry = self._cache.pop(self.cache_first)
+        while self._cache_bytes > self._cache_max_bytes and self.first_cached_index <= durable_index:
+            entry = self._cache.pop(self.first_cached_index)
             self._cache_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
-            self.cache_first += 1
+            self.first_cached_index += 1
 
     def get(self, index: int) -> Entry | None:
         """The entry at `index` if it is in memory."""
         return self._cache.get(index)
 
-    def slice(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, up to `max_bytes` or one larger entry. Empty: `first` is not in memory."""
-        found: list[Entry] = []
+    def slice(self, first_index: int, max_bytes: int) -> tuple[Entry, ...]:
+        """Entries from `first_index` on, up to `max_bytes` or one larger entry.
+
+        Empty: `first_index` is not in memory.
+        """
+        entries: list[Entry] = []
         size = 0
-        for index in range(first, self.last_index + 1):
+        for index in range(first_index, self.last_index + 1):
             entry = self._cache.get(index)
             if entry is None:
                 break
             size += len(entry.payload) + ENTRY_OVERHEAD_BYTES
-            if found and size > max_bytes:
+            if entries and size > max_bytes:
                 break
-            found.append(entry)
-        return tuple(found)
+            entries.append(entry)
+        return tuple(entries)
 
-    def request(self, first: int, max_bytes: int) -> None:
-        """Request a disk read of the entries from `first` on, unless the same request is in flight."""
-        if first not in self.asked:
-            self.asked.add(first)
-            self.requests.append(local.ReadLog(first, self.cache_first - 1, max_bytes))
+    def request_read(self, first_index: int, max_bytes: int) -> None:
+        """Request a disk read of the entries from `first_index` on, unless the same request is in flight."""
+        if first_index not in self.inflight_reads:
+            self.inflight_reads.add(first_index)
+            self.read_requests.append(local.ReadLog(first_index, self.first_cached_index - 1, max_bytes))
 
-    def answered(self, first: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """The entries read for `request(first)`, up to the first one that this log no longer has."""
-        self.asked.discard(first)
-        for place, entry in enumerate(entries):
-            if entry.index != first + place or not self.matches(entry.index, entry.term):
-                return entries[:place]
+    def complete_read(self, first_index: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+        """The entries read for `request_read(first_index)`, up to the first one that this log no longer has."""
+        self.inflight_reads.discard(first_index)
+        for position, entry in enumerate(entries):
+            if entry.index != first_index + position or not self.matches(entry.index, entry.term):
+                return entries[:position]
         return entries

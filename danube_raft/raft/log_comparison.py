@@ -48,10 +48,12 @@ class LogOutline(NamedTuple):
 def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
     """Return the last index at which both logs are known to have the same term, or 0."""
     leader_ranges = leader.term_ranges()
-    for term, own in reversed(follower.term_ranges().items()):
-        other = leader_ranges.get(term)
-        if other is not None and max(own.start, other.start) < min(own.stop, other.stop):
-            return min(own.stop, other.stop) - 1
+    for term, follower_range in reversed(follower.term_ranges().items()):
+        leader_range = leader_ranges.get(term)
+        if leader_range is not None and max(follower_range.start, leader_range.start) < min(
+            follower_range.stop, leader_range.stop
+        ):
+            return min(follower_range.stop, leader_range.stop) - 1
     return 0
 
 
@@ -62,10 +64,10 @@ def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, c
     only if that index is `last_shared_index`.
     """
     leader_starts = {start.term: start for start in leader.term_starts}
-    for own in follower.term_starts:
-        other = leader_starts.get(own.term, own)
-        if own != other and UNKNOWN_CHAIN not in (own.chain, other.chain):
-            return own.index
+    for follower_start in follower.term_starts:
+        leader_start = leader_starts.get(follower_start.term, follower_start)
+        if follower_start != leader_start and UNKNOWN_CHAIN not in (follower_start.chain, leader_start.chain):
+            return follower_start.index
     if _lacks_entry(leader, commit_index, follower.term_at(commit_index)):
         return commit_index
     last_term = follower.term_starts[-1].term

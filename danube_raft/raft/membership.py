@@ -8,7 +8,7 @@
 - A node may campaign if it is a voter in the latest configuration, or in an earlier configuration that may still be the
   last committed configuration. If the latest was never committed, this may be the only node that can be elected.
 
-This module only tracks the log. `change.py` proposes membership changes.
+This module only tracks the log. `membership_change.py` proposes membership changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from danube_raft.wire.entry import Configuration, unpack_configuration
 class Membership:
     """The configurations in the log, in the order of their indexes."""
 
-    __slots__ = ("_history", "_ids", "configuration", "outgoing", "voters")
+    __slots__ = ("_history", "_member_ids", "configuration", "outgoing", "voters")
 
     def __init__(self, recovered: tuple[tuple[int, bytes], ...]) -> None:
         self._history = [(index, unpack_configuration(payload)) for index, payload in recovered]
@@ -31,23 +31,23 @@ class Membership:
         self._history.append((index, configuration))
         self._activate()
 
-    def truncate(self, first: int) -> None:
-        """Drop the configurations from index `first` on."""
-        while self._history and self._history[-1][0] >= first:
+    def truncate(self, first_index: int) -> None:
+        """Drop the configurations from index `first_index` on."""
+        while self._history and self._history[-1][0] >= first_index:
             self._history.pop()
         self._activate()
 
-    def install(self, index: int, configuration: Configuration) -> None:
+    def install_snapshot(self, index: int, configuration: Configuration) -> None:
         """Replace the configurations up to `index` with a snapshot's configuration. Later configurations are kept."""
-        later = [item for item in self._history if item[0] > index]
-        self._history = [(index, configuration), *later]
+        later_configurations = [item for item in self._history if item[0] > index]
+        self._history = [(index, configuration), *later_configurations]
         self._activate()
 
-    def at(self, index: int) -> Configuration:
+    def configuration_at(self, index: int) -> Configuration:
         """The configuration in force after the entry at `index`."""
-        return self.newest(index)[1]
+        return self.latest_up_to(index)[1]
 
-    def may_campaign(self, node_id: int, commit_index: int) -> bool:
+    def can_campaign(self, node_id: int, commit_index: int) -> bool:
         """Whether `node_id` is a voter in a configuration that is committed or may still be."""
         for index, configuration in reversed(self._history):
             if node_id in configuration.voters or node_id in configuration.outgoing:
@@ -61,25 +61,25 @@ class Membership:
         """Index of the newest configuration; 0: there is none."""
         return self._history[-1][0] if self._history else 0
 
-    def newest(self, index: int) -> tuple[int, Configuration]:
+    def latest_up_to(self, index: int) -> tuple[int, Configuration]:
         """The newest configuration up to `index`, with its own index; (0, empty): there is none."""
         return next((item for item in reversed(self._history) if item[0] <= index), (0, Configuration()))
 
-    def has(self, node_id: int) -> bool:
+    def has_member(self, node_id: int) -> bool:
         """Whether `node_id` is a member or a voter being removed. Always true until there is a configuration."""
-        return not self._ids or node_id in self._ids
+        return not self._member_ids or node_id in self._member_ids
 
     def is_sole_voter(self, node_id: int) -> bool:
         """Whether `node_id` alone is a quorum."""
         return self.voters == (node_id,) and not self.outgoing
 
-    def is_alone(self, node_id: int) -> bool:
+    def was_always_sole_voter(self, node_id: int) -> bool:
         """Whether `node_id` is the sole voter of every configuration in the log."""
         return bool(self._history) and all(
             configuration.voters == (node_id,) and not configuration.outgoing for _, configuration in self._history
         )
 
-    def others(self, node_id: int) -> tuple[int, ...]:
+    def peer_ids(self, node_id: int) -> tuple[int, ...]:
         """All nodes but `node_id` that receive entries."""
         ids = [member.node_id for member in self.configuration.members]
         return tuple([member for member in ids if member != node_id])
@@ -91,6 +91,6 @@ class Membership:
 
     def _activate(self) -> None:
         self.configuration = self._history[-1][1] if self._history else Configuration()
-        self._ids = frozenset([member.node_id for member in self.configuration.members])
+        self._member_ids = frozenset([member.node_id for member in self.configuration.members])
         self.voters = self.configuration.voters
         self.outgoing = self.configuration.outgoing

@@ -5,7 +5,7 @@ Rules for the caller:
 - Pass `write` to the log-writer first. An output with anything to persist has exactly one write, with the next seq.
 - Send `messages` immediately. The core holds back every message that depends on a write that is not yet durable.
 - Pass `committed` to the state machine in order. Each index appears once per boot.
-- Respond to each request in `read_log` exactly once, through `Core.log_chunk`.
+- Respond to each request in `log_reads` exactly once, through `Core.on_log_chunk`.
 - Never drop an output, because the core does not repeat it.
 """
 
@@ -35,12 +35,12 @@ class PeerMessage(NamedTuple):
     message: peer.Message
 
 
-class Refusal(NamedTuple):
+class Rejection(NamedTuple):
     """The reason why a proposal, a leadership transfer or a membership change was rejected.
 
     `reason` is not-leader, no-leader or transferring; also overloaded for a proposal, unfit for a transfer, and the
-    reasons in `change.py` for a membership change. `hint` is the node ID of the leader or of the transfer's target, or
-    0.
+    reasons in `membership_change.py` for a membership change. `hint` is the node ID of the leader or of the transfer's
+    target, or 0.
     """
 
     reason: str
@@ -53,8 +53,8 @@ class Output(NamedTuple):
     write: local.Write | None
     messages: tuple[PeerMessage, ...]
     committed: tuple[Entry, ...]
-    read_log: tuple[local.ReadLog, ...]
-    read_answers: tuple[tuple[ReadId, int], ...]
+    log_reads: tuple[local.ReadLog, ...]
+    read_results: tuple[tuple[ReadId, int], ...]
     role: local.Role | None
     configuration: Configuration | None
     """The active configuration, if it has changed since the last output."""

@@ -14,31 +14,31 @@ from collections.abc import Mapping, Sequence
 
 WON = "won"
 LOST = "lost"
-OPEN = "open"
+PENDING = "open"
 
 
-def agreed(voters: tuple[int, ...], outgoing: tuple[int, ...], values: Mapping[int, int]) -> int:
+def quorum_value(voters: tuple[int, ...], outgoing: tuple[int, ...], values: Mapping[int, int]) -> int:
     """The highest value that a quorum has reached. A voter without a value counts as 0."""
-    reached = _majority_value(voters, values)
-    return min(reached, _majority_value(outgoing, values)) if outgoing else reached
+    incoming_value = _majority_value(voters, values)
+    return min(incoming_value, _majority_value(outgoing, values)) if outgoing else incoming_value
 
 
 def tally(voters: tuple[int, ...], outgoing: tuple[int, ...], votes: Mapping[int, bool]) -> str:
     """WON, LOST (no majority is possible any more) or OPEN."""
-    results = {_tally_half(voters, votes)}
+    results = {_tally_majority(voters, votes)}
     if outgoing:
-        results.add(_tally_half(outgoing, votes))
+        results.add(_tally_majority(outgoing, votes))
     if LOST in results:
         return LOST
-    return OPEN if OPEN in results else WON
+    return PENDING if PENDING in results else WON
 
 
-def first(voters: tuple[int, ...], outgoing: tuple[int, ...], order: Sequence[int]) -> set[int]:
+def first_quorum(voters: tuple[int, ...], outgoing: tuple[int, ...], order: Sequence[int]) -> set[int]:
     """The earliest nodes in `order` that together form a quorum."""
-    found: set[int] = set()
+    members: set[int] = set()
     for group in (voters, outgoing):
-        found.update([node for node in order if node in group][: len(group) // 2 + 1])
-    return found
+        members.update([node for node in order if node in group][: len(group) // 2 + 1])
+    return members
 
 
 def _majority_value(voters: tuple[int, ...], values: Mapping[int, int]) -> int:
@@ -48,10 +48,10 @@ def _majority_value(voters: tuple[int, ...], values: Mapping[int, int]) -> int:
     return sorted([values.get(voter, 0) for voter in voters], reverse=True)[len(voters) // 2]
 
 
-def _tally_half(voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:
+def _tally_majority(voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:
     majority = len(voters) // 2 + 1
-    granted = sum(1 for voter in voters if votes.get(voter) is True)
-    refused = sum(1 for voter in voters if votes.get(voter) is False)
-    if granted >= majority:
+    granted_count = sum(1 for voter in voters if votes.get(voter) is True)
+    rejected_count = sum(1 for voter in voters if votes.get(voter) is False)
+    if granted_count >= majority:
         return WON
-    return LOST if len(voters) - refused < majority else OPEN
+    return LOST if len(voters) - rejected_count < majority else PENDING

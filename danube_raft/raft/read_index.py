@@ -34,58 +34,61 @@ from danube_raft.raft.output import ReadId
 NOT_LEADER = -1
 
 
-class Round(NamedTuple):
+class ReadRound(NamedTuple):
     """Reads that are confirmed together, with the index that they wait for."""
 
     number: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
-    ids: tuple[ReadId, ...]
+    read_ids: tuple[ReadId, ...]
 
 
 class ReadRounds:
     """A leader's pending reads, grouped into rounds."""
 
-    __slots__ = ("_first_of_term", "_max_reads", "_rounds", "_unsent", "number", "waiting")
+    __slots__ = ("_max_reads", "_next_round_reads", "_rounds", "_term_start_index", "current_round", "pending_count")
 
-    def __init__(self, first_of_term: int, max_reads: int) -> None:
-        self.number = 0
-        self._first_of_term = first_of_term
+    def __init__(self, term_start_index: int, max_reads: int) -> None:
+        self.current_round = 0
+        self._term_start_index = term_start_index
         self._max_reads = max_reads
-        self._unsent: list[ReadId] = []
-        self._rounds: deque[Round] = deque()
-        self.waiting = 0
+        self._next_round_reads: list[ReadId] = []
+        self._rounds: deque[ReadRound] = deque()
+        self.pending_count = 0
         """The number of pending reads."""
 
-    def add(self, read: ReadId) -> bool:
-        """Add `read` to the next round. Returns False if too many reads are pending."""
-        if self.waiting >= self._max_reads:
+    def add(self, read_id: ReadId) -> bool:
+        """Add `read_id` to the next round. Returns False if too many reads are pending."""
+        if self.pending_count >= self._max_reads:
             return False
-        self.waiting += 1
-        self._unsent.append(read)
+        self.pending_count += 1
+        self._next_round_reads.append(read_id)
         return True
 
-    def start(self, commit_index: int) -> bool:
-        """Start a round if any read needs one. If this returns True, the caller must send heartbeats with `number`."""
-        if not self._unsent:
+    def start_round(self, commit_index: int) -> bool:
+        """Start a round if any read needs one.
+
+        If this returns True, the caller must send heartbeats with `current_round`.
+        """
+        if not self._next_round_reads:
             return False
-        self.number += 1
-        index = max(commit_index, self._first_of_term)
-        self._rounds.append(Round(self.number, index, tuple(self._unsent)))
-        self._unsent = []
+        self.current_round += 1
+        index = max(commit_index, self._term_start_index)
+        self._rounds.append(ReadRound(self.current_round, index, tuple(self._next_round_reads)))
+        self._next_round_reads = []
         return True
 
-    def confirmed(self, number: int, commit_index: int) -> list[tuple[ReadId, int]]:
-        """Complete the reads of all rounds up to `number`, which a quorum has confirmed."""
-        answers: list[tuple[ReadId, int]] = []
-        if commit_index < self._first_of_term:
-            return answers
-        while self._rounds and self._rounds[0].number <= number:
-            done = self._rounds.popleft()
-            self.waiting -= len(done.ids)
-            answers += [(read, done.index) for read in done.ids]
-        return answers
+    def confirm_up_to(self, round_number: int, commit_index: int) -> list[tuple[ReadId, int]]:
+        """Complete the reads of all rounds up to `round_number`, which a quorum has confirmed."""
+        results: list[tuple[ReadId, int]] = []
+        if commit_index < self._term_start_index:
+            return results
+        while self._rounds and self._rounds[0].number <= round_number:
+            read_round = self._rounds.popleft()
+            self.pending_count -= len(read_round.read_ids)
+            results += [(read_id, read_round.index) for read_id in read_round.read_ids]
+        return results
 
-    def fail(self) -> list[tuple[ReadId, int]]:
+    def fail_all(self) -> list[tuple[ReadId, int]]:
         """Fail all pending reads with -1, because this node is no longer the leader."""
-        ids = [read for lost in self._rounds for read in lost.ids] + self._unsent
-        return [(read, NOT_LEADER) for read in ids]
+        ids = [read_id for read_round in self._rounds for read_id in read_round.read_ids] + self._next_round_reads
+        return [(read_id, NOT_LEADER) for read_id in ids]

@@ -1,7 +1,7 @@
 """The state of one node, and the operations on it that all roles share.
 
 - Term and vote change only in `set_hard_state`, which adds them to the next write. A message that depends on them is
-  held until that write is durable (`hold`).
+  held until that write is durable (`send_when_durable`).
 - `verified_index` is the last index known to match the log of the current term's leader. A follower never commits
   beyond it, regardless of the leader's commit index, because its later entries may differ from the leader's.
 - `commit_index` never decreases, and committed entries are never truncated.
@@ -24,7 +24,7 @@ from danube_raft.raft.membership import Membership
 from danube_raft.raft.output import PeerMessage, RandomSource, ReadId
 from danube_raft.raft.progress import PeerProgress
 from danube_raft.raft.read_index import ReadRounds
-from danube_raft.raft.uncommitted import Uncommitted
+from danube_raft.raft.uncommitted import UncommittedSize
 from danube_raft.raft.writes import LogWrites
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -43,7 +43,7 @@ CANDIDATE = "candidate"
 LEADER = "leader"
 
 
-class Installing(NamedTuple):
+class PendingSnapshot(NamedTuple):
     """A snapshot whose last entry is (index, term), and which is being installed by write `seq`.
 
     `configuration` and the cluster time `stamp_ms` are as of that entry.
@@ -56,28 +56,30 @@ class Installing(NamedTuple):
     stamp_ms: int
 
 
-class Transfer(NamedTuple):
+class LeadershipTransfer(NamedTuple):
     """The target of a leadership transfer, and the deadline at which the leader aborts it (monotonic ms)."""
 
-    to: int
-    until: int
+    target: int
+    deadline: int
 
 
 class LeaderState:
     """The volatile state of a leader, which lasts for one term."""
 
-    def __init__(self, peers: tuple[int, ...], first_of_term: int, max_reads: int, now: int, heartbeat_at: int) -> None:
-        self.peers = {peer: PeerProgress(first_of_term, now) for peer in peers}
+    def __init__(
+        self, peers: tuple[int, ...], term_start_index: int, max_reads: int, now: int, heartbeat_at: int
+    ) -> None:
+        self.peers = {peer: PeerProgress(term_start_index, now) for peer in peers}
         """The progress of each peer; initially the other members at the time of the election."""
-        self.first_of_term = first_of_term
+        self.term_start_index = term_start_index
         """Index of the no-op that opened the term.
 
         The leader never commits an earlier index by counting replicas (Figure 8 of the Raft paper), and confirms no
         read until this entry is committed.
         """
         self.elected_at = now
-        self.reads = ReadRounds(first_of_term, max_reads)
-        self.confirmers: set[int] | None = None
+        self.reads = ReadRounds(term_start_index, max_reads)
+        self.read_quorum: set[int] | None = None
         """The peers that get a ReadIndex round immediately. None: all do, and the first quorum to reply is kept."""
         self.heartbeat_at = heartbeat_at
         """When the next periodic heartbeat is due.
@@ -85,16 +87,16 @@ class LeaderState:
         Only that heartbeat advances it, because the leader runs CheckQuorum at the same time, and client requests must
         not postpone the check.
         """
-        self.transfer: Transfer | None = None
-        self.joining: set[int] = set()
+        self.transfer: LeadershipTransfer | None = None
+        self.joining_nodes: set[int] = set()
         """Nodes outside the configuration that are catching up before they become members."""
-        self.changing = True
+        self.has_pending_change = True
         """Whether a membership change, including a change started by an earlier leader, may have a step left."""
         self.needs_snapshot = False
         """Whether a peer needs entries that are purged, as of the last output."""
-        self.late: set[int] | None = None
+        self.deferred_peers: set[int] | None = None
         """The peers whose new entries are deferred. None: choose again at the next entry, to replace a slow peer."""
-        self.later_at = NEVER
+        self.flush_deferred_at = NEVER
         """When deferred messages are sent: deferred entries, an unconfirmed ReadIndex round, and the commit index.
 
         Under a steady write load, the commit index is piggybacked on the next entries instead.
@@ -127,7 +129,7 @@ class RaftState:
         self.log = Log(recovered, config.log_cache_bytes)
         self.membership = Membership(recovered.configurations)
         self.writes = LogWrites(recovered.last_index)
-        self.uncommitted = Uncommitted()
+        self.uncommitted = UncommittedSize()
         self.delivery = Delivery(recovered.purged_index, config.unapplied_max_bytes, config.read_log_max_bytes)
         self.clock = ClusterClock(recovered.last_stamp_ms, config.election_min_ms)
         self.last_stamp_ms = recovered.last_stamp_ms
@@ -136,39 +138,39 @@ class RaftState:
         """Restored after a restart, so that the node can serve stale reads without a leader."""
         self.verified_index = self.commit_index
         self.messages: list[PeerMessage] = []
-        self.read_answers: list[tuple[ReadId, int]] = []
-        self.lead: LeaderState | None = None
+        self.read_results: list[tuple[ReadId, int]] = []
+        self.leader_state: LeaderState | None = None
         self.lost_acks: list[tuple[int, int]] = []
         """(node, index) for each member that has lost acknowledged entries. Reported in the next output."""
-        self.installing: Installing | None = None
-        # Whether this node's disk is nearly full; whether the leader's is, and no voter can take over.
+        self.pending_snapshot: PendingSnapshot | None = None
+        # Whether this node's disk is nearly full; whether the leader's is, and no voter can replace it.
         self.low_space = self.leader_low_space = False
         # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
-        self.may_campaign = False
+        self.is_state_loaded = False
         self.leader_contact_at = now
         self.leader_commit = 0
         self.election_at = NEVER
         self.votes: dict[int, bool] = {}
         self.vote_seq = 0
-        self.silent_elections = 0
+        self.timed_out_elections = 0
         self.election_timeout_ms = 0
         self.restart_election_timer()
         self.election_at = now + self._first_timeout_ms()
-        if passive and self.membership.is_alone(node_id):
+        if passive and self.membership.was_always_sole_voter(node_id):
             # This node alone is a quorum, and no other node can ever overwrite its log: all of it is committed.
             self.verified_index = recovered.last_index
             self.commit_to(recovered.last_index)
 
     @property
-    def leading(self) -> LeaderState:
-        """`lead`, on a leader."""
-        assert self.lead is not None, "only a leader gets here"
-        return self.lead
+    def as_leader(self) -> LeaderState:
+        """The `leader_state` of a node that is known to be the leader."""
+        assert self.leader_state is not None, "this node is not the leader"
+        return self.leader_state
 
     # ---------------------------------------------------------------- time
 
-    def enter(self, now: int) -> None:
-        """Set the time of this input. Every input begins here."""
+    def advance_time(self, now: int) -> None:
+        """Set the time of this input. Every input calls this first."""
         if now != self.now:
             assert now > self.now, "monotonic time never goes back"
             self.now = now
@@ -188,41 +190,43 @@ class RaftState:
         after a full outage. It is derived from the randomized election timeout.
         """
         config = self.config
-        least = max(3 * config.heartbeat_ms, config.election_min_ms * 3 // 5)
-        share = self.election_timeout_ms - config.election_min_ms
-        return least + share * (config.election_min_ms - least) // (config.election_max_ms - config.election_min_ms)
+        min_timeout_ms = max(3 * config.heartbeat_ms, config.election_min_ms * 3 // 5)
+        jitter_ms = self.election_timeout_ms - config.election_min_ms
+        return min_timeout_ms + jitter_ms * (config.election_min_ms - min_timeout_ms) // (
+            config.election_max_ms - config.election_min_ms
+        )
 
     def resume_election_timer(self) -> None:
         """Restart the timer if it expired while this node was unable to campaign."""
         if self.election_at == NEVER and self.role == FOLLOWER:
-            self.election_at = self.now + self.retry_ms()
+            self.election_at = self.now + self.random_retry_ms()
 
-    def retry_ms(self) -> int:
+    def random_retry_ms(self) -> int:
         """A random pause after a lost or split election."""
         return self.random.randrange(self.config.retry_min_ms, self.config.retry_max_ms + 1)
 
-    def leader_contact(self, leader_id: int, commit_index: int, time_ms: int) -> None:
-        """The leader of this term has sent a message: restart the election timeout."""
+    def record_leader_contact(self, leader_id: int, commit_index: int, time_ms: int) -> None:
+        """Restart the election timeout, because the leader of this term has sent a message."""
         assert self.role == FOLLOWER
         assert self.leader_id in (0, leader_id), "one leader per term"
         self.leader_id = leader_id
         self.leader_contact_at = self.now
         self.leader_commit = max(self.leader_commit, commit_index)
         self.election_at = self.now + self.election_timeout_ms
-        self.silent_elections = 0
+        self.timed_out_elections = 0
         self.clock.observe(self.term, time_ms)
 
-    def lose_contact(self) -> None:
+    def lose_leader_contact(self) -> None:
         """Treat the leader as unresponsive, and campaign after a random delay.
 
         The delay is random because the other followers lose their connections at the same time. It exceeds the
         heartbeat interval, so if the leader is still alive, its next message restores contact first.
         """
-        if self.is_led():
+        if self.has_active_leader():
             self.leader_contact_at = self.now - self.config.election_min_ms
-            self.election_at = min(self.election_at, self.now + self.config.heartbeat_ms + self.retry_ms())
+            self.election_at = min(self.election_at, self.now + self.config.heartbeat_ms + self.random_retry_ms())
 
-    def is_led(self) -> bool:
+    def has_active_leader(self) -> bool:
         """Whether this node is the leader, or heard from one so recently that an election would be disruptive."""
         if self.role == LEADER:
             return True  # otherwise check-quorum would have made it step down
@@ -234,22 +238,22 @@ class RaftState:
         """Send `message` immediately. It must not depend on a write that is not yet durable."""
         self.messages.append(PeerMessage(to, self.term, message))
 
-    def hold(self, to: int, message: peer.Message) -> None:
+    def send_when_durable(self, to: int, message: peer.Message) -> None:
         """Send `message` once everything that this node has accepted so far is durable."""
-        send = PeerMessage(to, self.term, message)
-        if not self.writes.hold(send):
-            self.messages.append(send)
+        outgoing = PeerMessage(to, self.term, message)
+        if not self.writes.hold_until_durable(outgoing):
+            self.messages.append(outgoing)
 
     # ---------------------------------------------------------------- term and role
 
-    def follow(self, term: int, leader_id: int) -> None:
+    def become_follower(self, term: int, leader_id: int) -> None:
         """Become a follower in `term`. A follower's election timer keeps running; other roles start a new timer."""
-        self._end_leadership()
+        self._clear_leader_state()
         if term > self.term:
             self.set_hard_state(term, 0)
             self.verified_index = self.commit_index
         if self.role in (PRE_CANDIDATE, CANDIDATE):
-            self.election_at = self.now + self.retry_ms()
+            self.election_at = self.now + self.random_retry_ms()
         elif self.role == LEADER:
             self.restart_election_timer()
         self.role = FOLLOWER
@@ -260,24 +264,24 @@ class RaftState:
         """Enter `term`, or vote in it."""
         assert term > self.term or (term == self.term and self.vote in (0, vote)), "one vote per term"
         if term > self.term:
-            self.writes.drop_held()
+            self.writes.drop_held_messages()
         self.term = term
         self.vote = vote
-        self.writes.save(HardState(term, vote))
+        self.writes.set_hard_state(HardState(term, vote))
 
     def can_campaign(self) -> bool:
         """Whether this node may start an election."""
         return (
-            self.may_campaign
+            self.is_state_loaded
             and not self.passive
-            and self.installing is None
-            and self.membership.may_campaign(self.node_id, self.commit_index)
+            and self.pending_snapshot is None
+            and self.membership.can_campaign(self.node_id, self.commit_index)
         )
 
-    def _end_leadership(self) -> None:
-        if self.lead is not None:
-            self.read_answers += self.lead.reads.fail()
-            self.lead = None
+    def _clear_leader_state(self) -> None:
+        if self.leader_state is not None:
+            self.read_results += self.leader_state.reads.fail_all()
+            self.leader_state = None
             self.clock.stop()
 
     # ---------------------------------------------------------------- log
@@ -287,60 +291,62 @@ class RaftState:
         self.log.append(entry)
         self.last_stamp_ms = entry.stamp_ms
         self.writes.append(entry)
-        self.uncommitted.appended(entry.index, entry_bytes(entry))
+        self.uncommitted.add(entry.index, entry_bytes(entry))
         if entry.kind == KIND_CONFIGURATION:
             self.membership.append(entry.index, unpack_configuration(entry.payload))
 
-    def append_own(self, kind: int, payload: bytes, wall_ms: int, origin: tuple[int, int, int] = NO_ORIGIN) -> None:
+    def append_as_leader(
+        self, kind: int, payload: bytes, wall_ms: int, origin: tuple[int, int, int] = NO_ORIGIN
+    ) -> None:
         """Add a new entry of this leader, stamped with cluster time."""
         self.append(Entry(self.log.last_index + 1, self.term, kind, self.clock.time_ms, wall_ms, origin, payload))
 
-    def truncate(self, first: int) -> None:
-        """Drop the log from `first` on."""
-        assert max(self.commit_index, self.verified_index) < first, "what is safe is never truncated"
-        self.log.truncate(first)
-        last = self.log.get(first - 1)
+    def truncate(self, first_index: int) -> None:
+        """Drop the log from `first_index` on."""
+        assert max(self.commit_index, self.verified_index) < first_index, "verified entries are never truncated"
+        self.log.truncate(first_index)
+        last_entry = self.log.get(first_index - 1)
         # If the entry is not in memory, 0 is sufficient, because the leader whose entries replace the suffix has
         # reported a later cluster time.
-        self.last_stamp_ms = 0 if last is None else last.stamp_ms
-        self.writes.truncate(first)
-        self.uncommitted.truncated(first)
-        self.membership.truncate(first)
+        self.last_stamp_ms = 0 if last_entry is None else last_entry.stamp_ms
+        self.writes.truncate(first_index)
+        self.uncommitted.truncate(first_index)
+        self.membership.truncate(first_index)
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index`. A lower one has no effect."""
         if index > self.commit_index:
             assert index <= self.log.last_index
             self.commit_index = index
-            self.uncommitted.committed(index)
+            self.uncommitted.commit_to(index)
 
-    def hold_snapshot(self, index: int) -> None:
-        """The state machine holds a snapshot up to `index`, which is committed and durable here."""
+    def advance_to_snapshot(self, index: int) -> None:
+        """Record that the state machine has a snapshot up to `index`, which is committed and durable here."""
         self.verified_index = max(self.verified_index, index)
         self.commit_to(index)
-        self.delivery.jump(index)
+        self.delivery.skip_to(index)
 
     def finish_install(self, seq: int) -> None:
         """Writes up to `seq` are durable. If one installed a snapshot, make the log start after the snapshot."""
-        point = self.installing
-        if point is None or point.seq > seq:
+        snapshot = self.pending_snapshot
+        if snapshot is None or snapshot.seq > seq:
             return
-        self.installing = None
+        self.pending_snapshot = None
         self.resume_election_timer()
-        if self.log.matches(point.index, point.term):
-            self.log.purge(point.index)
+        if self.log.matches(snapshot.index, snapshot.term):
+            self.log.purge(snapshot.index)
         else:
-            self.log.reset(point.index, point.term)
+            self.log.reset(snapshot.index, snapshot.term)
             # Drop the configurations of the discarded entries too, or their voters could decide elections.
-            self.membership.truncate(point.index)
-            self.writes.reset(point.index)
+            self.membership.truncate(snapshot.index)
+            self.writes.reset(snapshot.index)
             self.uncommitted.reset()
-            self.verified_index = min(self.verified_index, point.index)
-        self.membership.install(point.index, point.configuration)
-        self.clock.observe(self.term, point.stamp_ms)
-        self.last_stamp_ms = max(self.last_stamp_ms, point.stamp_ms)
-        self.hold_snapshot(point.index)
+            self.verified_index = min(self.verified_index, snapshot.index)
+        self.membership.install_snapshot(snapshot.index, snapshot.configuration)
+        self.clock.observe(self.term, snapshot.stamp_ms)
+        self.last_stamp_ms = max(self.last_stamp_ms, snapshot.stamp_ms)
+        self.advance_to_snapshot(snapshot.index)
 
-    def safe_index(self) -> int:
+    def deliverable_index(self) -> int:
         """Index of the last entry that is committed and durable here."""
         return min(self.commit_index, self.writes.durable_index)

@@ -17,69 +17,77 @@
 
 from __future__ import annotations
 
-from danube_raft.raft.output import Refusal
+from danube_raft.raft.output import Rejection
 from danube_raft.raft.progress import REPLICATE, SNAPSHOT
-from danube_raft.raft.state import LeaderState, RaftState, Transfer
+from danube_raft.raft.state import LeadershipTransfer, LeaderState, RaftState
 from danube_raft.wire import peer
 
 TRANSFERRING = "transferring"
 
 
-def begin(state: RaftState, to: int) -> Refusal | None:
+def start(state: RaftState, to: int) -> Rejection | None:
     """Start a transfer to `to`. Rejected as unfit, or as transferring if a transfer to another node is in progress."""
-    lead = state.leading
-    if lead.transfer is not None:
-        return None if lead.transfer.to == to else Refusal(TRANSFERRING, lead.transfer.to)
-    if not _is_fit(state, lead, to):
-        return Refusal("unfit", 0)
-    lead.transfer = Transfer(to, state.now + state.config.election_min_ms)
-    advance(state, lead)
+    leader_state = state.as_leader
+    if leader_state.transfer is not None:
+        return None if leader_state.transfer.target == to else Rejection(TRANSFERRING, leader_state.transfer.target)
+    if not _is_eligible(state, leader_state, to):
+        return Rejection("unfit", 0)
+    leader_state.transfer = LeadershipTransfer(to, state.now + state.config.election_min_ms)
+    maybe_send_timeout_now(state, leader_state)
     return None
 
 
-def successor(state: RaftState, *, unreported: bool) -> int:
-    """The most up-to-date voter that can take over and has disk space; 0: there is none.
+def pick_target(state: RaftState, *, include_unreported: bool) -> int:
+    """The most up-to-date eligible voter that has disk space; 0: there is none.
 
-    `unreported`: include voters that have not reported their disk space in this term.
+    `include_unreported`: include voters that have not reported their disk space in this term.
     """
-    lead = state.leading
-    roomy = (False, None) if unreported else (False,)
-    fit = [to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)]
-    # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as fit,
-    # but is only being probed.
-    return max(fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0)
+    leader_state = state.as_leader
+    accepted_reports = (False, None) if include_unreported else (False,)
+    candidates = [
+        to
+        for to, progress in leader_state.peers.items()
+        if progress.low_space in accepted_reports and _is_eligible(state, leader_state, to)
+    ]
+    # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
+    # eligible, but is only being probed.
+    return max(
+        candidates,
+        key=lambda to: (leader_state.peers[to].state == REPLICATE, leader_state.peers[to].quorum_match_index, -to),
+        default=0,
+    )
 
 
-def advance(state: RaftState, lead: LeaderState) -> None:
+def maybe_send_timeout_now(state: RaftState, leader_state: LeaderState) -> None:
     """Send TimeoutNow to the target if it has the whole log on disk."""
-    transfer = lead.transfer
-    if transfer is not None and lead.peers[transfer.to].counted_index == state.log.last_index:
-        state.send(transfer.to, peer.TimeoutNow())
+    transfer = leader_state.transfer
+    if transfer is not None and leader_state.peers[transfer.target].quorum_match_index == state.log.last_index:
+        state.send(transfer.target, peer.TimeoutNow())
 
 
-def acked(state: RaftState, lead: LeaderState, sender: int) -> None:
+def on_ack(state: RaftState, leader_state: LeaderState, sender: int) -> None:
     """Handle an ack from `sender`, which may be the target and may now have the whole log."""
-    if lead.transfer is not None and lead.transfer.to == sender:
-        advance(state, lead)
+    if leader_state.transfer is not None and leader_state.transfer.target == sender:
+        maybe_send_timeout_now(state, leader_state)
 
 
-def tick(state: RaftState, lead: LeaderState) -> None:
+def tick(state: RaftState, leader_state: LeaderState) -> None:
     """Called with every heartbeat: resend TimeoutNow, or abort the transfer after its deadline."""
-    if lead.transfer is not None and state.now >= lead.transfer.until:
-        lead.transfer = None
+    if leader_state.transfer is not None and state.now >= leader_state.transfer.deadline:
+        leader_state.transfer = None
         if state.node_id not in state.membership.voters and not state.membership.outgoing:
             # This leader was removed and its target has not campaigned. Step down so that the voters elect a leader.
-            state.follow(state.term, 0)
+            state.become_follower(state.term, 0)
             return
-    advance(state, lead)
+    maybe_send_timeout_now(state, leader_state)
 
 
-def _is_fit(state: RaftState, lead: LeaderState, to: int) -> bool:
-    progress = lead.peers.get(to)
+def _is_eligible(state: RaftState, leader_state: LeaderState, to: int) -> bool:
+    progress = leader_state.peers.get(to)
     return (
         progress is not None
         and to in state.membership.voters
-        and progress.counted_index > 0
+        and progress.quorum_match_index > 0
         and progress.state != SNAPSHOT
         and state.now - progress.replied_at < state.config.election_min_ms
     )

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 
 
-class Uncommitted:
+class UncommittedSize:
     """Entries after the commit index, as (index, bytes)."""
 
     __slots__ = ("_entries", "size_bytes")
@@ -23,24 +23,24 @@ class Uncommitted:
         self.size_bytes = 0
         self._entries: deque[tuple[int, int]] = deque()
 
-    def appended(self, index: int, size_bytes: int) -> None:
+    def add(self, index: int, size_bytes: int) -> None:
         """Count the entry at `index`, which was appended."""
         self._entries.append((index, size_bytes))
         self.size_bytes += size_bytes
 
-    def truncated(self, first: int) -> None:
-        """Forget the entries from `first` on, which were truncated."""
+    def truncate(self, first_index: int) -> None:
+        """Stop counting the entries from `first_index` on, which were truncated."""
         entries = self._entries
-        while entries and entries[-1][0] >= first:
+        while entries and entries[-1][0] >= first_index:
             self.size_bytes -= entries.pop()[1]
 
     def reset(self) -> None:
-        """Forget all entries, because a snapshot has reset the log."""
+        """Stop counting all entries, because a snapshot has reset the log."""
         self._entries.clear()
         self.size_bytes = 0
 
-    def committed(self, index: int) -> None:
-        """Forget the entries up to `index`, which are committed."""
+    def commit_to(self, index: int) -> None:
+        """Stop counting the entries up to `index`, which are committed."""
         entries = self._entries
         while entries and entries[0][0] <= index:
             self.size_bytes -= entries.popleft()[1]

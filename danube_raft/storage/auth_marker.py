@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.files import DISK, guarded
+from danube_raft.storage.files import DISK, convert_os_errors
 
-NAME = "auth"
+FILE_NAME = "auth"
 _ENABLED, _DISABLED = b"enabled\n", b"disabled\n"
 
 
@@ -22,23 +22,24 @@ class AuthMarker:
     """The marker of one data directory."""
 
     def __init__(self, data_dir: Path) -> None:
-        self.path = data_dir / NAME
+        self.path = data_dir / FILE_NAME
 
     def read(self) -> bool:
         """Whether authentication was enabled when the node last caught up. Raises DiskFailed."""
-        with guarded(self.path, "read"), suppress(FileNotFoundError), self.path.open("rb") as file:
+        with convert_os_errors(self.path, "read"), suppress(FileNotFoundError), self.path.open("rb") as file:
             return file.read(len(_ENABLED)) == _ENABLED
         return False
 
     def write(self, is_enabled: bool) -> None:
         """Record whether authentication is enabled; durable on return. Raises DiskFailed."""
-        with guarded(self.path, "write"):
-            DISK.write_whole(self.path, (0, _ENABLED if is_enabled else _DISABLED))
+        with convert_os_errors(self.path, "write"):
+            DISK.write_atomically(self.path, (0, _ENABLED if is_enabled else _DISABLED))
 
     def exposure_error(self) -> ConfigInvalid:
         """The error with which an exposed node exits."""
         return ConfigInvalid(
-            "authentication is enabled, but other hosts could reach client_listen or raft_listen of this node without a credential. "
-            "Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and restart them; or let both ports "
-            f"listen on loopback only. If authentication was disabled while this node was down, delete {self.path}"
+            "authentication is enabled, but other hosts could reach client_listen or raft_listen of this node without "
+            "a credential. Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and "
+            "restart them; or let both ports listen on loopback only. If authentication was disabled while this node "
+            f"was down, delete {self.path}"
         )

@@ -1,11 +1,11 @@
 """The stored chain hashes of large log entries, which spare a starting node most of the hashing.
 
     key     "chain/" | index 8
-    value   chain 16 | BLAKE2b 16 of (the entry's head | the entry's CRC32 | chain)
+    value   chain 16 | BLAKE2b 16 of (the entry's header | the entry's CRC32 | chain)
 
 Invariant: opening a log reads every entry and verifies its CRC, its term and its link to the predecessor, with or
-without this cache. A cached hash is used only for an entry with the same head and the same verified CRC as the entry
-from which it was computed. The head holds the term, the origin and the previous chain, so an entry from another term,
+without this cache. A cached hash is used only for an entry with the same header and the same verified CRC as the entry
+from which it was computed. The header holds the term, the origin and the previous chain, so an entry from another term,
 log or cluster never matches.
 
 At startup, only the CRC and RocksDB's checksums therefore protect the payload of a cached entry. `node verify` computes
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from danube_raft.storage.entry_format import CHAIN_BYTES, identity_of
+from danube_raft.storage.entry_format import CHAIN_BYTES, fingerprint
 
 MIN_ENTRY_BYTES = 16 << 10
 """Smaller entries are not cached, because hashing them costs little more than a lookup."""
@@ -32,11 +32,11 @@ def key(index: int) -> bytes:
 
 def encode(data: bytes, chain: bytes) -> bytes:
     """The value that caches `chain` as the hash of the stored entry `data`."""
-    return chain + blake2b(identity_of(data) + chain, digest_size=CHAIN_BYTES).digest()
+    return chain + blake2b(fingerprint(data) + chain, digest_size=CHAIN_BYTES).digest()
 
 
 def decode(data: bytes, value: bytes | None) -> bytes | None:
-    """The hash of the stored entry `data`, whose CRC was verified; None if `value` is not the intact value for that entry."""
+    """The hash of the CRC-verified entry `data`, or None if `value` is corrupt or belongs to another entry."""
     if value is None or value != encode(data, value[:CHAIN_BYTES]):
         return None
     return value[:CHAIN_BYTES]

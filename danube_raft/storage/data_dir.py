@@ -1,11 +1,11 @@
-"""A node's data directory: its format version, identity, node key, founding promise and boot epoch.
+"""A node's data directory: its format version, identity, node key, founding record and boot epoch.
 
     lock            locked with flock(2) while the node runs; its content describes the lock holder
     format.json     format version of the directory as a whole
     boot_epoch.json number of the current start; increases monotonically
     identity.json   node ID, cluster ID, and the previous node IDs of this directory
     node.key        the node's secret key, which is tied to its node ID
-    founding.json   the founding promise: the cluster that this node agreed to bootstrap, if it was started with seeds
+    founding.json   the founding record: the cluster that this node agreed to bootstrap, if it was started with seeds
     log/            the RocksDB database of the log (`log_store.py`)
     mark            what the log is known to have contained (`durable_mark.py`); created before the identity
     auth            whether authentication is enabled (`auth_marker.py`)
@@ -14,13 +14,13 @@
     set-aside/      files that the node no longer uses (`set_aside.py`)
 
 Reading a corrupt file raises Corrupt, as does a missing file if the other files show that it once existed. In that
-case, or if the log has lost data, the directory gets a new node ID (`renew`). Under the old ID the node could vote
-twice in one term, and the cluster would discard its new batches as duplicates. A replaced ID is never reused.
+case, or if the log has lost data, the directory gets a new node ID (`assign_new_id`). Under the old ID the node could
+vote twice in one term, and the cluster would discard its new batches as duplicates. A replaced ID is never reused.
 
 A new store is never created beside the data of etcd (`etcd_member_dir`), because it would start empty and without
 etcd's authentication.
 
-`held_dir.py` locks the directory and reads and writes the small files. This module does not read `log/`.
+`locked_dir.py` locks the directory and reads and writes the small files. This module does not read `log/`.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from typing import NamedTuple
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
 from danube_raft.storage import auth_marker, durable_mark
-from danube_raft.storage.durable_mark import Mark, MarkFile
-from danube_raft.storage.entry_format import newer_format
+from danube_raft.storage.durable_mark import DurableMark, MarkFile
+from danube_raft.storage.entry_format import newer_format_error
 from danube_raft.storage.files import DISK, exists, make_private
-from danube_raft.storage.held_dir import HeldDir
+from danube_raft.storage.locked_dir import LockedDir
 from danube_raft.storage.ownership import is_shared
-from danube_raft.storage.set_aside import NAME as SET_ASIDE
-from danube_raft.storage.set_aside import UNFINISHED, set_aside
+from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
+from danube_raft.storage.set_aside import TEMP_DIR_NAME, set_aside
 from danube_raft.wire.credentials import KEY_BYTES, public_key
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 
@@ -51,41 +51,42 @@ NODE_ID_LIMIT = 1 << 53
 """Node IDs are positive and below this limit, so that JSON parsers in every language represent them exactly."""
 
 FOUNDING_MAX_BYTES = 8192
-"""Maximum size of the packed configuration in a founding promise: seven members with the longest allowed names."""
-REPLACES_MAX = 16
-RENEWALS_MAX = 2
-"""A disk that forces more node ID changes than this within `RENEWALS_MS` is considered faulty."""
-RENEWALS_MS = 3_600_000
-RECOVERED, RECOVERED_UNFINISHED = "recovered", "recovered.tmp"
+"""Maximum size of the packed configuration in a founding record: seven members with the longest allowed names."""
+MAX_PREVIOUS_IDS = 16
+MAX_ID_CHANGES = 2
+"""A disk that forces more node ID changes than this within `ID_CHANGE_WINDOW_MS` is considered faulty."""
+ID_CHANGE_WINDOW_MS = 3_600_000
+RECOVERED_DIR, RECOVERED_TEMP_DIR = "recovered", "recovered.tmp"
 """Subdirectories that exist while `danube-raft node recover` is in progress."""
 SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
 ETCD_DATABASE = "snap/db"
 """The database file of etcd, relative to its directory `member`."""
-_STATE = frozenset(
-    name + ending
+_STATE_FILES = frozenset(
+    name + suffix
     for name in (
         "identity.json",
         "boot_epoch.json",
         "node.key",
         "founding.json",
         "log",
-        durable_mark.NAME,
-        auth_marker.NAME,
+        durable_mark.FILE_NAME,
+        auth_marker.FILE_NAME,
         SNAPSHOTS_DIR,
     )
-    for ending in ("", ".tmp")
+    for suffix in ("", ".tmp")
 )
 """The files that hold a node's persistent state. A directory without them is treated as new."""
-_OWN = _STATE | {
-    "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERED, RECOVERED_UNFINISHED, SET_ASIDE, UNFINISHED,
+_NODE_FILES = _STATE_FILES | {
+    "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERED_DIR, RECOVERED_TEMP_DIR,
+    SET_ASIDE, TEMP_DIR_NAME,
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""
-_FIRST = frozenset(
-    ("format.json", "identity.json", "boot_epoch.json", durable_mark.NAME, RECOVERED, RECOVERED_UNFINISHED)
+_FIRST_CREATED_FILES = frozenset(
+    ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERED_DIR, RECOVERED_TEMP_DIR)
 )
 """Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
-_FORMAT_WAY_OUT = (
+_FORMAT_REMEDY = (
     "restore the file from a copy, or move everything out of the directory and restart the node, which then "
     "joins its cluster as a new member"
 )
@@ -112,36 +113,39 @@ def _is_etcd_dir(path: Path) -> bool:
         return isinstance(error, PermissionError) and (path.name == "default" or path.suffix == ".etcd")
 
 
-class DataDir(HeldDir):
-    """A data directory. Only its paths, `expect_data`, `etcd_member_dir` and `is_new` may be used before `acquire`."""
+class DataDir(LockedDir):
+    """A data directory.
+
+    Only its paths, `check_has_data`, `etcd_member_dir` and `is_new` may be used before `acquire`.
+    """
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
         self.log_path = self.path / "log"
 
-    def expect_data(self) -> None:
+    def check_has_data(self) -> None:
         """Raise ConfigInvalid if no node has run on the directory. Creates nothing, and needs no lock."""
-        with self._disk("open it"):
-            used = any(exists(self.path / name) for name in ("identity.json", "log"))
-        if not used:
+        with self._convert_errors("open it"):
+            has_data = any(exists(self.path / name) for name in ("identity.json", "log"))
+        if not has_data:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's data "
-                "and restart the node. If the data is lost, start the node once without expect_data"
+                f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's "
+                "data and restart the node. If the data is lost, start the node once without expect_data"
             )
 
     def is_new(self) -> bool:
         """Whether the directory holds no state of a node. Creates nothing, and needs no lock."""
-        with self._disk("open it"):
-            return not any(exists(self.path / name) for name in (*_STATE, RECOVERED))
+        with self._convert_errors("open it"):
+            return not any(exists(self.path / name) for name in (*_STATE_FILES, RECOVERED_DIR))
 
     def has_store(self) -> bool:
         """Whether the node has a log or belongs to a cluster. A node that still waits for its seeds has neither."""
-        with self._disk("open it"):
-            return exists(self.log_path) or self.last_identity() is not None
+        with self._convert_errors("open it"):
+            return exists(self.log_path) or self.last_known_identity() is not None
 
     def etcd_member_dir(self) -> Path | None:
         """Return etcd's directory `member` if it is the data directory, or at most two levels below. Needs no lock."""
-        with self._disk("open it"):
+        with self._convert_errors("open it"):
             if exists(self.path / ETCD_DATABASE):
                 return self.path
             member = self.path / "member"
@@ -152,7 +156,7 @@ class DataDir(HeldDir):
                 # etcd makes the directory private, and often runs as another user.
                 return member
         with suppress(OSError):
-            return next((each / "member" for each in sorted(self.path.iterdir()) if _is_etcd_dir(each)), None)
+            return next((child / "member" for child in sorted(self.path.iterdir()) if _is_etcd_dir(child)), None)
         return None
 
     def etcd_data_error(self, member: Path) -> ConfigInvalid:
@@ -175,22 +179,22 @@ class DataDir(HeldDir):
 
         Raises DataDirInUse, ConfigInvalid, DiskFailed, NewerFormat or Corrupt.
         """
-        assert self._lock is None, "the data directory is held already"
-        with self._disk("create or open it"):
+        assert self._lock is None, "the data directory is already locked"
+        with self._convert_errors("create or open it"):
             descriptor = self._open_lock()
         with self._locked(descriptor, wait_ms):
             os.set_inheritable(descriptor, inheritable)
             self._addresses = raft_address, client_address
             self._check_format()
-            self._describe_holder(0)
+            self._write_holder(0)
 
-    def identity(self) -> SavedIdentity | None:
+    def read_identity(self) -> SavedIdentity | None:
         """Read the node's identity, or return None in a new directory. Raises Corrupt."""
-        fields = self._read("identity.json")
+        fields = self._read_json("identity.json")
         if fields is None:
-            epoch = self._read("boot_epoch.json")
+            epoch = self._read_json("boot_epoch.json")
             if exists(self.log_path) or (epoch is not None and epoch["boot_epoch"] != 0):
-                raise self._damaged("identity.json", "is missing, but the node was started before")
+                raise self._corrupt_error("identity.json", "is missing, but the node was started before")
             return None
         replaces, renewed_at = tuple(fields["replaces"]), tuple(fields["renewed_at"])
         return SavedIdentity(fields["node_id"], fields["cluster_id"], replaces, renewed_at, fields["key"])
@@ -200,120 +204,126 @@ class DataDir(HeldDir):
 
         `random_below(n)` returns an unpredictable integer from 0 to n-1, such as `secrets.randbelow`.
         """
-        found = self.identity()
-        if found is None:
-            found = SavedIdentity(1 + random_below(NODE_ID_LIMIT - 1), key=self._new_key(random_below))
+        identity = self.read_identity()
+        if identity is None:
+            identity = SavedIdentity(1 + random_below(NODE_ID_LIMIT - 1), key=self._generate_key(random_below))
             # Create the epoch and the mark first. If either is missing later while the identity exists, it was lost.
-            self._write("boot_epoch.json", {"boot_epoch": 0})
-            self._mark().create(durable_mark.slots_of(Mark()))
-            self._save(found)
+            self._write_json("boot_epoch.json", {"boot_epoch": 0})
+            self._mark_file().create(durable_mark.initial_slots(DurableMark()))
+            self._save_identity(identity)
         else:
-            self._describe_holder(found.node_id)
-        return found
+            self._write_holder(identity.node_id)
+        return identity
 
-    def secret_key(self) -> bytes:
+    def read_secret_key(self) -> bytes:
         """Read the node's secret key. Requires an identity. Raises Corrupt."""
-        fields, identity = self._read("node.key"), self.identity()
-        assert identity is not None, "the key of a node is made with its identity"
+        fields, identity = self._read_json("node.key"), self.read_identity()
+        assert identity is not None, "a node key requires an identity"
         secret = b"" if fields is None else bytes.fromhex(fields["secret"])
         if not secret or public_key(secret) != identity.key:
-            raise self._damaged("node.key", "is missing or does not belong to this node")
+            raise self._corrupt_error("node.key", "is missing or does not belong to this node")
         return secret
 
-    def _new_key(self, random_below: Callable[[int], int]) -> str:
+    def _generate_key(self, random_below: Callable[[int], int]) -> str:
         """Write a new secret key and return its public key. The caller then saves that in the identity."""
         secret = random_below(1 << 8 * KEY_BYTES).to_bytes(KEY_BYTES)
-        self._write("node.key", {"secret": secret.hex()})
+        self._write_json("node.key", {"secret": secret.hex()})
         return public_key(secret)
 
-    def last_identity(self) -> SavedIdentity | None:
+    def last_known_identity(self) -> SavedIdentity | None:
         """The node and cluster that this directory belongs to, from its identity or, failing that, its durable mark.
 
         Returns None if neither identifies them or the node has no cluster yet. Raises DiskFailed or NewerFormat.
         """
         with suppress(Corrupt):
-            found = self.identity()
-            if found is not None:
-                return found if found.cluster_id else None
-        mark = self._mark().known()
+            identity = self.read_identity()
+            if identity is not None:
+                return identity if identity.cluster_id else None
+        mark = self._mark_file().read_mark()
         return SavedIdentity(mark.node_id, mark.cluster_id) if mark is not None and mark.cluster_id else None
 
-    def renew(
+    def assign_new_id(
         self,
-        old: SavedIdentity,
+        old_identity: SavedIdentity,
         configuration: Configuration,
         random_below: Callable[[int], int],
         wall_ms: int,
     ) -> SavedIdentity:
-        """Assign a new node ID because the disk has lost votes or acknowledged entries of node `old`.
+        """Assign a new node ID because the disk has lost votes or acknowledged entries of node `old_identity`.
 
-        `configuration` is the latest known configuration. It is saved as the founding promise, so that consensus can
+        `configuration` is the latest known configuration. It is saved as the founding record, so that consensus can
         reach the other members without a log and never initializes a log of its own. Durable on return. Raises
         DiskFailed if the disk has forced too many ID changes.
         """
-        recent = tuple(at for at in old.renewed_at if abs(wall_ms - at) < RENEWALS_MS)
-        if len(recent) >= RENEWALS_MAX:
+        recent_changes = tuple(
+            changed_at for changed_at in old_identity.renewed_at if abs(wall_ms - changed_at) < ID_CHANGE_WINDOW_MS
+        )
+        if len(recent_changes) >= MAX_ID_CHANGES:
             raise DiskFailed(
-                f"the disk of {self.path} is faulty: it has lost this node's data {len(recent) + 1} times within an hour. "
-                "Start the node with an empty data directory on another disk"
+                f"the disk of {self.path} is faulty: it has lost this node's data {len(recent_changes) + 1} times "
+                "within an hour. Start the node with an empty data directory on another disk"
             )
-        found = SavedIdentity(
+        new_identity = SavedIdentity(
             1 + random_below(NODE_ID_LIMIT - 1),
-            old.cluster_id,
-            (old.node_id, *old.replaces)[:REPLACES_MAX],
-            renewed_at=(wall_ms, *recent),
-            key=self._new_key(random_below),
+            old_identity.cluster_id,
+            (old_identity.node_id, *old_identity.replaces)[:MAX_PREVIOUS_IDS],
+            renewed_at=(wall_ms, *recent_changes),
+            key=self._generate_key(random_below),
         )
         packed = pack_configuration(Configuration(configuration.members))
         learner = False
         with suppress(Corrupt):
-            before = self.founding()
-            learner = before is not None and before.learner
-        # Save the new ID first, because under the old ID this promise would make the node initialize an empty log.
-        self._save(found, promised=True)
-        self._write_founding(FoundingRecord(old.cluster_id, old.node_id, packed, wall_ms, learner))
+            old_record = self.read_founding()
+            learner = old_record is not None and old_record.learner
+        # Save the new ID first, because under the old ID this record would make the node initialize an empty log.
+        self._save_identity(new_identity, has_founding=True)
+        self._write_founding(FoundingRecord(old_identity.cluster_id, old_identity.node_id, packed, wall_ms, learner))
         # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
-        mark = self._mark().known()
-        if mark is None or mark.node_id not in found.replaces:
-            self._mark().create(durable_mark.slots_of(Mark(node_id=old.node_id, cluster_id=old.cluster_id)))
+        mark = self._mark_file().read_mark()
+        if mark is None or mark.node_id not in new_identity.replaces:
+            self._mark_file().create(
+                durable_mark.initial_slots(
+                    DurableMark(node_id=old_identity.node_id, cluster_id=old_identity.cluster_id)
+                )
+            )
         try:
-            self.boot_epoch()
+            self.read_boot_epoch()
         except Corrupt:
-            self._write("boot_epoch.json", {"boot_epoch": 0})
-        return found
+            self._write_json("boot_epoch.json", {"boot_epoch": 0})
+        return new_identity
 
     def set_aside(self) -> None:
         """Set aside all persistent node state, so that the directory counts as new. Durable on return."""
-        with self._disk("read it"):
-            names = {file.name for file in self.path.iterdir()} & _STATE
+        with self._convert_errors("read it"):
+            names = {file.name for file in self.path.iterdir()} & _STATE_FILES
         # While any of the last three remains, `identity` does not mistake the directory for a new one.
-        last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in names]
-        set_aside(self.path, [*sorted(names.difference(last)), *last])
+        moved_last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in names]
+        set_aside(self.path, [*sorted(names.difference(moved_last)), *moved_last])
 
     def join_cluster(self, cluster_id: int) -> SavedIdentity:
         """Make the node a member of `cluster_id`; durable on return. A node never changes its cluster."""
-        found = self.identity()
-        assert found is not None, "a node has an identity before it joins a cluster"
+        identity = self.read_identity()
+        assert identity is not None, "a node has an identity before it joins a cluster"
         assert cluster_id > 0
-        assert found.cluster_id in (0, cluster_id), "a node never changes its cluster"
-        promise = self.founding()
-        assert promise is None or promise.cluster_id == cluster_id, (
-            "a node joins only the cluster that it promised to join"
+        assert identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
+        founding = self.read_founding()
+        assert founding is None or founding.cluster_id == cluster_id, (
+            "a node joins only the cluster of its founding record"
         )
-        joined = found._replace(cluster_id=cluster_id)
-        if joined != found:
-            self._save(joined, promised=promise is not None)
-        return joined
+        new_identity = identity._replace(cluster_id=cluster_id)
+        if new_identity != identity:
+            self._save_identity(new_identity, has_founding=founding is not None)
+        return new_identity
 
-    def founding(self) -> FoundingRecord | None:
-        """Read the promise that this node made during bootstrap, or return None if it made none. Raises Corrupt."""
-        fields = self._read("founding.json")
+    def read_founding(self) -> FoundingRecord | None:
+        """Read the founding record of this node, or return None if it has none. Raises Corrupt."""
+        fields = self._read_json("founding.json")
         if fields is None:
             # Without this file, the node would assume that it bootstrapped its cluster alone, and could elect itself
             # before it discovers the other members.
-            if (self._read("identity.json") or {}).get("promised"):
-                raise self._damaged(
+            if (self._read_json("identity.json") or {}).get("promised"):
+                raise self._corrupt_error(
                     "founding.json", "is missing, but this node bootstrapped its cluster with other nodes"
                 )
             return None
@@ -322,54 +332,56 @@ class DataDir(HeldDir):
             fields["cluster_id"], fields["initialiser"], configuration, fields["wall_ms"], fields["learner"]
         )
 
-    def promise(self, founding: FoundingRecord) -> None:
-        """Save the founding promise, replacing any earlier promise. Durable on return.
+    def save_founding(self, founding: FoundingRecord) -> None:
+        """Save the founding record, replacing any earlier record. Durable on return.
 
         The node must not belong to a cluster yet.
         """
-        found = self.identity()
-        assert found is not None, "a node has an identity before it promises"
-        assert found.cluster_id == 0, "a node that belongs to a cluster gives no promise"
+        identity = self.read_identity()
+        assert identity is not None, "a founding record requires an identity"
+        assert identity.cluster_id == 0, "a cluster member never saves a new founding record"
         self._write_founding(founding)
 
     def _write_founding(self, founding: FoundingRecord) -> None:
         assert len(founding.configuration) <= FOUNDING_MAX_BYTES
         text = base64.b64encode(founding.configuration).decode()
-        self._write("founding.json", {**founding._asdict(), "configuration": text})
+        self._write_json("founding.json", {**founding._asdict(), "configuration": text})
 
-    def boot_epoch(self) -> int:
+    def read_boot_epoch(self) -> int:
         """Read the number of times that the node has been started. Requires an identity. Raises Corrupt."""
-        fields = self._read("boot_epoch.json")
+        fields = self._read_json("boot_epoch.json")
         if fields is None:
-            raise self._damaged("boot_epoch.json", "is missing")
+            raise self._corrupt_error("boot_epoch.json", "is missing")
         return int(fields["boot_epoch"])
 
     def next_boot_epoch(self) -> int:
         """Increment the boot epoch and return the new value. Durable on return. Requires an identity."""
-        assert self.identity() is not None, "a node has an identity before it counts its starts"
-        epoch = self.boot_epoch() + 1
-        self._write("boot_epoch.json", {"boot_epoch": epoch})
+        assert self.read_identity() is not None, "a boot epoch requires an identity"
+        epoch = self.read_boot_epoch() + 1
+        self._write_json("boot_epoch.json", {"boot_epoch": epoch})
         return epoch
 
-    def _mark(self) -> MarkFile:
-        return MarkFile(self.path / durable_mark.NAME)
+    def _mark_file(self) -> MarkFile:
+        return MarkFile(self.path / durable_mark.FILE_NAME)
 
-    def _save(self, identity: SavedIdentity, promised: bool = False) -> None:
-        self._write("identity.json", {**identity._asdict(), "promised": promised})
-        self._describe_holder(identity.node_id)
+    def _save_identity(self, identity: SavedIdentity, has_founding: bool = False) -> None:
+        self._write_json("identity.json", {**identity._asdict(), "promised": has_founding})
+        self._write_holder(identity.node_id)
 
     def _check_format(self) -> None:
-        if any(exists(self.path / name) for name in (RECOVERED, RECOVERED_UNFINISHED)):
+        if any(exists(self.path / name) for name in (RECOVERED_DIR, RECOVERED_TEMP_DIR)):
             raise Corrupt(f"`danube-raft node recover` was interrupted in {self.path}: run it again")
         try:
-            fields = self._read("format.json")
+            fields = self._read_json("format.json")
         except Corrupt as error:
-            raise Corrupt(f"{error.message}; {_FORMAT_WAY_OUT}") from None
+            raise Corrupt(f"{error.message}; {_FORMAT_REMEDY}") from None
         if fields is None:
-            old = [name for name in ("identity.json", "boot_epoch.json", "log") if exists(self.path / name)]
-            if old:
-                raise self._damaged("format.json", f"is missing, but {old[0]} exists; {_FORMAT_WAY_OUT}")
-            self._write("format.json", {"format": FORMAT})
+            existing_names = [name for name in ("identity.json", "boot_epoch.json", "log") if exists(self.path / name)]
+            if existing_names:
+                raise self._corrupt_error(
+                    "format.json", f"is missing, but {existing_names[0]} exists; {_FORMAT_REMEDY}"
+                )
+            self._write_json("format.json", {"format": FORMAT})
             return
         version = fields["format"]
         if version < FORMAT:
@@ -377,7 +389,7 @@ class DataDir(HeldDir):
                 f"data directory {self.path} has an unsupported pre-release format; choose an empty directory"
             )
         if version > FORMAT:
-            raise newer_format(f"data directory {self.path}", version, FORMAT)
+            raise newer_format_error(f"data directory {self.path}", version, FORMAT)
 
     def _open_lock(self) -> int:
         """Open the lock file, creating the directory if necessary.
@@ -388,13 +400,17 @@ class DataDir(HeldDir):
         """
         DISK.make_directory(self.path)
         names = {file.name for file in self.path.iterdir()}
-        foreign = sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE}) if not names & _FIRST else []
-        if foreign:
+        foreign_names = (
+            sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE})
+            if not names & _FIRST_CREATED_FILES
+            else []
+        )
+        if foreign_names:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} contains {foreign[0]!r} but is not a node's data directory; choose a "
-                "dedicated directory"
+                f"data_dir = {str(self.path)!r} contains {foreign_names[0]!r} but is not a node's data directory; "
+                "choose a dedicated directory"
             )
-        if names <= _OWN and not is_shared(self.path):
+        if names <= _NODE_FILES and not is_shared(self.path):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:
             make_private(self.path / name)

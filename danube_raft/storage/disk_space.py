@@ -19,18 +19,18 @@ from danube_raft.storage.files import exists
 def free_bytes(path: Path) -> int:
     """Bytes that this user may still write to the file system of `path`. Raises DiskFailed."""
     try:
-        found = os.statvfs(path)
+        stats = os.statvfs(path)
     except OSError as error:
         raise DiskFailed(
             f"cannot determine the free disk space at {path}: {error.strerror or error}; check the disk"
         ) from None
-    return found.f_bavail * found.f_frsize
+    return stats.f_bavail * stats.f_frsize
 
 
-def room(data_dir: Path, enough_bytes: int) -> int:
+def reclaim_space(data_dir: Path, enough_bytes: int) -> int:
     """Return the free bytes in `data_dir`, first deleting set-aside files if space is short. Raises DiskFailed."""
     if free_bytes(data_dir) < enough_bytes:
-        shutil.rmtree(data_dir / set_aside.NAME, ignore_errors=True)
+        shutil.rmtree(data_dir / set_aside.DIR_NAME, ignore_errors=True)
     return free_bytes(data_dir)
 
 
@@ -41,23 +41,23 @@ class Ballast:
         self._path = data_dir / "ballast"
         self._size_bytes = size_bytes
 
-    def take(self, keep_free_bytes: int) -> None:
+    def allocate(self, keep_free_bytes: int) -> None:
         """Create the ballast if that leaves `keep_free_bytes` free. Ignores errors, because the ballast is optional."""
         with contextlib.suppress(OSError):
             if not self._size_bytes:
                 self._path.unlink(missing_ok=True)
                 return
-            held = self._path.stat().st_size if exists(self._path) else 0
-            if held < self._size_bytes and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes:
+            current_bytes = self._path.stat().st_size if exists(self._path) else 0
+            if current_bytes < self._size_bytes and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes:
                 descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 try:
                     os.posix_fallocate(descriptor, 0, self._size_bytes)
                 finally:
                     os.close(descriptor)
 
-    def give_up(self) -> None:
+    def release(self) -> None:
         """Delete the ballast and the set-aside files to free disk space."""
-        for name in (set_aside.NAME, set_aside.UNFINISHED):
+        for name in (set_aside.DIR_NAME, set_aside.TEMP_DIR_NAME):
             shutil.rmtree(self._path.with_name(name), ignore_errors=True)
         with contextlib.suppress(OSError):
             self._path.unlink(missing_ok=True)

@@ -1,6 +1,7 @@
 """The durable mark: a small file (`<data_dir>/mark`) that records what the log is known to have contained.
 
-    format 1 | seq 8 | node id 8 | cluster id 8 | index 8 | term 8 | chain 16 | hard state: term 8, vote 8 | commit 8 | 0… | CRC32 4
+    format 1 | seq 8 | node id 8 | cluster id 8 | index 8 | term 8 | chain 16 |
+    hard state: term 8, vote 8 | commit 8 | 0… | CRC32 4
 
 This is one slot of `SLOT_BYTES`; all integers are big-endian. The file has two slots, far enough apart that a torn
 write cannot corrupt both. Each update overwrites the older slot and fsyncs it, so the other slot remains valid if the
@@ -25,128 +26,130 @@ from typing import NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import DiskFailed
-from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format
-from danube_raft.storage.files import DISK, File, Files, disk_failed, trouble
-from danube_raft.storage.recovery import Point
+from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format_error
+from danube_raft.storage.files import DISK, FileSystem, WritableFile, describe_os_error, disk_error
+from danube_raft.storage.recovery import LogPosition
 from danube_raft.wire.entry import HardState
 
 FORMAT = 1
-NAME = "mark"
+FILE_NAME = "mark"
 SLOT_BYTES = 512
-SLOT_PLACES = (0, 4_096)
+SLOT_OFFSETS = (0, 4_096)
 """Offsets of the two slots in the file, in separate disk blocks."""
 
 _FIELDS = struct.Struct(f">BQQQQQ{CHAIN_BYTES}sQQQ")
 _CRC = struct.Struct(">I")
 
 
-class Mark(NamedTuple):
-    """What the log of node `node_id` durably contained: its last known `point` and its `hard_state`.
+class DurableMark(NamedTuple):
+    """What the log of node `node_id` durably contained: its last known `position` and its `hard_state`.
 
     All entries up to `commit_index` were committed, so a restarted node may expose them before there is a leader.
     """
 
-    point: Point = Point()
+    position: LogPosition = LogPosition()
     hard_state: HardState = HardState()
     node_id: int = 0
     cluster_id: int = 0
     commit_index: int = 0
 
 
-def encode(seq: int, mark: Mark) -> bytes:
+def encode(seq: int, mark: DurableMark) -> bytes:
     """Pack a mark into the bytes of a slot."""
-    fields = _FIELDS.pack(FORMAT, seq, mark.node_id, mark.cluster_id, *mark.point, *mark.hard_state, mark.commit_index)
+    fields = _FIELDS.pack(
+        FORMAT, seq, mark.node_id, mark.cluster_id, *mark.position, *mark.hard_state, mark.commit_index
+    )
     body = fields.ljust(SLOT_BYTES - _CRC.size, b"\0")
     return body + _CRC.pack(crc32(body))
 
 
-def decode(slot: bytes) -> tuple[int, Mark] | None:
+def decode(slot: bytes) -> tuple[int, DurableMark] | None:
     """Unpack a slot into (seq, mark), or return None if it is corrupt. Raises NewerFormat."""
     body = slot[: -_CRC.size]
     if len(slot) != SLOT_BYTES or slot[-_CRC.size :] != _CRC.pack(crc32(body)) or body[0] == 0:
         return None
     if body[0] != FORMAT:
-        raise newer_format("the durable mark", body[0], FORMAT)
+        raise newer_format_error("the durable mark", body[0], FORMAT)
     _, seq, node_id, cluster_id, index, term, chain, hard_term, vote, commit = _FIELDS.unpack_from(body)
-    return seq, Mark(Point(index, term, chain), HardState(hard_term, vote), node_id, cluster_id, commit)
+    return seq, DurableMark(LogPosition(index, term, chain), HardState(hard_term, vote), node_id, cluster_id, commit)
 
 
-def slots_of(mark: Mark) -> tuple[bytes, bytes]:
+def initial_slots(mark: DurableMark) -> tuple[bytes, bytes]:
     """Pack `mark` into both slots of a new file."""
     return encode(1, mark), encode(0, mark)
 
 
-def newest(slots: tuple[bytes, bytes]) -> tuple[int, int, Mark] | None:
-    """Return (seq, place, mark) of the current slot, or None if neither slot is readable. Raises NewerFormat."""
-    found = [(*each, place) for place, slot in enumerate(slots) if (each := decode(slot)) is not None]
+def newest_slot(slots: tuple[bytes, bytes]) -> tuple[int, int, DurableMark] | None:
+    """Return (seq, slot index, mark) of the current slot, or None if neither slot is readable. Raises NewerFormat."""
+    found = [(*each, slot_index) for slot_index, slot in enumerate(slots) if (each := decode(slot)) is not None]
     if not found:
         return None
-    seq, mark, place = max(found, key=lambda each: each[0])
-    return seq, place, mark
+    seq, mark, slot_index = max(found, key=lambda each: each[0])
+    return seq, slot_index, mark
 
 
 class MarkFile:
     """The two slots in the file `path`. After the first DiskFailed, every method raises it again, until `close`."""
 
-    def __init__(self, path: str | Path, files: Files = DISK) -> None:
+    def __init__(self, path: str | Path, files: FileSystem = DISK) -> None:
         self._path = Path(path)
         self._files = files
-        self._file: File | None = None
-        self._failed = ""
+        self._file: WritableFile | None = None
+        self._failure = ""
 
-    def read(self) -> tuple[bytes, bytes] | None:
+    def read_slots(self) -> tuple[bytes, bytes] | None:
         """Read both slots, unchecked; None if the file does not exist."""
-        with self._guarded("read"):
+        with self._convert_errors("read"):
             try:
                 file = self._files.source(self._path).open("rb")
             except FileNotFoundError:
                 return None
             with file:
-                one = file.read(SLOT_BYTES)
-                file.seek(SLOT_PLACES[1])
-                return one, file.read(SLOT_BYTES)
+                first_slot = file.read(SLOT_BYTES)
+                file.seek(SLOT_OFFSETS[1])
+                return first_slot, file.read(SLOT_BYTES)
 
-    def known(self) -> Mark | None:
+    def read_mark(self) -> DurableMark | None:
         """Read the mark; None if it is missing or both slots are corrupt. Raises DiskFailed or NewerFormat."""
-        slots = self.read()
-        found = None if slots is None else newest(slots)
+        slots = self.read_slots()
+        found = None if slots is None else newest_slot(slots)
         return None if found is None else found[2]
 
     def create(self, slots: tuple[bytes, bytes]) -> None:
         """Create the file with these slots and replace any earlier one; durable on return."""
-        with self._guarded("create"):
-            self._release()
-            self._files.write_whole(self._path, *zip(SLOT_PLACES, slots, strict=True))
+        with self._convert_errors("create"):
+            self._close_file()
+            self._files.write_atomically(self._path, *zip(SLOT_OFFSETS, slots, strict=True))
 
-    def write(self, place: int, slot: bytes) -> None:
+    def write(self, slot_index: int, slot: bytes) -> None:
         """Replace slot 0 or 1; durable on return."""
-        with self._guarded("write"):
+        with self._convert_errors("write"):
             if self._file is None:
                 self._file = self._files.open(self._path)
-            self._file.write(slot, SLOT_PLACES[place])
+            self._file.write(slot, SLOT_OFFSETS[slot_index])
             self._file.sync()
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        self._release()
-        self._failed = ""
+        self._close_file()
+        self._failure = ""
 
-    def _release(self) -> None:
+    def _close_file(self) -> None:
         file, self._file = self._file, None
         if file is not None:
             file.close()
 
     @contextmanager
-    def _guarded(self, doing: str) -> Iterator[None]:
+    def _convert_errors(self, operation: str) -> Iterator[None]:
         """Convert OSError to DiskFailed, and reject all operations after the first failure.
 
         An fsync is never retried, because the kernel may drop the data after a failed fsync and report the next fsync
         as successful.
         """
-        if self._failed:
-            raise DiskFailed(f"cannot {doing} the durable mark after an earlier failure ({self._failed})")
+        if self._failure:
+            raise DiskFailed(f"cannot {operation} the durable mark after an earlier failure ({self._failure})")
         try:
             yield
         except OSError as error:
-            self._failed = f"cannot {doing} the durable mark {self._path}: {trouble(error)}"
-            raise disk_failed(error, self._failed) from None
+            self._failure = f"cannot {operation} the durable mark {self._path}: {describe_os_error(error)}"
+            raise disk_error(error, self._failure) from None

@@ -26,17 +26,19 @@ CHAIN_BYTES = 16
 ZERO_CHAIN = bytes(CHAIN_BYTES)
 """The chain of the first entry, which has no predecessor."""
 
-NEWER_WAY_OUT = "use the danube-raft version that wrote it, or a newer one"
+NEWER_FORMAT_REMEDY = "use the danube-raft version that wrote it, or a newer one"
 
 
-def newer_format(what: str, found: int, known: int) -> NewerFormat:
+def newer_format_error(subject: str, version: int, max_version: int) -> NewerFormat:
     """The error for data written by a newer version. The data is not corrupt, and an operator must not delete it."""
-    return NewerFormat(f"{what} has format {found}, but this version supports formats up to {known}; {NEWER_WAY_OUT}")
+    return NewerFormat(
+        f"{subject} has format {version}, but this version supports formats up to {max_version}; {NEWER_FORMAT_REMEDY}"
+    )
 
 
-_HEAD = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
+_HEADER = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
 _CRC = struct.Struct(">I")
-MIN_BYTES = _HEAD.size + _CRC.size
+MIN_BYTES = _HEADER.size + _CRC.size
 """Size of an entry without payload: the overhead of the format."""
 
 
@@ -44,21 +46,21 @@ def encode(entry: Entry, previous_chain: bytes) -> bytes:
     """Pack `entry` for the disk; `previous_chain` is the chain of its predecessor."""
     assert len(previous_chain) == CHAIN_BYTES
     index, term, kind, stamp_ms, wall_ms, origin, payload = entry
-    head = _HEAD.pack(FORMAT, term, kind, stamp_ms, wall_ms, *origin, previous_chain)
-    return b"".join((head, payload, _CRC.pack(crc32(payload, crc32(head, index & 0xFFFFFFFF)))))
+    header = _HEADER.pack(FORMAT, term, kind, stamp_ms, wall_ms, *origin, previous_chain)
+    return b"".join((header, payload, _CRC.pack(crc32(payload, crc32(header, index & 0xFFFFFFFF)))))
 
 
-def chain_of(encoded: bytes) -> bytes:
+def chain_hash(encoded: bytes) -> bytes:
     """Compute the chain that the successor of this stored entry carries."""
     return blake2b(encoded, digest_size=CHAIN_BYTES).digest()
 
 
-def identity_of(encoded: bytes) -> bytes:
-    """The head and the CRC of a stored entry.
+def fingerprint(encoded: bytes) -> bytes:
+    """The header and the CRC of a stored entry.
 
-    Two entries with equal heads differ in this value unless their CRCs collide.
+    Two entries with equal headers differ in this value unless their CRCs collide.
     """
-    return encoded[: _HEAD.size] + encoded[-_CRC.size :]
+    return encoded[: _HEADER.size] + encoded[-_CRC.size :]
 
 
 def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
@@ -68,32 +70,34 @@ def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
     whole log fast. Raises NewerFormat or Corrupt.
     """
     if not data or data[0] != FORMAT:
-        _refuse_format(index, data)
+        _reject_format(index, data)
     if len(data) < MIN_BYTES:
         raise Corrupt(f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_BYTES}")
     body = memoryview(data)[: -_CRC.size]
     if crc32(body, index & 0xFFFFFFFF) != _CRC.unpack_from(data, len(data) - _CRC.size)[0]:
         raise Corrupt(f"log entry {index} does not match its checksum")
-    _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEAD.unpack_from(data)
+    _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEADER.unpack_from(data)
     if kind not in KINDS:
-        raise NewerFormat(f"log entry {index} has kind {kind}, which this version does not support; {NEWER_WAY_OUT}")
+        raise NewerFormat(
+            f"log entry {index} has kind {kind}, which this version does not support; {NEWER_FORMAT_REMEDY}"
+        )
     return term, kind, stamp_ms, previous_chain
 
 
-def payload_of(data: bytes) -> bytes:
+def extract_payload(data: bytes) -> bytes:
     """Return the payload of a stored entry that `verify` has checked."""
-    return data[_HEAD.size : -_CRC.size]
+    return data[_HEADER.size : -_CRC.size]
 
 
 def decode(index: int, data: bytes) -> tuple[Entry, bytes]:
     """Unpack the bytes stored under `index` into (entry, previous chain). Raises NewerFormat or Corrupt."""
     term, kind, stamp_ms, previous_chain = verify(index, data)
-    _, _, _, _, wall_ms, node_id, boot_epoch, batch_seq, _ = _HEAD.unpack_from(data)
+    _, _, _, _, wall_ms, node_id, boot_epoch, batch_seq, _ = _HEADER.unpack_from(data)
     origin = (node_id, boot_epoch, batch_seq)
-    return Entry(index, term, kind, stamp_ms, wall_ms, origin, payload_of(data)), previous_chain
+    return Entry(index, term, kind, stamp_ms, wall_ms, origin, extract_payload(data)), previous_chain
 
 
-def _refuse_format(index: int, data: bytes) -> None:
+def _reject_format(index: int, data: bytes) -> None:
     if not data or data[0] == 0:
         raise Corrupt(f"log entry {index} is empty or zeroed")
-    raise newer_format(f"log entry {index}", data[0], FORMAT)
+    raise newer_format_error(f"log entry {index}", data[0], FORMAT)

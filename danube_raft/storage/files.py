@@ -15,31 +15,31 @@ from pathlib import Path
 from typing import IO, Literal, Protocol
 
 from danube_raft.errors import DiskFailed, DiskFull
-from danube_raft.storage.ownership import wrong_owner
+from danube_raft.storage.ownership import describe_wrong_owner
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
-_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-FORBIDDEN = (errno.EACCES, errno.EPERM)
-CHECK_DISK = "check the disk and its free space"
-CHECK_OWNER = "run this as the owner of the files, or change their owner to this user (chown)"
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+_NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+PERMISSION_ERRNOS = (errno.EACCES, errno.EPERM)
+DISK_REMEDY = "check the disk and its free space"
+OWNER_REMEDY = "run this as the owner of the files, or change their owner to this user (chown)"
 """An operator who has run a command as root may have left files that the node cannot open."""
 
 
-def disk_failed(error: OSError, said: str) -> DiskFailed:
-    """Return DiskFull or DiskFailed for `error`. `said` is the message, with the failure and the remedy."""
-    return DiskFull(said) if error.errno in _FULL else DiskFailed(said)
+def disk_error(error: OSError, message: str) -> DiskFailed:
+    """Return DiskFull or DiskFailed for `error`. `message` is the message, with the failure and the remedy."""
+    return DiskFull(message) if error.errno in _DISK_FULL_ERRNOS else DiskFailed(message)
 
 
-def check_owner(path: str | Path | None) -> str:
+def permission_remedy(path: str | Path | None) -> str:
     """The remedy for a permission error at `path`, preceded by the wrong owner if that is the cause."""
-    cause = wrong_owner(Path(path)) if isinstance(path, str | Path) else ""
-    return f"{cause}; {CHECK_OWNER}" if cause else CHECK_OWNER
+    cause = describe_wrong_owner(Path(path)) if isinstance(path, str | Path) else ""
+    return f"{cause}; {OWNER_REMEDY}" if cause else OWNER_REMEDY
 
 
-def trouble(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """The last part of an error message: the operating system's reason and the remedy."""
-    way_out = check_owner(error.filename) if error.errno in FORBIDDEN else CHECK_DISK
-    return f"{error.strerror or error}; {way_out}"
+    remedy = permission_remedy(error.filename) if error.errno in PERMISSION_ERRNOS else DISK_REMEDY
+    return f"{error.strerror or error}; {remedy}"
 
 
 def file_type(path: Path, *, follow_symlinks: bool = True) -> int | None:
@@ -51,7 +51,7 @@ def file_type(path: Path, *, follow_symlinks: bool = True) -> int | None:
     try:
         return stat.S_IFMT(path.stat(follow_symlinks=follow_symlinks).st_mode)
     except OSError as error:
-        if error.errno in _ABSENT:
+        if error.errno in _NOT_FOUND_ERRNOS:
             return None
         raise
 
@@ -66,7 +66,7 @@ def is_directory(path: Path) -> bool:
     return file_type(path) == stat.S_IFDIR
 
 
-class Source(Protocol):
+class ReadableFile(Protocol):
     """A file to read: a Path, or one in memory."""
 
     @property
@@ -78,15 +78,15 @@ class Source(Protocol):
 
 
 @contextlib.contextmanager
-def guarded(path: Path | Source, doing: str) -> Iterator[None]:
+def convert_os_errors(path: Path | ReadableFile, operation: str) -> Iterator[None]:
     """Convert OSError to DiskFailed, with the operation and the path in the message."""
     try:
         yield
     except OSError as error:
-        raise disk_failed(error, f"cannot {doing} {path}: {trouble(error)}") from None
+        raise disk_error(error, f"cannot {operation} {path}: {describe_os_error(error)}") from None
 
 
-class File:
+class WritableFile:
     """A file that is open for writing."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
@@ -95,11 +95,11 @@ class File:
 
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`, in as many calls as needed."""
-        rest = memoryview(data)
-        while rest:
-            written = os.pwrite(self._descriptor, rest, offset)
+        remaining = memoryview(data)
+        while remaining:
+            written = os.pwrite(self._descriptor, remaining, offset)
             offset += written
-            rest = rest[written:]
+            remaining = remaining[written:]
             self.size = max(self.size, offset)
 
     def clear(self) -> None:
@@ -115,18 +115,18 @@ class File:
         os.close(self._descriptor)
 
 
-class Files:
+class FileSystem:
     """The file system of this machine."""
 
-    def open(self, path: Path, *, create: bool = False) -> File:
+    def open(self, path: Path, *, create: bool = False) -> WritableFile:
         """Open a file for writing. With `create`, it need not exist."""
-        return File(path, create=create)
+        return WritableFile(path, create=create)
 
-    def source(self, path: Path) -> Source:
+    def source(self, path: Path) -> ReadableFile:
         """Return a readable handle for `path`."""
         return path
 
-    def names(self, directory: Path) -> list[str]:
+    def list_names(self, directory: Path) -> list[str]:
         return [path.name for path in directory.iterdir()]
 
     def make_directory(self, path: Path) -> None:
@@ -140,15 +140,15 @@ class Files:
         old.replace(new)
         sync_directory(new.parent)
 
-    def write_whole(self, path: Path, *parts: tuple[int, bytes]) -> None:
+    def write_atomically(self, path: Path, *parts: tuple[int, bytes]) -> None:
         """Atomically replace a file's content with `parts`, given as (offset, data). Durable on return."""
-        unfinished = path.with_name(f"{path.name}.tmp")
-        with contextlib.closing(self.open(unfinished, create=True)) as file:
+        temp_path = path.with_name(f"{path.name}.tmp")
+        with contextlib.closing(self.open(temp_path, create=True)) as file:
             file.clear()
             for offset, data in parts:
                 file.write(data, offset)
             file.sync()
-        self.rename(unfinished, path)
+        self.rename(temp_path, path)
 
     def unlink(self, path: Path) -> None:
         """Delete a file. Durable only after `sync_directory`."""
@@ -159,7 +159,7 @@ class Files:
         sync_directory(path)
 
 
-DISK = Files()
+DISK = FileSystem()
 
 
 def make_private(directory: Path) -> None:

@@ -23,28 +23,28 @@ from rocksdict import AccessType, DBRecoveryMode, Rdict, WriteBatch
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, Fatal
 from danube_raft.storage import entry_format
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.storage.files import exists, guarded
+from danube_raft.storage.files import convert_os_errors, exists
 from danube_raft.storage.log_store import LogStore
-from danube_raft.storage.recovery import Point, check_next
+from danube_raft.storage.recovery import LogPosition, check_next_entry
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire.entry import Entry
 
-_REWRITTEN = "rocksdict-config.json"
+_ROCKSDICT_CONFIG = "rocksdict-config.json"
 """The file that rocksdict rewrites on every open. It is not linked, so a new file is written next to the links."""
-_WRITTEN_BYTES = 64 << 10
+_SCRATCH_BYTES = 64 << 10
 """Disk space that opening the database needs in addition to the links, rounded up."""
-_MEMORY = "/dev/shm"  # noqa: S108 -- the directory that is created there has a random name, and is private
+_SHARED_MEMORY_DIR = "/dev/shm"  # noqa: S108 -- the directory that is created there has a random name, and is private
 
 
 class InspectedDir(DataDir):
     """A data directory that is opened read-only."""
 
-    def acquire_to_read(self) -> None:
+    def acquire_read_only(self) -> None:
         """Lock the directory.
 
         Raises ConfigInvalid if no node was ever started on it, DataDirInUse, Corrupt or DiskFailed.
         """
-        with self._disk("open it"):
+        with self._convert_errors("open it"):
             names = {file.name for file in self.path.iterdir()}
             if not names & {"format.json", "identity.json", "log"}:
                 raise ConfigInvalid(f"no node has ever run on {self.path}: there is nothing to verify")
@@ -60,20 +60,20 @@ class InspectedDir(DataDir):
     def check_format(self) -> None:
         """Check the format of the directory. Raises Corrupt or NewerFormat."""
         if not exists(self.path / "format.json"):
-            raise self._damaged("format.json", "is missing")
+            raise self._corrupt_error("format.json", "is missing")
         self._check_format()
 
-    def _write(self, name: str, fields: dict[str, Any]) -> None:
+    def _write_json(self, name: str, fields: dict[str, Any]) -> None:
         raise AssertionError(f"an inspection never writes: {name}, {fields}")
 
 
 class _InspectedDatabase(RocksDatabase):
     """The database in `path`, opened read-only."""
 
-    def __init__(self, path: str | Path, report: Callable[[str], None]) -> None:
-        super().__init__(path, report)
+    def __init__(self, path: str | Path, report_progress: Callable[[str], None]) -> None:
+        super().__init__(path, report_progress)
         self._links: tempfile.TemporaryDirectory[str] | None = None
-        self._cuts: dict[str, int] = {}
+        self._truncation_offsets: dict[str, int] = {}
 
     def close(self) -> None:
         """Close the database and delete the links to its files."""
@@ -82,45 +82,50 @@ class _InspectedDatabase(RocksDatabase):
         if links is not None:
             links.cleanup()
 
-    def _cut(self, name: str, at: int) -> None:
-        """Record where to truncate a torn file. `_connect` uses a truncated copy and leaves the original unchanged."""
-        self._cuts[name] = at
+    def _truncate_file(self, name: str, offset: int) -> None:
+        """Record where to truncate a torn file.
 
-    def _connect(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
-        with guarded(self.path, "read"):
-            files = [file for file in self.path.iterdir() if file.name != _REWRITTEN]
-            cut = {name: (self.path / name).read_bytes()[:at] for name, at in self._cuts.items()}
-        self._links = _link(files, cut)
+        `_open_rocksdb` uses a truncated copy and leaves the original unchanged.
+        """
+        self._truncation_offsets[name] = offset
+
+    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
+        with convert_os_errors(self.path, "read"):
+            files = [file for file in self.path.iterdir() if file.name != _ROCKSDICT_CONFIG]
+            truncated_files = {
+                name: (self.path / name).read_bytes()[:offset] for name, offset in self._truncation_offsets.items()
+            }
+        self._links = _create_link_dir(files, truncated_files)
         return Rdict(self._links.name, options, families, AccessType.read_only(False))
 
-    def explain(self, error: Exception, doing: str) -> Fatal | None:
+    def convert_error(self, error: Exception, operation: str) -> Fatal | None:
         """Convert an error, replacing the paths of the links with the real paths."""
-        found = super().explain(error, doing)
-        if found is not None and self._links is not None:
-            found = type(found)(found.message.replace(self._links.name, str(self.path)), found.details)
-        return found
+        converted = super().convert_error(error, operation)
+        if converted is not None and self._links is not None:
+            converted = type(converted)(converted.message.replace(self._links.name, str(self.path)), converted.details)
+        return converted
 
     def write(self, batch: WriteBatch, *, synced: bool) -> None:
         """Do nothing. `LogStore.open` writes the format number to an empty log, but an inspection must not."""
 
 
-def _link(files: list[Path], cut: dict[str, bytes]) -> tempfile.TemporaryDirectory[str]:
-    """Create a temporary directory with links to `files`, or with the content in `cut`. Raises DiskFailed.
+def _create_link_dir(files: list[Path], truncated_files: dict[str, bytes]) -> tempfile.TemporaryDirectory[str]:
+    """Create a temporary directory with links to `files`, or with the content in `truncated_files`. Raises DiskFailed.
 
     Falls back to shared memory, because the usual temporary directories are often read-only in a container.
     """
-    for place in (None, _MEMORY):
+    for parent_dir in (None, _SHARED_MEMORY_DIR):
         links = None
         try:
-            links = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=place)
+            links = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=parent_dir)
             # A full file system still accepts links, but not the small files that RocksDB writes next to them.
-            probe = Path(links.name, _REWRITTEN)
-            probe.write_bytes(bytes(_WRITTEN_BYTES))
+            probe = Path(links.name, _ROCKSDICT_CONFIG)
+            probe.write_bytes(bytes(_SCRATCH_BYTES))
             probe.unlink()
             for file in files:
                 target = Path(links.name, file.name)
-                if file.name in cut:
-                    target.write_bytes(cut[file.name])
+                if file.name in truncated_files:
+                    target.write_bytes(truncated_files[file.name])
                 else:
                     target.symlink_to(file)
         except OSError as error:
@@ -137,41 +142,41 @@ def _link(files: list[Path], cut: dict[str, bytes]) -> tempfile.TemporaryDirecto
 class InspectedLog(LogStore):
     """The log in `path`, opened read-only. Call only methods that read."""
 
-    def __init__(self, path: str | Path, report: Callable[[], None] = lambda: None) -> None:
-        super().__init__(_InspectedDatabase(path, lambda _: report()))
+    def __init__(self, path: str | Path, report_progress: Callable[[], None] = lambda: None) -> None:
+        super().__init__(_InspectedDatabase(path, lambda _: report_progress()))
 
     def _cached_chain(self, index: int, data: bytes) -> None:
         """An inspection computes every hash."""
 
 
-class _DamagedDatabase(_InspectedDatabase):
+class _CorruptDatabase(_InspectedDatabase):
     """The database in `path`, opened read-only up to the first corrupt record of its write-ahead log."""
 
-    def _connect(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
+    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
         options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
-        return super()._connect(options, families)
+        return super()._open_rocksdb(options, families)
 
 
-def entries_after(path: Path, point: Point) -> Iterator[tuple[Entry, Point]]:
-    """Yield the entries after `point` from the log in `path`, each with its own `Point`.
+def entries_after(path: Path, position: LogPosition) -> Iterator[tuple[Entry, LogPosition]]:
+    """Yield the entries after `position` from the log in `path`, each with its own `LogPosition`.
 
-    `point` may be the last entry of a snapshot, which the log need not contain. Raises Corrupt at the first missing or
-    corrupt entry, NewerFormat or DiskFailed.
+    `position` may be the last entry of a snapshot, which the log need not contain. Raises Corrupt at the first missing
+    or corrupt entry, NewerFormat or DiskFailed.
     """
-    database = _DamagedDatabase(path, lambda _: None)
+    database = _CorruptDatabase(path, lambda _: None)
     try:
         database.open()
-        with closing(database.scan((point.index + 1).to_bytes(8, "big"))) as found:
-            for key, data in found:
+        with closing(database.scan((position.index + 1).to_bytes(8, "big"))) as records:
+            for key, data in records:
                 index = int.from_bytes(key)
-                check_next(point, index, data)
+                check_next_entry(position, index, data)
                 entry, _ = entry_format.decode(index, data)
-                point = Point(index, entry.term, entry_format.chain_of(data))
-                yield entry, point
+                position = LogPosition(index, entry.term, entry_format.chain_hash(data))
+                yield entry, position
     except Exception as error:
-        explained = database.explain(error, "read the log")
-        if explained is None:
+        converted = database.convert_error(error, "read the log")
+        if converted is None:
             raise
-        raise explained from None
+        raise converted from None
     finally:
         database.close()

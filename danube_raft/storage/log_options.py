@@ -15,8 +15,8 @@ Purged entries stay on disk until a level-0 compaction reaches the tombstone and
 completely. With these sizes, that happens after about 16 MiB of further writes, compared with hundreds of MiB with
 RocksDB's defaults. Because entries arrive in order, RocksDB moves most files to the next level without rewriting them.
 """
-LIBRARY_LOG_BYTES = 4 << 20
-LIBRARY_LOGS = 5
+INFO_LOG_BYTES = 4 << 20
+INFO_LOG_FILES = 5
 """Size and count limits of RocksDB's diagnostic LOG files, which grow by about 1.4 MiB per GiB of entries."""
 
 MANIFEST_BYTES = 8 << 20
@@ -37,8 +37,8 @@ def log_options() -> rocksdict.Options:
     options.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES)
     options.set_max_bytes_for_level_base(LEVEL_1_BYTES)
     options.set_max_background_jobs(2)
-    options.set_keep_log_file_num(LIBRARY_LOGS)
-    options.set_max_log_file_size(LIBRARY_LOG_BYTES)
+    options.set_keep_log_file_num(INFO_LOG_FILES)
+    options.set_max_log_file_size(INFO_LOG_BYTES)
     options.set_max_manifest_file_size(MANIFEST_BYTES)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)

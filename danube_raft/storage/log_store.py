@@ -31,8 +31,8 @@ from rocksdict import WriteBatch
 
 from danube_raft.errors import Corrupt, Fatal, HistoryConflict
 from danube_raft.storage import chain_cache, entry_format
-from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format
-from danube_raft.storage.recovery import Beginning, Point, Recovery, is_older, recover
+from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format_error
+from danube_raft.storage.recovery import LogBase, LogPosition, LogSummary, is_hard_state_older, scan_log
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire import local
 from danube_raft.wire.entry import Entry, HardState, entry_bytes
@@ -41,26 +41,26 @@ from danube_raft.wire.term_starts import MAX_TERM_STARTS, TermStart, pack_term_s
 FORMAT = 2
 """Format version of the database as a whole. Each entry also has its own format byte.
 
-Format 1 did not store the `Beginning` of a purged log.
+Format 1 did not store the `LogBase` of a purged log.
 """
 
-BEYOND_ALL = b"\xff" * 9
+KEY_UPPER_BOUND = b"\xff" * 9
 """Sorts after the key of every entry."""
 
 _FORMAT_KEY, _HARD_STATE_KEY, _PURGED_KEY, _SNAPSHOT_KEY = b"format", b"hard_state", b"purged", b"snapshot"
-_BEGINNING_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
-_POINT = struct.Struct(f">QQ{CHAIN_BYTES}s")
-_META = {
+_BASE_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
+_POSITION = struct.Struct(f">QQ{CHAIN_BYTES}s")
+_META_LAYOUTS = {
     _FORMAT_KEY: struct.Struct(">I"),
     _HARD_STATE_KEY: struct.Struct(">QQ"),
-    _BEGINNING_KEY: struct.Struct(">Q"),
+    _BASE_KEY: struct.Struct(">Q"),
     _TERM_STARTS_KEY: struct.Struct(">Q"),
 }
-_META |= {_PURGED_KEY: _POINT, _SNAPSHOT_KEY: _POINT}
-"""The fixed fields of each metadata value. In `beginning` and `term_starts`, variable data follows them."""
+_META_LAYOUTS |= {_PURGED_KEY: _POSITION, _SNAPSHOT_KEY: _POSITION}
+"""The fixed fields of each metadata value. In `base` and `term_starts`, variable data follows them."""
 
 
-def _key(index: int) -> bytes:
+def _entry_key(index: int) -> bytes:
     return index.to_bytes(8, "big")
 
 
@@ -72,75 +72,77 @@ class LogStore:
 
     def __init__(self, database: RocksDatabase) -> None:
         self.database = database
-        self.failed: Fatal | None = None
+        self.failure: Fatal | None = None
         """The first failure."""
-        self._purged = self._last = Point()
+        self._purged = self._last = LogPosition()
         self._hard_state = HardState()
         self._term_starts = [TermStart(0, 0)]
 
-    def open(self) -> Recovery:
+    def open(self) -> LogSummary:
         """Open and check the whole log, and return a summary of it. Call this first, and again after `close`."""
-        recovery, damage = self.examine()
-        if damage is not None:
-            self.failed = damage
+        summary, corruption = self.open_intact_prefix()
+        if corruption is not None:
+            self.failure = corruption
             self.close()
-            raise damage
-        return recovery
+            raise corruption
+        return summary
 
-    def examine(self) -> tuple[Recovery, Corrupt | None]:
+    def open_intact_prefix(self) -> tuple[LogSummary, Corrupt | None]:
         """Open the log and return a summary of its intact prefix, and the first corruption if there is any.
 
         Raises Corrupt if no part of the log is readable.
         """
-        self.failed = None
+        self.failure = None
         try:
-            recovery, damage = self._load()
+            summary, corruption = self._load()
         except Exception:
             self.close()
             raise
-        self._purged, self._last, self._hard_state = recovery.purged, recovery.last, recovery.hard_state
-        return recovery, damage
+        self._purged, self._last, self._hard_state = summary.purged, summary.last, summary.hard_state
+        return summary, corruption
 
-    def repair(self, mark: HardState) -> Recovery:
-        """Open the log, truncate it at the first corruption, and save the newer of its hard state and `mark`.
+    def repair(self, marked_hard_state: HardState) -> LogSummary:
+        """Open the log, truncate it at the first corruption, and save its hard state or the mark's if that is newer.
 
         A completely unreadable log is set aside and replaced with an empty log. Durable on return. This is safe only if
         the node has not voted or acknowledged entries under its current ID.
         """
         try:
-            found, damage = self.examine()
+            summary, corruption = self.open_intact_prefix()
         except Corrupt:
             self.database.set_aside()
-            found, damage = self.examine()
-        hard_state = mark if is_older(found.hard_state, mark) else found.hard_state
-        if hard_state.term < found.last.term:
-            hard_state = HardState(found.last.term)
-        self._cut(found.last.index + 1 if damage else 0, hard_state)
-        return found._replace(hard_state=hard_state)
+            summary, corruption = self.open_intact_prefix()
+        hard_state = (
+            marked_hard_state if is_hard_state_older(summary.hard_state, marked_hard_state) else summary.hard_state
+        )
+        if hard_state.term < summary.last.term:
+            hard_state = HardState(summary.last.term)
+        self._discard_suffix(summary.last.index + 1 if corruption else 0, hard_state)
+        return summary._replace(hard_state=hard_state)
 
-    def _cut(self, first: int, hard_state: HardState) -> None:
-        """Delete every key from `first` on (0: none), and save `hard_state`."""
-        with self._guarded("repair the log"):
+    def _discard_suffix(self, first_index: int, hard_state: HardState) -> None:
+        """Delete every key from `first_index` on (0: none), and save `hard_state`."""
+        with self._convert_errors("repair the log"):
             batch = self.database.batch()
-            if first:
+            if first_index:
                 # Deleting millions of entries individually takes seconds, as does every later scan across them.
-                batch.delete_range(_key(first), BEYOND_ALL, self.database.log_family)
+                batch.delete_range(_entry_key(first_index), KEY_UPPER_BOUND, self.database.log_family)
             self._put_meta(batch, _HARD_STATE_KEY, hard_state)
             self.database.write(batch, synced=True)
             self._hard_state = hard_state
 
     def write(self, writes: Sequence[local.Write]) -> None:
         """Apply `writes` atomically and in order. Durable on return."""
-        with self._guarded("write the log"):
+        with self._convert_errors("write the log"):
             batch = self.database.batch()
             last, hard_state = self._last, self._hard_state
-            staged: dict[int, Point] = {}
+            batch_positions: dict[int, LogPosition] = {}
             for write in writes:
                 if write.truncate_from:
-                    last = self._truncate(batch, write.truncate_from, last, staged)
-                last = self._append(batch, write.entries, last, staged)
+                    last = self._truncate(batch, write.truncate_from, last, batch_positions)
+                last = self._append(batch, write.entries, last, batch_positions)
                 if write.hard_state is not None:
-                    assert write.hard_state.term >= hard_state.term, "the term only grows"
+                    assert write.hard_state.term >= hard_state.term, "the term never decreases"
                     hard_state = write.hard_state
                     self._put_meta(batch, _HARD_STATE_KEY, hard_state)
                 assert not write.entries or last.term <= hard_state.term
@@ -149,18 +151,18 @@ class LogStore:
             self._last, self._hard_state = last, hard_state
 
     @property
-    def last(self) -> Point:
-        """The point of the last entry, or the purge point if the log is empty."""
+    def last(self) -> LogPosition:
+        """The position of the last entry, or the purge point if the log is empty."""
         return self._last
 
-    def point(self, index: int) -> Point:
-        """The point at `index`, which must lie between the purge point and the last entry, inclusive."""
-        with self._guarded("read the log"):
-            return self._point(index)
+    def position_at(self, index: int) -> LogPosition:
+        """The position at `index`, which must lie between the purge point and the last entry, inclusive."""
+        with self._convert_errors("read the log"):
+            return self._position_at(index)
 
     def chain_at(self, index: int) -> bytes:
         """Return the hash chain at `index`, or nothing if that lies before the purge point or after the last entry."""
-        return self.point(index).chain if self._purged.index <= index <= self._last.index else b""
+        return self.position_at(index).chain if self._purged.index <= index <= self._last.index else b""
 
     @property
     def term_starts(self) -> Sequence[TermStart]:
@@ -174,122 +176,122 @@ class LogStore:
         """
         if not self._purged.index <= index <= self._last.index:
             return False
-        own = self.point(index)
-        if own.term == term and own.chain != chain:
+        local_position = self.position_at(index)
+        if local_position.term == term and local_position.chain != chain:
             raise HistoryConflict.at(index)
-        return own.term == term
+        return local_position.term == term
 
-    def read(self, first: int, last: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Read entries from `first` to at most `last`; at most `max_bytes`, but at least one entry.
+    def read(self, first_index: int, last_index: int, max_bytes: int) -> tuple[Entry, ...]:
+        """Read entries from `first_index` to at most `last_index`; at most `max_bytes`, but at least one entry.
 
-        Returns nothing if the log does not hold `first`.
+        Returns nothing if the log does not hold `first_index`.
         """
-        with self._guarded("read the log"):
-            if first <= self._purged.index:
+        with self._convert_errors("read the log"):
+            if first_index <= self._purged.index:
                 return ()
             entries: list[Entry] = []
             size = 0
-            for index in range(first, min(last, self._last.index) + 1):
-                entry, _ = entry_format.decode(index, self._stored(index))
+            for index in range(first_index, min(last_index, self._last.index) + 1):
+                entry, _ = entry_format.decode(index, self._read_encoded(index))
                 size += entry_bytes(entry)
                 if entries and size > max_bytes:
                     break
                 entries.append(entry)
             return tuple(entries)
 
-    def purge(self, index: int, beginning: Beginning) -> None:
-        """Delete the log up to and including `index`, and save the `beginning` of the remaining log.
+    def purge(self, index: int, base: LogBase) -> None:
+        """Delete the log up to and including `index`, and save the `base` of the remaining log.
 
         Does nothing if `index` is already purged. There is no fsync, so the entries may reappear after a crash.
         """
-        with self._guarded("purge the log"):
+        with self._convert_errors("purge the log"):
             assert index <= self._last.index
             if index > self._purged.index:
-                point = self._point(index)
+                position = self._position_at(index)
                 batch = self.database.batch()
-                self._forget(batch, index)
-                self._put_meta(batch, _PURGED_KEY, point)
-                self._put_meta(batch, _BEGINNING_KEY, beginning[:1], beginning.configuration)
-                purged_starts = self._put_term_starts(batch, point, self._term_starts)
+                self._delete_prefix(batch, index)
+                self._put_meta(batch, _PURGED_KEY, position)
+                self._put_meta(batch, _BASE_KEY, base[:1], base.configuration)
+                purged_starts = self._put_term_starts(batch, position, self._term_starts)
                 self.database.write(batch, synced=False)
                 self._term_starts = purged_starts + [start for start in self._term_starts if start.index > index]
-                self._purged = point
+                self._purged = position
 
-    def install_point(
-        self, index: int, term: int, chain: bytes, beginning: Beginning, term_starts: Sequence[TermStart] = ()
+    def install_snapshot(
+        self, index: int, term: int, chain: bytes, base: LogBase, term_starts: Sequence[TermStart] = ()
     ) -> None:
-        """Make the log start after a snapshot, and save `beginning`. Durable on return.
+        """Make the log start after a snapshot, and save `base`. Durable on return.
 
         Entries after the snapshot are kept only if the log contains the snapshot's last entry with the same term.
         Otherwise the leader's `term_starts` replace those of this log. Raises the error of `check_snapshot`.
         """
-        with self._guarded("install a snapshot into the log"):
+        with self._convert_errors("install a snapshot into the log"):
             assert index >= self._purged.index
             assert len(chain) == CHAIN_BYTES
-            point = Point(index, term, chain)
-            keeps = self.check_snapshot(index, term, chain)
+            position = LogPosition(index, term, chain)
+            keeps_suffix = self.check_snapshot(index, term, chain)
             batch = self.database.batch()
-            self._forget(batch, index if keeps else self._last.index)
+            self._delete_prefix(batch, index if keeps_suffix else self._last.index)
             for key in (_PURGED_KEY, _SNAPSHOT_KEY):
-                self._put_meta(batch, key, point)
-            self._put_meta(batch, _BEGINNING_KEY, beginning[:1], beginning.configuration)
-            starts = self._term_starts if keeps else term_starts
-            purged_starts = self._put_term_starts(batch, point, starts)
+                self._put_meta(batch, key, position)
+            self._put_meta(batch, _BASE_KEY, base[:1], base.configuration)
+            starts = self._term_starts if keeps_suffix else term_starts
+            purged_starts = self._put_term_starts(batch, position, starts)
             self.database.write(batch, synced=True)
-            self._term_starts = purged_starts + [start for start in starts if keeps and start.index > index]
-            self._purged = point
-            if not keeps:
-                self._last = point
+            self._term_starts = purged_starts + [start for start in starts if keeps_suffix and start.index > index]
+            self._purged = position
+            if not keeps_suffix:
+                self._last = position
 
     def close(self) -> None:
         """Close the log. Idempotent, and safe to call at any time."""
-        with self._guarded("close the log") if self.failed is None else suppress(Exception):
+        with self._convert_errors("close the log") if self.failure is None else suppress(Exception):
             self.database.close()
 
     @contextmanager
-    def _guarded(self, doing: str) -> Iterator[None]:
+    def _convert_errors(self, operation: str) -> Iterator[None]:
         """Convert database errors to `Fatal` errors, and reject all operations after the first failure."""
-        if self.failed is not None:
-            raise type(self.failed)(f"cannot {doing} after an earlier failure ({self.failed.message})")
+        if self.failure is not None:
+            raise type(self.failure)(f"cannot {operation} after an earlier failure ({self.failure.message})")
         try:
             yield
         except Fatal as error:
-            self.failed = error
+            self.failure = error
             raise
         except Exception as error:
-            self.failed = self.database.explain(error, doing)
-            if self.failed is None:
+            self.failure = self.database.convert_error(error, operation)
+            if self.failure is None:
                 raise
-            raise self.failed from None
+            raise self.failure from None
 
-    def _load(self) -> tuple[Recovery, Corrupt | None]:
-        with self._guarded("open the log"):
+    def _load(self) -> tuple[LogSummary, Corrupt | None]:
+        with self._convert_errors("open the log"):
             self.database.open()
-            version = self._meta(_FORMAT_KEY)
+            version = self._read_meta(_FORMAT_KEY)
             if version and version[0] > FORMAT:
-                raise newer_format(f"the log in {self.database.path}", version[0], FORMAT)
-            hard_state = HardState(*self._meta(_HARD_STATE_KEY))
-            purged, snapshot = Point(*self._meta(_PURGED_KEY)), Point(*self._meta(_SNAPSHOT_KEY))
-            beginning = Beginning(*self._meta(_BEGINNING_KEY))
-            with closing(self.database.scan(_key(purged.index + 1))) as found:
-                stored = ((int.from_bytes(key, "big"), data) for key, data in found)
-                recovery, damage = recover(hard_state, purged, snapshot, beginning, stored, self._cached_chain)
-            self._term_starts = [*self._purged_term_starts(purged), *recovery.term_starts]
-            if not version and (recovery.last.index or hard_state != HardState()):
+                raise newer_format_error(f"the log in {self.database.path}", version[0], FORMAT)
+            hard_state = HardState(*self._read_meta(_HARD_STATE_KEY))
+            purged, snapshot = LogPosition(*self._read_meta(_PURGED_KEY)), LogPosition(*self._read_meta(_SNAPSHOT_KEY))
+            base = LogBase(*self._read_meta(_BASE_KEY))
+            with closing(self.database.scan(_entry_key(purged.index + 1))) as records:
+                stored_entries = ((int.from_bytes(key, "big"), data) for key, data in records)
+                summary, corruption = scan_log(hard_state, purged, snapshot, base, stored_entries, self._cached_chain)
+            self._term_starts = [*self._purged_term_starts(purged), *summary.term_starts]
+            if not version and (summary.last.index or hard_state != HardState()):
                 raise Corrupt(f"the log in {self.database.path} is corrupt: it has entries but no format number")
             if version != (FORMAT,):
                 batch = self.database.batch()
                 self._put_meta(batch, _FORMAT_KEY, (FORMAT,))
                 self.database.write(batch, synced=True)
-            return recovery, damage
+            return summary, corruption
 
-    def _purged_term_starts(self, purged: Point) -> list[TermStart]:
-        stored = self._meta(_TERM_STARTS_KEY)
+    def _purged_term_starts(self, purged: LogPosition) -> list[TermStart]:
+        stored = self._read_meta(_TERM_STARTS_KEY)
         if stored and stored[0] == purged.index:
             return unpack_term_starts(stored[1])
         return [TermStart(purged.index, purged.term)]
 
-    def _put_term_starts(self, batch: WriteBatch, purged: Point, starts: Sequence[TermStart]) -> list[TermStart]:
+    def _put_term_starts(self, batch: WriteBatch, purged: LogPosition, starts: Sequence[TermStart]) -> list[TermStart]:
         """Store and return the rows of `starts` up to the new purge point."""
         rows = [start for start in starts if start.index <= purged.index][-MAX_TERM_STARTS:]
         if not rows or rows[-1].term != purged.term:
@@ -302,28 +304,32 @@ class LogStore:
             return None
         return chain_cache.decode(data, self.database.get_meta(chain_cache.key(index)))
 
-    def _truncate(self, batch: WriteBatch, first: int, last: Point, staged: dict[int, Point]) -> Point:
-        """Delete the entries from `first` on, and return the point before them.
+    def _truncate(
+        self, batch: WriteBatch, first_index: int, last: LogPosition, batch_positions: dict[int, LogPosition]
+    ) -> LogPosition:
+        """Delete the entries from `first_index` on, and return the position before them.
 
         It uses single deletes instead of a range tombstone, because the appends that follow overwrite most of these
         keys.
         """
-        assert self._purged.index < first <= last.index + 1
-        for index in range(first, last.index + 1):
-            batch.delete(_key(index), self.database.log_family)
-        while self._term_starts[-1].index >= first:
+        assert self._purged.index < first_index <= last.index + 1
+        for index in range(first_index, last.index + 1):
+            batch.delete(_entry_key(index), self.database.log_family)
+        while self._term_starts[-1].index >= first_index:
             self._term_starts.pop()
-        if first == last.index + 1:
+        if first_index == last.index + 1:
             return last
-        return staged.get(first - 1) or self._point(first - 1)
+        return batch_positions.get(first_index - 1) or self._position_at(first_index - 1)
 
-    def _append(self, batch: WriteBatch, entries: Sequence[Entry], last: Point, staged: dict[int, Point]) -> Point:
+    def _append(
+        self, batch: WriteBatch, entries: Sequence[Entry], last: LogPosition, batch_positions: dict[int, LogPosition]
+    ) -> LogPosition:
         for entry in entries:
             assert entry.index == last.index + 1, "the log has no gaps"
-            assert entry.term >= last.term, "terms never fall"
+            assert entry.term >= last.term, "terms never decrease"
             data = entry_format.encode(entry, last.chain)
-            batch.put(_key(entry.index), data, self.database.log_family)
-            last = staged[entry.index] = Point(entry.index, entry.term, entry_format.chain_of(data))
+            batch.put(_entry_key(entry.index), data, self.database.log_family)
+            last = batch_positions[entry.index] = LogPosition(entry.index, entry.term, entry_format.chain_hash(data))
             if entry.term != self._term_starts[-1].term:
                 self._term_starts.append(TermStart(*last))
             if len(data) >= chain_cache.MIN_ENTRY_BYTES:
@@ -331,44 +337,44 @@ class LogStore:
                 batch.put(chain_cache.key(entry.index), cached, self.database.meta_family)
         return last
 
-    def _forget(self, batch: WriteBatch, index: int) -> None:
+    def _delete_prefix(self, batch: WriteBatch, index: int) -> None:
         if index > self._purged.index:
-            batch.delete_range(_key(self._purged.index + 1), _key(index + 1), self.database.log_family)
+            batch.delete_range(_entry_key(self._purged.index + 1), _entry_key(index + 1), self.database.log_family)
             # From 0, because a truncation or an older version may have left values behind.
             batch.delete_range(chain_cache.key(0), chain_cache.key(index + 1), self.database.meta_family)
 
-    def _put_meta(self, batch: WriteBatch, key: bytes, fields: Iterable[Any], rest: bytes = b"") -> None:
-        data = _META[key].pack(*fields) + rest
+    def _put_meta(self, batch: WriteBatch, key: bytes, fields: Iterable[Any], trailer: bytes = b"") -> None:
+        data = _META_LAYOUTS[key].pack(*fields) + trailer
         batch.put(key, data + crc32(data).to_bytes(4), self.database.meta_family)
 
-    def _meta(self, key: bytes) -> tuple[Any, ...]:
+    def _read_meta(self, key: bytes) -> tuple[Any, ...]:
         """Read a metadata value: its fields, followed by any trailing bytes. Empty if it was never written."""
         value = self.database.get_meta(key)
         if value is None:
             return ()
-        data, size = value[:-4], _META[key].size
+        data, size = value[:-4], _META_LAYOUTS[key].size
         if crc32(data).to_bytes(4) != value[-4:] or len(data) < size:
             raise Corrupt(f"the {key.decode()} record in the log database is corrupt")
-        fields = _META[key].unpack_from(data)
+        fields = _META_LAYOUTS[key].unpack_from(data)
         return (*fields, data[size:]) if len(data) > size else fields
 
-    def _point(self, index: int) -> Point:
+    def _position_at(self, index: int) -> LogPosition:
         if index == self._purged.index:
             return self._purged
         if index == self._last.index:
             return self._last
-        data = self._stored(index)
-        return Point(index, entry_format.verify(index, data)[0], entry_format.chain_of(data))
+        data = self._read_encoded(index)
+        return LogPosition(index, entry_format.verify(index, data)[0], entry_format.chain_hash(data))
 
-    def _stored(self, index: int) -> bytes:
-        data = self.database.get(_key(index))
+    def _read_encoded(self, index: int) -> bytes:
+        data = self.database.get(_entry_key(index))
         if data is None:
             raise Corrupt(f"log entry {index} is missing")
         return data
 
 
 class RocksLogStore(LogStore):
-    """The log in RocksDB, in the directory `path` (`<data_dir>/log`). See `RocksDatabase` for `report`."""
+    """The log in RocksDB, in the directory `path` (`<data_dir>/log`). See `RocksDatabase` for `report_progress`."""
 
-    def __init__(self, path: str | Path, report: Callable[[str], None] = lambda _: None) -> None:
-        super().__init__(RocksDatabase(path, report))
+    def __init__(self, path: str | Path, report_progress: Callable[[str], None] = lambda _: None) -> None:
+        super().__init__(RocksDatabase(path, report_progress))

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pwd import struct_passwd
 
-ROOT = 0
-_SYSTEM = frozenset(map(Path, ("/", "/usr", "/usr/local", "/var")))
+ROOT_UID = 0
+_SYSTEM_DIRS = frozenset(map(Path, ("/", "/usr", "/usr/local", "/var")))
 """These directories, and those directly in them, are shared by all users."""
 
 
-def _account(uid: int) -> struct_passwd:
+def _passwd_entry(uid: int) -> struct_passwd:
     """The entry of a user in the system's user database. Raises KeyError."""
     import pwd  # noqa: PLC0415 -- Windows lacks it, and `snapshot save` imports this module there
 
@@ -30,60 +30,60 @@ def _account(uid: int) -> struct_passwd:
 def user_name(uid: int) -> str:
     """The name of a user, or its id if it has no name, as is common in containers."""
     try:
-        return _account(uid).pw_name
+        return _passwd_entry(uid).pw_name
     except KeyError:
         return str(uid)
 
 
 def is_shared(directory: Path) -> bool:
     """Whether an existing directory belongs to the system, or is a home directory. Raises OSError."""
-    place = directory.resolve()
-    if place in _SYSTEM or place.parent in _SYSTEM:
+    resolved = directory.resolve()
+    if resolved in _SYSTEM_DIRS or resolved.parent in _SYSTEM_DIRS:
         return True
     with suppress(KeyError):
-        return place == Path(_account(place.stat().st_uid).pw_dir)
+        return resolved == Path(_passwd_entry(resolved.stat().st_uid).pw_dir)
     return False
 
 
-def foreign_obstacle(path: Path) -> Path | None:
-    """The file or directory of another user that denies this process access to `path`; None if ownership is not the cause."""
+def find_blocking_path(path: Path) -> Path | None:
+    """Return the file or directory of another user that denies this process access to `path`, or None."""
     path = path.absolute()
     # The last reachable component is the file itself, or the directory in which the file cannot be looked up or
     # created.
-    reachable = next(each for each in (path, *path.parents) if os.path.exists(each))  # noqa: PTH110 -- Path.exists raises
+    reachable = next(ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor))  # noqa: PTH110 -- Path.exists raises
     with suppress(OSError):
-        wanted = os.R_OK | os.W_OK | (os.X_OK if reachable.is_dir() else 0)
-        if reachable.stat().st_uid != os.geteuid() and not os.access(reachable, wanted, effective_ids=True):
+        access_mode = os.R_OK | os.W_OK | (os.X_OK if reachable.is_dir() else 0)
+        if reachable.stat().st_uid != os.geteuid() and not os.access(reachable, access_mode, effective_ids=True):
             return reachable
     return None
 
 
-def wrong_owner(path: Path) -> str:
-    """Describe the `foreign_obstacle` of `path` with its owner and the user of this process; empty if there is none."""
-    obstacle = foreign_obstacle(path)
-    if obstacle is not None:
+def describe_wrong_owner(path: Path) -> str:
+    """Describe the owner that blocks access to `path`, and the user of this process. Empty if no owner does."""
+    blocking_path = find_blocking_path(path)
+    if blocking_path is not None:
         with suppress(OSError):
-            found = obstacle.stat()
+            status = blocking_path.stat()
             return (
-                f"{obstacle} is owned by user {user_name(found.st_uid)} (mode {stat.S_IMODE(found.st_mode):04o}), "
-                f"but this process runs as user {user_name(os.geteuid())}"
+                f"{blocking_path} is owned by user {user_name(status.st_uid)} (mode "
+                f"{stat.S_IMODE(status.st_mode):04o}), but this process runs as user {user_name(os.geteuid())}"
             )
     return ""
 
 
 def inherit_owner(path: Path) -> None:
-    """If this process is root, give root's files at and below `path` to the owner of the directory that contains `path`.
+    """If this process is root, give root's files at and below `path` to the owner of its parent directory.
 
     Symbolic links are not followed. A file with several hard links is skipped, because it may also exist outside
     `path`. Raises OSError.
     """
     parent = path.parent.stat()
-    if os.geteuid() != ROOT or parent.st_uid == ROOT:
+    if os.geteuid() != ROOT_UID or parent.st_uid == ROOT_UID:
         return
 
-    def give(name: str | Path, directory: int | None = None) -> None:
-        found = os.lstat(name, dir_fd=directory)
-        if found.st_uid == ROOT and (found.st_nlink == 1 or stat.S_ISDIR(found.st_mode)):
+    def change_owner(name: str | Path, directory: int | None = None) -> None:
+        status = os.lstat(name, dir_fd=directory)
+        if status.st_uid == ROOT_UID and (status.st_nlink == 1 or stat.S_ISDIR(status.st_mode)):
             os.chown(name, parent.st_uid, parent.st_gid, dir_fd=directory, follow_symlinks=False)
 
     # Root may lack CAP_CHOWN in a container. The files then stay root's, and the node reports that when it starts.
@@ -91,5 +91,5 @@ def inherit_owner(path: Path) -> None:
         if path.is_dir():
             for _, directories, files, descriptor in os.fwalk(path, topdown=False):
                 for name in (*files, *directories):
-                    give(name, descriptor)
-        give(path)
+                    change_owner(name, descriptor)
+        change_owner(path)

@@ -21,20 +21,20 @@ from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage import durable_mark, set_aside
-from danube_raft.storage.data_dir import RECOVERED, RECOVERED_UNFINISHED, DataDir
+from danube_raft.storage.data_dir import RECOVERED_DIR, RECOVERED_TEMP_DIR, DataDir
 from danube_raft.storage.files import exists, file_type, is_directory, sync_directory
 from danube_raft.storage.ownership import inherit_owner
 
-_IGNORED = frozenset(("lock", "lost+found", RECOVERED_UNFINISHED))
+_IGNORED_NAMES = frozenset(("lock", "lost+found", RECOVERED_TEMP_DIR))
 """Names that may exist in a directory that counts as empty."""
-_NEVER_LINKS = ("lock", RECOVERED, RECOVERED_UNFINISHED, set_aside.UNFINISHED)
+_NO_SYMLINK_NAMES = ("lock", RECOVERED_DIR, RECOVERED_TEMP_DIR, set_aside.TEMP_DIR_NAME)
 """`recover` overwrites or moves their content, so a link would make it destroy files outside the data directory."""
 
 
 class RecoveredDir(DataDir):
-    """A data directory to recover. Call `hold` first, and `release` last."""
+    """A data directory to recover. Call `acquire_for_recovery` first, and `release` last."""
 
-    def hold(self, *, empty: bool) -> bool:
+    def acquire_for_recovery(self, *, empty: bool) -> bool:
         """Lock the directory, and complete or roll back an interrupted `recover`.
 
         Returns True if an earlier `recover` was completed, so that the directory now holds a new cluster.
@@ -42,82 +42,82 @@ class RecoveredDir(DataDir):
         With `empty`, the directory must be new or empty; otherwise it must be a node's data directory. Raises
         ConfigInvalid if it is not. Also raises DataDirInUse, DiskFailed, Corrupt or NewerFormat.
         """
-        with self._disk("create or open it"):
+        with self._convert_errors("create or open it"):
             # Check before the lock file is created: the directory may belong to something else.
             self._check_names(empty)
             self._check_links()
             descriptor = self._open_lock()
         with self._locked(descriptor):
-            with self._disk("set the owner of its lock"):
+            with self._convert_errors("set the owner of its lock"):
                 inherit_owner(self.path / "lock")
-            self._describe_holder(0)
-            finished = is_directory(self.path / RECOVERED)
-            if finished:
-                self._move_in()
-            self._discard()
+            self._write_holder(0)
+            has_committed_recovery = is_directory(self.path / RECOVERED_DIR)
+            if has_committed_recovery:
+                self._install_files()
+            self._discard_staging()
             if not empty:
                 self._check_format()
-        return finished
+        return has_committed_recovery
 
     @contextmanager
-    def replaced(self) -> Iterator[Path]:
+    def replace_files(self) -> Iterator[Path]:
         """Provide a directory to fill. At the end of the `with` block its files replace the old ones, durably.
 
         If the block raises an error, nothing changes.
         """
-        new = self.path / RECOVERED_UNFINISHED
+        staging_dir = self.path / RECOVERED_TEMP_DIR
         try:
-            yield new
-            with self._disk("replace its files"):
-                (new / "lock").unlink(missing_ok=True)
-                inherit_owner(new)
-                sync_directory(new)
-                _move(new, self.path / RECOVERED)
+            yield staging_dir
+            with self._convert_errors("replace its files"):
+                (staging_dir / "lock").unlink(missing_ok=True)
+                inherit_owner(staging_dir)
+                sync_directory(staging_dir)
+                _rename_durably(staging_dir, self.path / RECOVERED_DIR)
         finally:
             # On success the directory has been renamed, and there is nothing to discard.
-            self._discard()
-        self._move_in()
+            self._discard_staging()
+        self._install_files()
 
     def _check_names(self, empty: bool) -> None:
-        names = {file.name for file in self.path.iterdir()} - _IGNORED if exists(self.path) else set()
-        if RECOVERED in names:
+        names = {file.name for file in self.path.iterdir()} - _IGNORED_NAMES if exists(self.path) else set()
+        if RECOVERED_DIR in names:
             return
         if empty and names:
-            found = ", ".join(sorted(names)[:3])
+            examples = ", ".join(sorted(names)[:3])
             raise ConfigInvalid(
-                f"data directory {self.path} is not empty (it contains {found}): restore the snapshot into a new or empty "
-                "directory"
+                f"data directory {self.path} is not empty (it contains {examples}): restore the snapshot into a new or "
+                "empty directory"
             )
-        if not empty and not names & {"identity.json", durable_mark.NAME}:
+        if not empty and not names & {"identity.json", durable_mark.FILE_NAME}:
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
 
     def _check_links(self) -> None:
-        for path in (self.path / name for name in _NEVER_LINKS):
+        for path in (self.path / name for name in _NO_SYMLINK_NAMES):
             if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
                 raise ConfigInvalid(f"cannot recover into {self.path}: {path} is a symbolic link; remove the link")
 
-    def _move_in(self) -> None:
+    def _install_files(self) -> None:
         """Set the old files aside and move the new files into place. Safe to rerun after a crash at any point."""
-        new = self.path / RECOVERED
-        with self._disk("replace its files"):
-            names = sorted(file.name for file in new.iterdir())
-            old = [name for name in names if exists(self.path / name)]
+        staging_dir = self.path / RECOVERED_DIR
+        with self._convert_errors("replace its files"):
+            names = sorted(file.name for file in staging_dir.iterdir())
+            old_names = [name for name in names if exists(self.path / name)]
             # If a crash came after all old files were moved, `set-aside.tmp` still has to be renamed.
-            if old or exists(self.path / set_aside.UNFINISHED):
-                set_aside.set_aside(self.path, old)
-                inherit_owner(self.path / set_aside.NAME)
+            if old_names or exists(self.path / set_aside.TEMP_DIR_NAME):
+                set_aside.set_aside(self.path, old_names)
+                inherit_owner(self.path / set_aside.DIR_NAME)
             for name in names:
-                _move(new / name, self.path / name)
-            new.rmdir()
+                _rename_durably(staging_dir / name, self.path / name)
+            staging_dir.rmdir()
             sync_directory(self.path)
 
-    def _discard(self) -> None:
-        with self._disk("delete the files left by an interrupted `recover`"):
-            if exists(self.path / RECOVERED_UNFINISHED):
-                shutil.rmtree(self.path / RECOVERED_UNFINISHED)
+    def _discard_staging(self) -> None:
+        with self._convert_errors("delete the files left by an interrupted `recover`"):
+            if exists(self.path / RECOVERED_TEMP_DIR):
+                shutil.rmtree(self.path / RECOVERED_TEMP_DIR)
 
 
-def _move(old: Path, new: Path) -> None:
+def _rename_durably(old: Path, new: Path) -> None:
     """Rename a file or directory.
 
     Durable on return, so that no later step can survive a power failure without this one.

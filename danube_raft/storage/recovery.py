@@ -16,7 +16,7 @@ from danube_raft.wire.entry import KIND_CONFIGURATION, HardState
 from danube_raft.wire.term_starts import TermStart
 
 
-class Point(NamedTuple):
+class LogPosition(NamedTuple):
     """A position in the log: index, term, and the chain up to and including the entry at that index."""
 
     index: int = 0  # type: ignore[assignment]  # a field, not tuple.index
@@ -24,7 +24,7 @@ class Point(NamedTuple):
     chain: bytes = ZERO_CHAIN
 
 
-class Beginning(NamedTuple):
+class LogBase(NamedTuple):
     """The information from purged entries that a node needs before it has loaded its snapshot.
 
     `stamp_ms` is a cluster time that had been reached at the purge point. `configuration` is the payload of the
@@ -35,68 +35,68 @@ class Beginning(NamedTuple):
     configuration: bytes = b""
 
 
-class Recovery(NamedTuple):
+class LogSummary(NamedTuple):
     """Summary of a log at the time that it is opened.
 
-    `runs` and `configurations` are as in `local.Recovered`. `snapshot` is the point of the last installed snapshot,
+    `runs` and `configurations` are as in `local.Recovered`. `snapshot` is the position of the last installed snapshot,
     (0, 0) if there was none. `term_starts` has the terms that start after the purge point.
     """
 
     hard_state: HardState
-    purged: Point
-    snapshot: Point
-    last: Point
+    purged: LogPosition
+    snapshot: LogPosition
+    last: LogPosition
     last_stamp_ms: int
     runs: tuple[tuple[int, int], ...]
     configurations: tuple[tuple[int, bytes], ...]
     term_starts: tuple[TermStart, ...] = ()
 
 
-def is_older(log: HardState, mark: HardState) -> bool:
+def is_hard_state_older(log: HardState, mark: HardState) -> bool:
     """Whether the log has lost a term, or a vote in the same term, that the mark holds."""
     return mark.term > log.term or (mark.term == log.term and mark.vote not in (0, log.vote))
 
 
-def recover(
+def scan_log(
     hard_state: HardState,
-    purged: Point,
-    snapshot: Point,
-    beginning: Beginning,
-    stored: Iterable[tuple[int, bytes]],
+    purged: LogPosition,
+    snapshot: LogPosition,
+    base: LogBase,
+    stored_entries: Iterable[tuple[int, bytes]],
     cached_chain: Callable[[int, bytes], bytes | None] = lambda _index, _data: None,
-) -> tuple[Recovery, Corrupt | None]:
+) -> tuple[LogSummary, Corrupt | None]:
     """Check the whole log, given as (index, bytes) from the first key on.
 
     `cached_chain` returns the hash of an entry with a verified CRC, or None if it must be computed (`chain_cache.py`).
     Returns a summary of the intact prefix, and the first corruption if there is any. Raises NewerFormat.
     """
-    last, last_stamp_ms = purged, beginning.stamp_ms
+    last, last_stamp_ms = purged, base.stamp_ms
     runs: list[tuple[int, int]] = []
     term_starts: list[TermStart] = []
     configurations: list[tuple[int, bytes]] = []
-    if beginning.configuration:
-        configurations.append((purged.index, beginning.configuration))
-    damage = None
+    if base.configuration:
+        configurations.append((purged.index, base.configuration))
+    corruption = None
     try:
-        for found, data in stored:
-            term, kind, stamp_ms = check_next(last, found, data)
+        for index, data in stored_entries:
+            term, kind, stamp_ms = check_next_entry(last, index, data)
             last_stamp_ms = max(last_stamp_ms, stamp_ms)
             if term != last.term or not runs:
-                runs.append((found, term))
+                runs.append((index, term))
             if kind == KIND_CONFIGURATION:
-                configurations.append((found, entry_format.payload_of(data)))
-            chain = cached_chain(found, data) or entry_format.chain_of(data)
+                configurations.append((index, entry_format.extract_payload(data)))
+            chain = cached_chain(index, data) or entry_format.chain_hash(data)
             if term != last.term:
-                term_starts.append(TermStart(found, term, chain))
-            last = Point(found, term, chain)
+                term_starts.append(TermStart(index, term, chain))
+            last = LogPosition(index, term, chain)
         if runs and last.term > hard_state.term:
-            damage = Corrupt(
-                f"log entry {last.index} has term {last.term}, but the stored term is only {hard_state.term}: the hard state "
-                "was lost"
+            corruption = Corrupt(
+                f"log entry {last.index} has term {last.term}, but the stored term is only {hard_state.term}: the hard "
+                "state was lost"
             )
     except Corrupt as error:
-        damage = error
-    recovery = Recovery(
+        corruption = error
+    summary = LogSummary(
         hard_state,
         purged,
         snapshot,
@@ -106,14 +106,14 @@ def recover(
         tuple(configurations),
         tuple(term_starts),
     )
-    return recovery, damage
+    return summary, corruption
 
 
-def check_next(last: Point, found: int, data: bytes) -> tuple[int, int, int]:
+def check_next_entry(last: LogPosition, stored_index: int, data: bytes) -> tuple[int, int, int]:
     """Check the entry that follows `last`, and return its term, kind and stamp. Raises Corrupt or NewerFormat."""
     index = last.index + 1
-    if found != index:
-        raise Corrupt(f"log entry {index} is missing: the next entry is {found}")
+    if stored_index != index:
+        raise Corrupt(f"log entry {index} is missing: the next entry is {stored_index}")
     term, kind, stamp_ms, previous_chain = entry_format.verify(index, data)
     if previous_chain != last.chain:
         raise Corrupt(f"log entry {index} does not follow entry {last.index} (hash chain broken)")

@@ -16,7 +16,7 @@ from rocksdict import Rdict, WriteBatch
 
 from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal
 from danube_raft.storage import rocksdb_records
-from danube_raft.storage.files import CHECK_DISK, DISK, check_owner, disk_failed, trouble
+from danube_raft.storage.files import DISK, DISK_REMEDY, describe_os_error, disk_error, permission_remedy
 from danube_raft.storage.log_options import log_options
 from danube_raft.storage.set_aside import set_aside
 
@@ -32,15 +32,15 @@ SCAN_READAHEAD_BYTES = 2 << 20
 class RocksDatabase:
     """The database in the directory `path`, which is created if it does not exist.
 
-    The methods raise Fatal errors, and library errors that `explain` converts to Fatal errors.
+    The methods raise Fatal errors, and library errors that `convert_error` converts to Fatal errors.
     """
 
-    def __init__(self, path: str | Path, report: Callable[[str], None]) -> None:
+    def __init__(self, path: str | Path, report_progress: Callable[[str], None]) -> None:
         self.path = Path(path)
         self.log_family: rocksdict.ColumnFamily | None = None
         self.meta_family: rocksdict.ColumnFamily | None = None
         """Column family handles for the methods of a batch. Valid until `close`."""
-        self._report = report
+        self._report_progress = report_progress
         """Called with the position about every 0.1 s during a long scan, so that the supervisor sees progress."""
         self._db: Rdict | None = None
         self._log: Rdict | None = None
@@ -54,24 +54,24 @@ class RocksDatabase:
             # start persists the name when it writes its boot epoch to the same parent directory.
             DISK.make_directory(self.path)
             names = {file.name for file in self.path.iterdir()}
-            for name, at in rocksdb_records.torn_ends(self.path):
-                self._cut(name, at)
+            for name, offset in rocksdb_records.find_torn_tails(self.path):
+                self._truncate_file(name, offset)
         except OSError as error:
-            raise disk_failed(error, f"cannot use {self.path} for the log: {trouble(error)}") from None
+            raise disk_error(error, f"cannot use {self.path} for the log: {describe_os_error(error)}") from None
         # Without the file CURRENT, RocksDB would create an empty database over the files of the old one.
         if "CURRENT" not in names and any(name.endswith((".sst", ".log")) for name in names):
             raise Corrupt(f"the log database in {self.path} is corrupt: its CURRENT file is missing")
         families = {name: log_options() for name in ("default", "log", "meta")}
-        self._db = self._connect(log_options(), families)
+        self._db = self._open_rocksdb(log_options(), families)
         self._log = self._db.get_column_family("log")
         self._meta = self._db.get_column_family("meta")
         self.log_family = self._db.get_column_family_handle("log")
         self.meta_family = self._db.get_column_family_handle("meta")
 
-    def _cut(self, name: str, at: int) -> None:
-        os.truncate(self.path / name, at)
+    def _truncate_file(self, name: str, offset: int) -> None:
+        os.truncate(self.path / name, offset)
 
-    def _connect(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
+    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
         return Rdict(str(self.path), options, column_families=families)
 
     def batch(self) -> WriteBatch:
@@ -104,8 +104,8 @@ class RocksDatabase:
         value: bytes | None = self._meta.get(key)
         return value
 
-    def scan(self, first: bytes) -> Generator[tuple[bytes, bytes], None, None]:
-        """Yield the keys of the log from `first` on, in order, with their values. Close it before the database.
+    def scan(self, first_key: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the keys of the log from `first_key` on, in order, with their values. Close it before the database.
 
         Never scan below the purge point: RocksDB's range tombstones make that slow.
         """
@@ -115,7 +115,7 @@ class RocksDatabase:
         options.set_readahead_size(SCAN_READAHEAD_BYTES)
         cursor = self._log.iter(options)
         try:
-            cursor.seek(first)
+            cursor.seek(first_key)
             scanned_bytes = 0
             while cursor.valid():
                 key, value = cursor.key(), cursor.value()
@@ -124,32 +124,32 @@ class RocksDatabase:
                 scanned_bytes += len(value) + SCAN_ENTRY_COST_BYTES
                 if scanned_bytes >= SCAN_REPORT_BYTES:
                     scanned_bytes = 0
-                    self._report(f"checking the log: entry {int.from_bytes(key)}")
+                    self._report_progress(f"checking the log: entry {int.from_bytes(key)}")
             # An iterator stops silently at a corrupt block. `status` raises the error.
             cursor.status()
         finally:
             # An iterator that is still alive keeps the database open after `close`.
             del cursor
 
-    def explain(self, error: Exception, doing: str) -> Fatal | None:
+    def convert_error(self, error: Exception, operation: str) -> Fatal | None:
         """Convert a database error to a Fatal error. Returns None for any other exception, which indicates a bug."""
         # rocksdict raises a plain Exception with RocksDB's text.
         if type(error) not in (Exception, rocksdict.DbClosedError):
             return None
         text = str(error)
-        said = f"cannot {doing} in {self.path}: {' '.join(text.split())}"
+        message = f"cannot {operation} in {self.path}: {' '.join(text.split())}"
         if "No space" in text or "quota exceeded" in text:
-            return DiskFull(f"{said}; free up space on that disk")
+            return DiskFull(f"{message}; free up space on that disk")
         if "/LOCK:" in text and "Permission denied" not in text:
-            return DataDirInUse(f"{said}; another process has the log open: stop it")
+            return DataDirInUse(f"{message}; another process has the log open: stop it")
         # A missing file counts as corruption, because a restart would not bring it back.
         if text.startswith("Corruption:") or "No such file" in text:
-            return Corrupt(f"{said}")
-        way_out = CHECK_DISK
+            return Corrupt(f"{message}")
+        remedy = DISK_REMEDY
         if "Permission denied" in text:
             file = re.search(r"/([^/]+): Permission denied", text)
-            way_out = check_owner(self.path / file[1] if file and file[1] != self.path.name else self.path)
-        return DiskFailed(f"{said}; {way_out}")
+            remedy = permission_remedy(self.path / file[1] if file and file[1] != self.path.name else self.path)
+        return DiskFailed(f"{message}; {remedy}")
 
     def set_aside(self) -> None:
         """Move the files of a closed database away, so that `open` creates an empty one. Raises DiskFailed."""

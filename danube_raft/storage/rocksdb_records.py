@@ -26,69 +26,71 @@ from danube_raft.errors import Corrupt
 
 BLOCK_BYTES = 32 << 10
 HEADER_BYTES = 7
-_LENGTH_AT, _TYPE_AT = 4, 6
-_ZERO = 0
+_LENGTH_OFFSET, _TYPE_OFFSET = 4, 6
+_ZERO_TYPE = 0
 _RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11))
 _POLYNOMIAL = 0x82F63B78
 _MASK_DELTA = 0xA282EAD8
-_ALL = 0xFFFFFFFF
+_UINT32_MASK = 0xFFFFFFFF
 
 
-def torn_ends(directory: Path) -> list[tuple[str, int]]:
+def find_torn_tails(directory: Path) -> list[tuple[str, int]]:
     """Return (name, truncation offset) for each file with a torn tail that RocksDB must not read.
 
     Raises Corrupt if a record of a recycled type is complete or follows a corrupt record. Also raises OSError.
     """
-    found = []
+    torn_tails = []
     for path in sorted((*directory.glob("*.log"), *directory.glob("MANIFEST-*"))):
-        at = _torn_at(path)
-        if at is not None:
-            found.append((path.name, at))
-    return found
+        offset = _torn_tail_offset(path)
+        if offset is not None:
+            torn_tails.append((path.name, offset))
+    return torn_tails
 
 
-def _torn_at(path: Path) -> int | None:
+def _torn_tail_offset(path: Path) -> int | None:
     # Do not use mmap, because a bad sector would then kill the process with SIGBUS.
     data = path.read_bytes()
-    for kind, at, end in _records(data):
+    for kind, offset, end in _iter_records(data):
         if kind not in _RECYCLED_TYPES:
             continue
-        _prove(path, data, at)
+        _verify_checksums(path, data, offset)
         if end > len(data):
-            return at
-        raise Corrupt(f"{path} is corrupt: the record at byte {at} has unexpected type {kind}")
+            return offset
+        raise Corrupt(f"{path} is corrupt: the record at byte {offset} has unexpected type {kind}")
     return None
 
 
-def _records(data: bytes) -> Iterator[tuple[int, int, int]]:
+def _iter_records(data: bytes) -> Iterator[tuple[int, int, int]]:
     """Yield (type, begin, end) of each record."""
-    at, size = 0, len(data)
-    while at + HEADER_BYTES <= size:
-        rest = BLOCK_BYTES - at % BLOCK_BYTES
-        kind = data[at + _TYPE_AT] if rest >= HEADER_BYTES else _ZERO
-        if kind == _ZERO:
+    offset, size = 0, len(data)
+    while offset + HEADER_BYTES <= size:
+        block_remainder = BLOCK_BYTES - offset % BLOCK_BYTES
+        kind = data[offset + _TYPE_OFFSET] if block_remainder >= HEADER_BYTES else _ZERO_TYPE
+        if kind == _ZERO_TYPE:
             # The rest of this block is unused or zeroed. The next block may hold more records.
-            at += rest
+            offset += block_remainder
             continue
-        end = at + HEADER_BYTES + int.from_bytes(data[at + _LENGTH_AT : at + _TYPE_AT], "little")
-        yield kind, at, end
-        at = end
+        end = offset + HEADER_BYTES + int.from_bytes(data[offset + _LENGTH_OFFSET : offset + _TYPE_OFFSET], "little")
+        yield kind, offset, end
+        offset = end
 
 
-def _prove(path: Path, data: bytes, upto: int) -> None:
-    """Raise Corrupt if a record before `upto` does not match its CRC."""
-    for _, at, end in _records(data[:upto]):
-        if int.from_bytes(data[at : at + _LENGTH_AT], "little") != masked_crc(data[at + _TYPE_AT : end]):
-            raise Corrupt(f"{path} has a corrupt record at byte {at}")
+def _verify_checksums(path: Path, data: bytes, end_offset: int) -> None:
+    """Raise Corrupt if a record before `end_offset` does not match its CRC."""
+    for _, offset, end in _iter_records(data[:end_offset]):
+        if int.from_bytes(data[offset : offset + _LENGTH_OFFSET], "little") != masked_crc(
+            data[offset + _TYPE_OFFSET : end]
+        ):
+            raise Corrupt(f"{path} has a corrupt record at byte {offset}")
 
 
 def masked_crc(data: bytes) -> int:
     """CRC32C as RocksDB stores it: rotated by 15 bits, plus a constant."""
-    crc = _ALL
+    crc = _UINT32_MASK
     for byte in data:
-        crc = _TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
-    crc ^= _ALL
-    return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _ALL
+        crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
+    crc ^= _UINT32_MASK
+    return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _UINT32_MASK
 
 
 def _table_entry(value: int) -> int:
@@ -97,4 +99,4 @@ def _table_entry(value: int) -> int:
     return value
 
 
-_TABLE = tuple(map(_table_entry, range(256)))
+_CRC_TABLE = tuple(map(_table_entry, range(256)))

@@ -12,10 +12,10 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from danube_raft.storage.files import DISK, file_type, guarded, sync_directory
+from danube_raft.storage.files import DISK, convert_os_errors, file_type, sync_directory
 
-NAME = "set-aside"
-UNFINISHED = "set-aside.tmp"
+DIR_NAME = "set-aside"
+TEMP_DIR_NAME = "set-aside.tmp"
 
 
 def set_aside(data_dir: Path, names: Iterable[str]) -> None:
@@ -23,18 +23,18 @@ def set_aside(data_dir: Path, names: Iterable[str]) -> None:
 
     A name is a path relative to `data_dir`. Durable on return. Raises DiskFailed.
     """
-    unfinished = data_dir / UNFINISHED
-    with guarded(data_dir / NAME, "move unusable files to"):
-        unfinished.mkdir(mode=0o700, exist_ok=True)
+    temp_dir = data_dir / TEMP_DIR_NAME
+    with convert_os_errors(data_dir / DIR_NAME, "move unusable files to"):
+        temp_dir.mkdir(mode=0o700, exist_ok=True)
         for name in names:
-            source, target = data_dir / name, unfinished / name
+            source, target = data_dir / name, temp_dir / name
             DISK.make_directory(target.parent)
             _delete(target)
             source.rename(target)
             sync_directory(target.parent)
             sync_directory(source.parent)
-        _delete(data_dir / NAME)
-        unfinished.rename(data_dir / NAME)
+        _delete(data_dir / DIR_NAME)
+        temp_dir.rename(data_dir / DIR_NAME)
         sync_directory(data_dir)
 
 

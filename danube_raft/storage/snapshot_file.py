@@ -28,15 +28,15 @@ from typing import NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
-from danube_raft.storage.entry_format import CHAIN_BYTES, ZERO_CHAIN, newer_format
-from danube_raft.storage.files import DISK, File, Files, Source, guarded
+from danube_raft.storage.entry_format import CHAIN_BYTES, ZERO_CHAIN, newer_format_error
+from danube_raft.storage.files import DISK, FileSystem, ReadableFile, WritableFile, convert_os_errors
 
 MAGIC = b"\x89DRSNAP\n"
 """Not valid as text, and altered by any line-ending conversion."""
 FORMAT = 1
 SUFFIX = ".snap"
-UNFINISHED_SUFFIX = ".tmp"
-NAME = re.compile(r"\d{20}-\d{20}" + re.escape(SUFFIX))
+TEMP_SUFFIX = ".tmp"
+NAME_PATTERN = re.compile(r"\d{20}-\d{20}" + re.escape(SUFFIX))
 FRAME_BYTES = 1 << 20
 SYNC_BYTES = 8 << 20
 """The file is fsynced after each interval of this size, so that no single fsync delays the log for long."""
@@ -70,44 +70,44 @@ class SnapshotMeta(NamedTuple):
         return f"{self.term:020d}-{self.index:020d}{SUFFIX}"
 
 
-def _crc_of(payload: bytes | memoryview, number: int, length: int, seed: int) -> int:
+def _frame_crc(payload: bytes | memoryview, frame_number: int, length: int, seed: int) -> int:
     """CRC of a frame, or of the footer's numbers (length 0)."""
-    return crc32(payload, crc32(_SEED.pack(number, length), seed))
+    return crc32(payload, crc32(_SEED.pack(frame_number, length), seed))
 
 
-class Unfinished:
+class TempSnapshotFile:
     """A temporary file that becomes the snapshot `path` when it is complete. It is deleted on error."""
 
-    def __init__(self, path: Path, unfinished: Path, files: Files, keep_bytes: int) -> None:
-        """Create the file `unfinished`, or resume it if it holds at most `keep_bytes`. Raises DiskFailed."""
+    def __init__(self, path: Path, temp_path: Path, files: FileSystem, keep_bytes: int) -> None:
+        """Create the file `temp_path`, or resume it if it holds at most `keep_bytes`. Raises DiskFailed."""
         self.path = path
-        self._unfinished = unfinished
+        self._temp_path = temp_path
         self._files = files
-        self._file: File | None = None
-        self._ended = False
-        with self._writing("create"):
-            self._file = files.open(unfinished, create=True)
+        self._file: WritableFile | None = None
+        self._is_finalized = False
+        with self._abort_on_error("create"):
+            self._file = files.open(temp_path, create=True)
             if self._file.size > keep_bytes:
                 self._file.clear()
-            self._synced = self._file.size
+            self._synced_bytes = self._file.size
 
     @property
     def _size(self) -> int:
-        return self._held().size
+        return self._open_file().size
 
     def _append(self, data: bytes) -> None:
-        file = self._held()
+        file = self._open_file()
         file.write(data, file.size)
-        if file.size - self._synced >= SYNC_BYTES:
+        if file.size - self._synced_bytes >= SYNC_BYTES:
             file.sync()
-            self._synced = file.size
+            self._synced_bytes = file.size
 
     def _publish(self) -> None:
         """Fsync the file and rename it to its final name."""
-        self._held().sync()
+        self._open_file().sync()
         self.release()
-        self._files.rename(self._unfinished, self.path)
-        self._ended = True
+        self._files.rename(self._temp_path, self.path)
+        self._is_finalized = True
 
     def release(self) -> None:
         """Close the file and keep what was written. Raises OSError."""
@@ -118,31 +118,31 @@ class Unfinished:
     def abort(self) -> None:
         """Delete the temporary file. Safe to call at any time; does nothing once the snapshot is published."""
         # Ignore errors here. The next start deletes the file and reports any disk failure.
-        if not self._ended:
-            self._ended = True
+        if not self._is_finalized:
+            self._is_finalized = True
             with suppress(OSError):
                 self.release()
             with suppress(OSError):
-                self._files.unlink(self._unfinished)
+                self._files.unlink(self._temp_path)
 
-    def _held(self) -> File:
+    def _open_file(self) -> WritableFile:
         assert self._file is not None, "the snapshot is finished or aborted"
         return self._file
 
     @contextmanager
-    def _writing(self, doing: str) -> Iterator[None]:
+    def _abort_on_error(self, operation: str) -> Iterator[None]:
         try:
-            with guarded(self.path, doing):
+            with convert_os_errors(self.path, operation):
                 yield
         except (Corrupt, NewerFormat, DiskFailed):
             self.abort()
             raise
 
 
-class SnapshotWriter(Unfinished):
+class SnapshotWriter(TempSnapshotFile):
     """Writes one snapshot. Finish with `commit` or `abort`. An error aborts it automatically."""
 
-    def __init__(self, directory: Path, meta: SnapshotMeta, files: Files = DISK) -> None:
+    def __init__(self, directory: Path, meta: SnapshotMeta, files: FileSystem = DISK) -> None:
         """Create the unfinished file in `directory`, which exists. Raises DiskFailed."""
         assert len(meta.chain) == CHAIN_BYTES
         self.meta = meta
@@ -151,14 +151,14 @@ class SnapshotWriter(Unfinished):
         self._seed = crc32(header)
         self._sha = hashlib.sha256()
         self._buffer = bytearray()
-        self._frames = 0
-        super().__init__(directory / meta.name, directory / (meta.name + UNFINISHED_SUFFIX), files, 0)
-        with self._writing("create"):
-            self._add(header)
+        self._frame_count = 0
+        super().__init__(directory / meta.name, directory / (meta.name + TEMP_SUFFIX), files, 0)
+        with self._abort_on_error("create"):
+            self._append_hashed(header)
 
     def write(self, chunk: bytes) -> None:
         """Append to the payload. Raises DiskFailed."""
-        with self._writing("write"):
+        with self._abort_on_error("write"):
             self._buffer += chunk
             start = 0
             while len(self._buffer) - start >= FRAME_BYTES:
@@ -171,12 +171,14 @@ class SnapshotWriter(Unfinished):
 
         After an error, the complete file may or may not have been renamed. An incomplete file is never renamed.
         """
-        with self._writing("finish"):
+        with self._abort_on_error("finish"):
             if self._buffer:
                 self._add_frame(bytes(self._buffer))
             size = self._size + FOOTER_BYTES
-            numbers = _FOOTER.pack(size, self._frames)
-            self._add(_FRAME.pack(0, _crc_of(numbers, self._frames, 0, self._seed)) + numbers)
+            footer_fields = _FOOTER.pack(size, self._frame_count)
+            self._append_hashed(
+                _FRAME.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._seed)) + footer_fields
+            )
             sha256 = self._sha.digest()
             self._append(sha256)
             self._publish()
@@ -184,96 +186,100 @@ class SnapshotWriter(Unfinished):
 
     def _add_frame(self, payload: bytes) -> None:
         length = len(payload)
-        self._add(_FRAME.pack(length, _crc_of(payload, self._frames, length, self._seed)))
-        self._frames += 1
-        self._add(payload)
+        self._append_hashed(_FRAME.pack(length, _frame_crc(payload, self._frame_count, length, self._seed)))
+        self._frame_count += 1
+        self._append_hashed(payload)
 
-    def _add(self, data: bytes) -> None:
+    def _append_hashed(self, data: bytes) -> None:
         self._sha.update(data)
         self._append(data)
 
 
-def glance(path: Source, cluster_id: int | None = None) -> SnapshotMeta:
+def read_meta(path: ReadableFile, cluster_id: int | None = None) -> SnapshotMeta:
     """Identify a snapshot from its header and footer, without reading the frames.
 
     Checks the header, the file length and, if `cluster_id` is given, the cluster. The file name is checked only if it
     follows the nodes' naming pattern, because an operator's copy may have any name. Raises Corrupt, NewerFormat or
     DiskFailed.
     """
-    with guarded(path, "read"), path.open("rb") as file:
+    with convert_os_errors(path, "read"), path.open("rb") as file:
         header = file.read(HEADER_BYTES)
         size = file.seek(0, os.SEEK_END)
         file.seek(max(0, size - FOOTER_BYTES))
         footer = file.read(FOOTER_BYTES)
-    meta = _meta_of(path, header, cluster_id)
-    if NAME.fullmatch(path.name) and path.name != meta.name:
-        raise _damaged(path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}")
+    meta = _parse_header(path, header, cluster_id)
+    if NAME_PATTERN.fullmatch(path.name) and path.name != meta.name:
+        raise _corrupt_error(
+            path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}"
+        )
     if size < MIN_BYTES:
-        raise _damaged(path, f"is truncated: it has {size} bytes")
+        raise _corrupt_error(path, f"is truncated: it has {size} bytes")
     sha256 = _check_footer(path, footer, size, None, crc32(header))
     return meta._replace(size=size, sha256=sha256)
 
 
-def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
+def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
     """Yield the payload frame by frame, verifying each frame first.
 
     The file as a whole is verified only at the end of the iteration, so do not rely on the payload until then. Raises
     Corrupt, NewerFormat or DiskFailed at any frame.
     """
-    meta = glance(path, cluster_id)
-    with guarded(path, "read"), path.open("rb") as file:
+    meta = read_meta(path, cluster_id)
+    with convert_os_errors(path, "read"), path.open("rb") as file:
         header = file.read(HEADER_BYTES)
         seed = crc32(header)
         sha = hashlib.sha256(header)
-        size, number = HEADER_BYTES, 0
+        size, frame_number = HEADER_BYTES, 0
         while True:
             head = file.read(_FRAME.size)
             if len(head) < _FRAME.size:
-                raise _damaged(path, f"is truncated at byte {size + len(head)}")
+                raise _corrupt_error(path, f"is truncated at byte {size + len(head)}")
             length, crc = _FRAME.unpack(head)
             if length == 0:
                 break
             payload = file.read(length) if length <= FRAME_BYTES else b""
-            if len(payload) != length or crc != _crc_of(payload, number, length, seed):
-                raise _damaged(path, f"has a checksum mismatch in frame {number}, at byte {size}")
+            if len(payload) != length or crc != _frame_crc(payload, frame_number, length, seed):
+                raise _corrupt_error(path, f"has a checksum mismatch in frame {frame_number}, at byte {size}")
             sha.update(head)
             sha.update(payload)
             size += len(head) + length
-            number += 1
+            frame_number += 1
             yield payload
         footer = head + file.read(FOOTER_BYTES - len(head))
     if len(footer) != FOOTER_BYTES:
-        raise _damaged(path, f"is truncated at byte {size + len(footer)}")
+        raise _corrupt_error(path, f"is truncated at byte {size + len(footer)}")
     sha.update(footer[:-SHA_BYTES])
-    sha256 = _check_footer(path, footer, size + FOOTER_BYTES, number, seed)
+    sha256 = _check_footer(path, footer, size + FOOTER_BYTES, frame_number, seed)
     if sha256 != sha.digest() or sha256 != meta.sha256:
-        raise _damaged(path, "does not match its SHA-256")
+        raise _corrupt_error(path, "does not match its SHA-256")
 
 
-def verify(path: Source, cluster_id: int | None = None, report: Callable[[], None] = lambda: None) -> SnapshotMeta:
-    """Read and verify the whole file, and return its metadata. Calls `report` after each frame.
+def verify(
+    path: ReadableFile, cluster_id: int | None = None, report_progress: Callable[[], None] = lambda: None
+) -> SnapshotMeta:
+    """Read and verify the whole file, and return its metadata. Calls `report_progress` after each frame.
 
     Raises Corrupt, NewerFormat or DiskFailed.
     """
-    meta = glance(path, cluster_id)
+    meta = read_meta(path, cluster_id)
     for _ in read(path, cluster_id):
-        report()
+        report_progress()
     return meta
 
 
-class Chunks:
+class ChunkReader:
     """An open snapshot file that is read in chunks. It stays readable after it is deleted. Raises DiskFailed."""
 
-    def __init__(self, path: Source) -> None:
+    def __init__(self, path: ReadableFile) -> None:
         self._path = path
-        with guarded(path, "read"):
+        with convert_os_errors(path, "read"):
             self._file = path.open("rb")
 
     def read(self, offset: int, max_bytes: int) -> bytes:
         """Read at most `max_bytes` from `offset` on; nothing at or after the end. Raises DiskFailed."""
         assert offset >= 0
         assert max_bytes > 0
-        with guarded(self._path, "read"):
+        with convert_os_errors(self._path, "read"):
             self._file.seek(offset)
             return self._file.read(max_bytes)
 
@@ -281,34 +287,36 @@ class Chunks:
         self._file.close()
 
 
-def _meta_of(path: Source, header: bytes, cluster_id: int | None) -> SnapshotMeta:
+def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
-        raise _damaged(path, f"is truncated: it has {len(header)} bytes")
+        raise _corrupt_error(path, f"is truncated: it has {len(header)} bytes")
     if _CRC.unpack_from(header, _HEADER.size)[0] != crc32(header[: _HEADER.size]):
         if header.startswith(MAGIC) and header[len(MAGIC)] > FORMAT:
-            raise newer_format(f"snapshot {path}", header[len(MAGIC)], FORMAT)
-        raise _damaged(path, "has a header that does not match its checksum")
-    magic, version, index, term, found_cluster, chain = _HEADER.unpack_from(header)
+            raise newer_format_error(f"snapshot {path}", header[len(MAGIC)], FORMAT)
+        raise _corrupt_error(path, "has a header that does not match its checksum")
+    magic, version, index, term, header_cluster_id, chain = _HEADER.unpack_from(header)
     if magic != MAGIC or version < 1:
-        raise _damaged(path, "is not a snapshot file: its header is invalid")
+        raise _corrupt_error(path, "is not a snapshot file: its header is invalid")
     if version > FORMAT:
-        raise newer_format(f"snapshot {path}", version, FORMAT)
-    if cluster_id is not None and found_cluster != cluster_id:
-        raise _damaged(path, f"belongs to cluster {found_cluster}, but this node belongs to cluster {cluster_id}")
-    return SnapshotMeta(index, term, found_cluster, chain)
+        raise newer_format_error(f"snapshot {path}", version, FORMAT)
+    if cluster_id is not None and header_cluster_id != cluster_id:
+        raise _corrupt_error(
+            path, f"belongs to cluster {header_cluster_id}, but this node belongs to cluster {cluster_id}"
+        )
+    return SnapshotMeta(index, term, header_cluster_id, chain)
 
 
-def _check_footer(path: Source, footer: bytes, size: int, frames: int | None, seed: int) -> bytes:
+def _check_footer(path: ReadableFile, footer: bytes, size: int, frames: int | None, seed: int) -> bytes:
     """Check the footer of a file of `size` bytes and return the SHA-256 in it. `frames` None: not counted."""
     zero, crc = _FRAME.unpack_from(footer)
-    numbers = footer[_FRAME.size : -SHA_BYTES]
-    said_size, said_frames = _FOOTER.unpack(numbers)
-    if zero != 0 or crc != _crc_of(numbers, said_frames, 0, seed):
-        raise _damaged(path, "is truncated or has a corrupt footer")
-    if said_size != size or frames not in (None, said_frames):
-        raise _damaged(path, f"has {size} bytes and {frames} frames, expected {said_size} and {said_frames}")
+    footer_fields = footer[_FRAME.size : -SHA_BYTES]
+    footer_size, footer_frames = _FOOTER.unpack(footer_fields)
+    if zero != 0 or crc != _frame_crc(footer_fields, footer_frames, 0, seed):
+        raise _corrupt_error(path, "is truncated or has a corrupt footer")
+    if footer_size != size or frames not in (None, footer_frames):
+        raise _corrupt_error(path, f"has {size} bytes and {frames} frames, expected {footer_size} and {footer_frames}")
     return footer[-SHA_BYTES:]
 
 
-def _damaged(path: Source, what: str) -> Corrupt:
-    return Corrupt(f"snapshot {path} {what}")
+def _corrupt_error(path: ReadableFile, problem: str) -> Corrupt:
+    return Corrupt(f"snapshot {path} {problem}")

@@ -9,7 +9,8 @@
   disk afterwards. The node deletes all `.tmp` files at startup.
 - `delete_before` deletes old snapshots. The node calls it once it has taken or loaded two newer snapshots. `delete`
   removes a snapshot that was read and found to be corrupt.
-- `newest` reports each skipped file with the reason, so that a node that starts from an older snapshot can log why.
+- `list_snapshots` reports each skipped file with the reason, so that a node that starts from an older snapshot can log
+  why.
 
 `snapshot_file.py` defines the format. The node's processes decide when to take a snapshot and how to use it.
 """
@@ -24,38 +25,38 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt, DiskFailed, Fatal, NewerFormat
 from danube_raft.storage import snapshot_file
-from danube_raft.storage.entry_format import NEWER_WAY_OUT
-from danube_raft.storage.files import DISK, Files, Source, guarded
+from danube_raft.storage.entry_format import NEWER_FORMAT_REMEDY
+from danube_raft.storage.files import DISK, FileSystem, ReadableFile, convert_os_errors
 from danube_raft.storage.set_aside import set_aside
 from danube_raft.storage.snapshot_file import (
     MIN_BYTES,
-    NAME,
+    NAME_PATTERN,
     SHA_BYTES,
-    UNFINISHED_SUFFIX,
-    Chunks,
+    TEMP_SUFFIX,
+    ChunkReader,
     SnapshotMeta,
     SnapshotWriter,
-    Unfinished,
-    glance,
+    TempSnapshotFile,
+    read_meta,
     verify,
 )
 
 DIVERGED_NAME = re.compile(r"diverged-([0-9]{1,18})")
 
-NONE_FITS = (
+NO_SNAPSHOT_MESSAGE = (
     "the log is purged up to entry {index}, and no remaining snapshot matches it. This node is the only "
     "voter, so no other node has its state: restore a backup into a new cluster (`danube-raft node recover`)"
 )
-NEWER_IS_LEFT = (
+NEWER_SNAPSHOT_MESSAGE = (
     f"the log is purged up to entry {{index}}, and no snapshot that this version can read matches it; a newer "
-    f"version wrote {{newer}}: {NEWER_WAY_OUT}"
+    f"version wrote {{newer}}: {NEWER_FORMAT_REMEDY}"
 )
-UNREADABLE_IS_LEFT = (
+UNREADABLE_SNAPSHOT_MESSAGE = (
     "the log is purged up to entry {index}, and no readable snapshot matches it; reading {name} failed: check the disk"
 )
 
 
-class FoundSnapshots(NamedTuple):
+class SnapshotListing(NamedTuple):
     """`candidates` lists the snapshots that appear usable, newest first. `skipped` has (name, reason) for the rest."""
 
     candidates: list[SnapshotMeta]
@@ -65,7 +66,7 @@ class FoundSnapshots(NamedTuple):
 class SnapshotDir:
     """The snapshots of one cluster in one directory. Use one object per directory and process."""
 
-    def __init__(self, directory: Path, cluster_id: int, files: Files = DISK) -> None:
+    def __init__(self, directory: Path, cluster_id: int, files: FileSystem = DISK) -> None:
         self.directory = directory
         self._files = files
         self._cluster_id = cluster_id
@@ -75,11 +76,11 @@ class SnapshotDir:
 
         Returns the names of the deleted files. Raises DiskFailed.
         """
-        with guarded(self.directory, "open"):
+        with convert_os_errors(self.directory, "open"):
             self._files.make_directory(self.directory)
-            stale = sorted(name for name in self._names() if name.endswith(UNFINISHED_SUFFIX))
-            self._delete(stale)
-        return stale
+            temp_names = sorted(name for name in self._list_names() if name.endswith(TEMP_SUFFIX))
+            self._delete(temp_names)
+        return temp_names
 
     def path(self, meta: SnapshotMeta) -> Path:
         return self.directory / meta.name
@@ -88,19 +89,19 @@ class SnapshotDir:
         """Start writing a snapshot whose last entry is `index`. Raises DiskFailed."""
         return SnapshotWriter(self.directory, SnapshotMeta(index, term, self._cluster_id, chain), self._files)
 
-    def incoming(self, meta: SnapshotMeta) -> IncomingSnapshot:
+    def start_receiving(self, meta: SnapshotMeta) -> IncomingSnapshot:
         """Start receiving a snapshot from a peer, or resume an interrupted transfer.
 
         Raises DiskFailed, or Corrupt if the snapshot belongs to another cluster or `meta` is invalid.
         """
         if meta.cluster_id != self._cluster_id:
             raise Corrupt(
-                f"a peer sent a snapshot (index {meta.index}) of cluster {meta.cluster_id}, but this node belongs to cluster "
-                f"{self._cluster_id}"
+                f"a peer sent a snapshot (index {meta.index}) of cluster {meta.cluster_id}, but this node belongs to "
+                f"cluster {self._cluster_id}"
             )
         return IncomingSnapshot(self.directory, meta, self._files)
 
-    def newest(self) -> FoundSnapshots:
+    def list_snapshots(self) -> SnapshotListing:
         """List the snapshots that appear usable, newest first, and all other files with the reason for skipping them.
 
         Only the header and footer of each file are read, so `read` may still fail; the caller should then try the next
@@ -108,67 +109,69 @@ class SnapshotDir:
         """
         candidates: list[SnapshotMeta] = []
         skipped: list[tuple[str, Fatal]] = []
-        with guarded(self.directory, "read"):
-            names = sorted(self._names(), reverse=True)
+        with convert_os_errors(self.directory, "read"):
+            names = sorted(self._list_names(), reverse=True)
         for name in names:
-            if name.endswith(UNFINISHED_SUFFIX) or DIVERGED_NAME.fullmatch(name):
+            if name.endswith(TEMP_SUFFIX) or DIVERGED_NAME.fullmatch(name):
                 continue
-            if not NAME.fullmatch(name):
+            if not NAME_PATTERN.fullmatch(name):
                 skipped.append((name, Corrupt("not a valid snapshot file name")))
                 continue
             try:
-                candidates.append(glance(self._file(name), self._cluster_id))
+                candidates.append(read_meta(self._file(name), self._cluster_id))
             except (Corrupt, NewerFormat, DiskFailed) as error:
                 skipped.append((name, error))
-        return FoundSnapshots(candidates, skipped)
+        return SnapshotListing(candidates, skipped)
 
     def find(self, index: int, term: int) -> SnapshotMeta | None:
         """Find one snapshot; None if there is none. Raises Corrupt, NewerFormat or DiskFailed."""
         name = SnapshotMeta(index, term, self._cluster_id).name
-        with guarded(self.directory, "read"):
-            if name not in self._names():
+        with convert_os_errors(self.directory, "read"):
+            if name not in self._list_names():
                 return None
-        return glance(self._file(name), self._cluster_id)
+        return read_meta(self._file(name), self._cluster_id)
 
     def read(self, meta: SnapshotMeta) -> Iterator[bytes]:
         """See `snapshot_file.read`."""
         return snapshot_file.read(self._file(meta.name), self._cluster_id)
 
-    def chunks(self, meta: SnapshotMeta) -> Chunks:
+    def open_chunk_reader(self, meta: SnapshotMeta) -> ChunkReader:
         """Open the file for reading in chunks. It stays readable after it is deleted. Raises DiskFailed."""
-        return Chunks(self._file(meta.name))
+        return ChunkReader(self._file(meta.name))
 
     def read_chunk(self, meta: SnapshotMeta, offset: int, max_bytes: int) -> bytes:
         """Read one chunk of the file. Raises DiskFailed, also if the file is missing."""
-        with closing(self.chunks(meta)) as chunks:
-            return chunks.read(offset, max_bytes)
+        with closing(self.open_chunk_reader(meta)) as reader:
+            return reader.read(offset, max_bytes)
 
     def discard(self, index: int, term: int) -> None:
         """Delete the temporary file of an interrupted `writer`, but not a finished snapshot. Raises DiskFailed."""
-        unfinished = SnapshotMeta(index, term, self._cluster_id).name + UNFINISHED_SUFFIX
-        with guarded(self.directory, "delete an unfinished snapshot in"):
-            self._delete([name for name in self._names() if name == unfinished])
+        temp_name = SnapshotMeta(index, term, self._cluster_id).name + TEMP_SUFFIX
+        with convert_os_errors(self.directory, "delete an unfinished snapshot in"):
+            self._delete([name for name in self._list_names() if name == temp_name])
 
     def delete(self, meta: SnapshotMeta) -> None:
         """Delete one snapshot, durably. Raises DiskFailed."""
-        with guarded(self.directory, "delete a corrupt snapshot in"):
-            self._delete([name for name in self._names() if name == meta.name])
+        with convert_os_errors(self.directory, "delete a corrupt snapshot in"):
+            self._delete([name for name in self._list_names() if name == meta.name])
 
     def mark_diverged(self, index: int) -> None:
         """Durably record that the digest at `index` found the state diverged. Raises DiskFailed."""
-        with guarded(self.directory, "record a diverged state in"):
-            self._files.write_whole(self.directory / f"diverged-{index}")
+        with convert_os_errors(self.directory, "record a diverged state in"):
+            self._files.write_atomically(self.directory / f"diverged-{index}")
 
     def diverged_index(self) -> int:
         """Return the index that `mark_diverged` has recorded, or 0. Raises DiskFailed."""
-        with guarded(self.directory, "read"):
-            return max((int(found[1]) for found in map(DIVERGED_NAME.fullmatch, self._names()) if found), default=0)
+        with convert_os_errors(self.directory, "read"):
+            return max(
+                (int(match[1]) for match in map(DIVERGED_NAME.fullmatch, self._list_names()) if match), default=0
+            )
 
     def replace_diverged(self, correct: SnapshotMeta) -> None:
         """Set all snapshots except `correct` aside, then undo `mark_diverged`. Durable on return. Raises DiskFailed."""
-        with guarded(self.directory, "replace the diverged snapshots in"):
-            names = sorted(self._names())
-            if diverged := [name for name in names if NAME.fullmatch(name) and name != correct.name]:
+        with convert_os_errors(self.directory, "replace the diverged snapshots in"):
+            names = sorted(self._list_names())
+            if diverged := [name for name in names if NAME_PATTERN.fullmatch(name) and name != correct.name]:
                 self._set_aside(diverged)
             self._delete([name for name in names if DIVERGED_NAME.fullmatch(name)])
 
@@ -177,13 +180,13 @@ class SnapshotDir:
 
     def delete_before(self, oldest: SnapshotMeta) -> None:
         """Delete all snapshots that are older than `oldest`, whether or not they are intact. Raises DiskFailed."""
-        with guarded(self.directory, "delete old snapshots in"):
-            self._delete([name for name in self._names() if NAME.fullmatch(name) and name < oldest.name])
+        with convert_os_errors(self.directory, "delete old snapshots in"):
+            self._delete([name for name in self._list_names() if NAME_PATTERN.fullmatch(name) and name < oldest.name])
 
-    def _names(self) -> list[str]:
-        return self._files.names(self.directory)
+    def _list_names(self) -> list[str]:
+        return self._files.list_names(self.directory)
 
-    def _file(self, name: str) -> Source:
+    def _file(self, name: str) -> ReadableFile:
         return self._files.source(self.directory / name)
 
     def _delete(self, names: Iterable[str]) -> None:
@@ -193,26 +196,26 @@ class SnapshotDir:
             self._files.sync_directory(self.directory)
 
 
-class IncomingSnapshot(Unfinished):
+class IncomingSnapshot(TempSnapshotFile):
     """Receives one snapshot from peers, in chunks and in order.
 
     The received bytes go to a temporary file whose name includes the announced SHA-256. A later transfer of the same
     snapshot resumes that file, whichever peer sends the rest. The file must not be used until `finish` has verified it.
     """
 
-    def __init__(self, directory: Path, meta: SnapshotMeta, files: Files = DISK) -> None:
-        _check_possible(meta)
+    def __init__(self, directory: Path, meta: SnapshotMeta, files: FileSystem = DISK) -> None:
+        _validate_announcement(meta)
         self.meta = meta
-        unfinished = directory / f"{meta.name}.{meta.sha256.hex()}{UNFINISHED_SUFFIX}"
-        super().__init__(directory / meta.name, unfinished, files, meta.size)
+        temp_path = directory / f"{meta.name}.{meta.sha256.hex()}{TEMP_SUFFIX}"
+        super().__init__(directory / meta.name, temp_path, files, meta.size)
 
     @property
-    def wanted(self) -> int:
+    def next_offset(self) -> int:
         """Offset of the next chunk."""
         return self._size
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all bytes have arrived."""
         return self._size == self.meta.size
 
@@ -223,31 +226,33 @@ class IncomingSnapshot(Unfinished):
         """
         if offset != self._size:
             return self._size
-        with self._writing("write"):
+        with self._abort_on_error("write"):
             if offset + len(chunk) > self.meta.size:
                 raise Corrupt(
-                    f"the snapshot at index {self.meta.index} is longer than the {self.meta.size} bytes that the peer announced"
+                    f"the snapshot at index {self.meta.index} is longer than the {self.meta.size} bytes that the peer "
+                    "announced"
                 )
             self._append(chunk)
         return self._size
 
-    def finish(self, report: Callable[[], None] = lambda: None) -> SnapshotMeta:
+    def finish(self, report_progress: Callable[[], None] = lambda: None) -> SnapshotMeta:
         """Verify the whole file, fsync it and rename it to its final name. All bytes must have arrived.
 
         Raises DiskFailed, or Corrupt or NewerFormat if the file does not match the announcement. Any error deletes the
         received data.
         """
-        assert self.complete, "a snapshot is finished only when all its chunks have arrived"
-        with self._writing("finish"):
-            if verify(self._files.source(self._unfinished), self.meta.cluster_id, report) != self.meta:
+        assert self.is_complete, "a snapshot is finished only when all its chunks have arrived"
+        with self._abort_on_error("finish"):
+            if verify(self._files.source(self._temp_path), self.meta.cluster_id, report_progress) != self.meta:
                 raise Corrupt(
-                    f"the received snapshot at index {self.meta.index} differs from the snapshot that the peer announced"
+                    f"the received snapshot at index {self.meta.index} differs from the snapshot that the peer "
+                    "announced"
                 )
             self._publish()
         return self.meta
 
 
-def _check_possible(meta: SnapshotMeta) -> None:
+def _validate_announcement(meta: SnapshotMeta) -> None:
     """Validate a peer's announcement before any data is received. Raises Corrupt if it is invalid."""
     numbers = (meta.index, meta.term, meta.size)
     if not all(0 < number < 1 << 63 for number in numbers) or meta.size < MIN_BYTES:

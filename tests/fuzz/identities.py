@@ -90,6 +90,6 @@ def attackers(cluster, admin):
     removed.__exit__(None, None, None)
     data_dir = DataDir(removed.data_dir)
     data_dir.acquire(wait_ms=ANSWER_MS)
-    secret = data_dir.secret_key()
+    secret = data_dir.read_secret_key()
     data_dir.release()
     return NOBODY, stranger, user, Identity("removed node", secret, admin.ports)

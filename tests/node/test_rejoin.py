@@ -11,7 +11,7 @@ from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.rejoin import assign_new_id, ensure_identity
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
-from danube_raft.storage.set_aside import NAME
+from danube_raft.storage.set_aside import DIR_NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration, unpack_configuration
 
@@ -37,16 +37,16 @@ def read_files(locked_dir):
 
 
 def test_intact_node_keeps_its_id(locked_dir):
-    before, identity = read_files(locked_dir), locked_dir.identity()
+    before, identity = read_files(locked_dir), locked_dir.read_identity()
     ensure_identity(make_config(locked_dir, SEED), locked_dir)
-    assert locked_dir.identity() == identity
+    assert locked_dir.read_identity() == identity
     assert read_files(locked_dir).keys() == before.keys()
 
 
 def test_new_id_is_assigned_and_logged_with_reason(locked_dir, caplog):
     with caplog.at_level(logging.INFO):
         assign_new_id(make_config(locked_dir, MEMBER.raft_addr, SEED), locked_dir, LOSS_REASON)
-    new_identity = locked_dir.identity()
+    new_identity = locked_dir.read_identity()
     assert new_identity.replaces == (NODE,)
     (line,) = caplog.messages
     assert line.startswith(LOSS_REASON)
@@ -70,7 +70,7 @@ def test_known_members_allow_new_id_without_seeds(locked_dir):
     locked_dir._write_founding(founding)
     (locked_dir.path / "log" / "CURRENT").write_text("damaged")
     assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
-    stored_founding = locked_dir.founding()
+    stored_founding = locked_dir.read_founding()
     assert unpack_configuration(stored_founding.configuration) == members
 
 
@@ -86,7 +86,7 @@ def test_lone_node_fails_without_changing_files(locked_dir, seeds):
 def test_corrupt_identity_file_changes_id_but_keeps_log(locked_dir, name):
     (locked_dir.path / name).write_text("damaged")
     ensure_identity(make_config(locked_dir, SEED), locked_dir)
-    new_identity = locked_dir.identity()
+    new_identity = locked_dir.read_identity()
     assert (new_identity.cluster_id, new_identity.replaces) == (CLUSTER, (NODE,))
     assert (locked_dir.path / "log" / "CURRENT").exists()
 
@@ -98,10 +98,10 @@ def test_log_of_unknown_identity_is_set_aside(locked_dir, caplog):
     with pytest.raises(Corrupt, match="node recover"):
         ensure_identity(make_config(locked_dir), locked_dir)
     ensure_identity(make_config(locked_dir, SEED), locked_dir)
-    new_identity = locked_dir.identity()
+    new_identity = locked_dir.read_identity()
     assert new_identity == SavedIdentity(new_identity.node_id, key=new_identity.key)
     assert not (locked_dir.path / "log").exists()
-    assert (locked_dir.path / NAME / "log").is_dir()
+    assert (locked_dir.path / DIR_NAME / "log").is_dir()
     assert f"starts empty as new node {new_identity.node_id}" in caplog.messages[-1]
 
 

@@ -167,8 +167,8 @@ def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, ca
     config = load(flags={"data_dir": tmp_path})
     with locked_data_dir(config, inheritable=False) as data_dir:
         assert ensure_cluster(config, data_dir, ())
-        identity = data_dir.identity()
+        identity = data_dir.read_identity()
     create_files(tmp_path, file)
     with locked_data_dir(config, inheritable=False) as data_dir:
-        assert data_dir.identity() == identity
+        assert data_dir.read_identity() == identity
     assert caplog.text.count("holds the data of etcd") == warnings

@@ -7,7 +7,7 @@ have peers, for every file.
 import pytest
 from real_node import RealNode, until
 
-from danube_raft.storage.durable_mark import NAME, MarkFile
+from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 
 pytestmark = pytest.mark.process
 
@@ -36,8 +36,8 @@ def write_keys(node, count=30):
         for number in range(count):
             store.put(f"/k/{number}", number)
         index = store.status()["durable_index"]
-    marks = MarkFile(node.data_dir / NAME)
-    until(lambda: (mark := marks.known()) and mark.point.index >= index, "the mark to follow")
+    marks = MarkFile(node.data_dir / FILE_NAME)
+    until(lambda: (mark := marks.read_mark()) and mark.position.index >= index, "the mark to follow")
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from real_cluster import RealCluster
 from real_node import START_S, RealNode, until
 from release import ReleaseUnavailableError, extract_release
 
-from danube_raft.storage.durable_mark import NAME, MarkFile
+from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 
 pytestmark = pytest.mark.process
 
@@ -16,8 +16,10 @@ def put_and_record_commit(node, value):
     with node.store(timeout_ms=20_000) as store:
         store.put("/a", value)
         index = store.status()["applied_index"]
-    mark = MarkFile(node.data_dir / NAME)
-    until(lambda: (saved_mark := mark.known()) and saved_mark.commit_index >= index, "the mark to record the commit")
+    mark = MarkFile(node.data_dir / FILE_NAME)
+    until(
+        lambda: (saved_mark := mark.read_mark()) and saved_mark.commit_index >= index, "the mark to record the commit"
+    )
 
 
 def split_history(cluster, tmp_path):

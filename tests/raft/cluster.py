@@ -119,10 +119,10 @@ class Cluster:
 
     def timer(self, node_id):
         """Let time pass until the node's timer is due, for that node alone."""
-        due = self[node_id].next_timer()
+        due = self[node_id].next_tick_at()
         assert due != NEVER
         self.world.now = max(self.now, due)
-        self[node_id].timer(self.now)
+        self[node_id].tick(self.now)
         self.look(self.world.nodes[node_id])
 
     def elect(self, node_id):
@@ -173,8 +173,8 @@ class Cluster:
         """Let leaders send their deferred commit indexes. Returns False if none was pending."""
         late = [node for node in self.world.nodes.values() if node.node_id not in self.down and node.owes_commit()]
         for node in late:
-            self.world.now = max(self.now, node.core.next_timer())
-            node.core.timer(self.now)
+            self.world.now = max(self.now, node.core.next_tick_at())
+            node.core.tick(self.now)
             self.look(node)
         return bool(late)
 
@@ -193,9 +193,9 @@ class Cluster:
         """10 ms pass, and nothing but the timers happens."""
         self.world.now += 10
         for node_id, node in self.world.nodes.items():
-            due = node.core.next_timer()
+            due = node.core.next_tick_at()
             if node_id not in self.down and due <= self.now:
-                node.core.timer(self.now)
+                node.core.tick(self.now)
                 self.look(node)
 
     # ---------------------------------------------------------------- what can be seen

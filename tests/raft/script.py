@@ -147,17 +147,17 @@ class Script:
 
     def do_applied(self, words):
         node = self._node(words[0])
-        node.core.applied(int(words[1]))
+        node.core.on_applied(int(words[1]))
         self._show(node)
 
     def do_unreachable(self, words):
         node = self._node(words[0])
-        node.core.unreachable(int(words[1]), self.world.now)
+        node.core.report_unreachable(int(words[1]), self.world.now)
         self._show(node)
 
     def do_transfer(self, words):
         node = self._node(words[0])
-        refusal = node.core.transfer(int(words[1]), self.world.now)
+        refusal = node.core.transfer_leadership(int(words[1]), self.world.now)
         if refusal is not None:
             self._say(f"{node.node_id}: refused {refusal.reason}, hint {refusal.hint}")
         self._show(node)
@@ -180,9 +180,9 @@ class Script:
 
     def do_timer(self, words):
         for node in self._nodes(words):
-            node.core.timer(self.world.now)
+            node.core.tick(self.world.now)
             self._show(node)
-            timer = node.core.next_timer()
+            timer = node.core.next_tick_at()
             self._say(f"{node.node_id}: next timer {'never' if timer == NEVER else timer}")
 
     # ---------------------------------------------------------------- network
@@ -216,8 +216,8 @@ class Script:
     def _report_commits(self):
         late = [node for node in self.world.nodes.values() if node.owes_commit()]
         for node in late:
-            self.world.now = max(self.world.now, node.core.next_timer())
-            node.core.timer(self.world.now)
+            self.world.now = max(self.world.now, node.core.next_tick_at())
+            node.core.tick(self.world.now)
             self._show(node)
         return bool(late)
 
@@ -261,7 +261,7 @@ class Script:
             self._say(
                 f"{node.node_id}: {core.role}, term {core.term}, vote {core.vote}, leader {core.leader_id}, "
                 f"last {core.last_index}, durable {core.durable_index}, commit {core.commit_index}, "
-                f"applied {core.applied_index}, held {len(core._state.writes.held)}"
+                f"applied {core.applied_index}, held {len(core._state.writes.held_messages)}"
             )
 
     def do_entries(self, words):
@@ -275,7 +275,7 @@ class Script:
         self._say(f"{node.node_id}: cluster time {node.core.cluster_time(self.world.now)}")
 
     def do_progress(self, words):
-        lead = self._node(words[0]).core._state.lead
+        lead = self._node(words[0]).core._state.leader_state
         assert lead is not None
         for to, p in lead.peers.items():
             self._say(
@@ -306,10 +306,10 @@ class Script:
             lines += [
                 f"-> {send.to} term {send.term} {self._describe_message(send.message)}" for send in output.messages
             ]
-            lines += [f"read log {r.first} to {r.last}" for r in output.read_log]
+            lines += [f"read log {r.first} to {r.last}" for r in output.log_reads]
         if output.committed:
             lines.append(f"committed {_entries(output.committed)}")
-        lines += [f"read {read[2]} answered with {index}" for read, index in output.read_answers]
+        lines += [f"read {read[2]} answered with {index}" for read, index in output.read_results]
         return lines
 
     def _describe_message(self, message):

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from danube_raft.raft.change import CHANGING, NO_VOTERS, NOT_READY
+from danube_raft.raft.membership_change import CHANGE_IN_PROGRESS, NO_VOTERS, NOT_READY
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
 
 from .cluster import Cluster
@@ -29,7 +29,7 @@ def started(old, new=()):
 
 
 def change(cluster, leader, wanted):
-    refusal = cluster[leader].change(Configuration(wanted), 0, cluster.now)
+    refusal = cluster[leader].change_membership(Configuration(wanted), 0, cluster.now)
     cluster.look(cluster.world.nodes[leader])
     return refusal
 
@@ -52,7 +52,7 @@ def test_any_change_leads_to_the_new_members_alone(old, new):
     for node in new:
         assert cluster[node].configuration.members == members(*new)
         assert cluster[node].configuration.outgoing == ()
-    assert set(cluster[1].followers) == set(new) - {1}
+    assert set(cluster[1].match_indexes) == set(new) - {1}
     cluster.propose(1)
     cluster.settle()
     assert {cluster[node].applied_index for node in new} == {cluster[1].last_index}
@@ -98,7 +98,7 @@ def test_a_removed_leader_steps_down_if_its_target_cannot_campaign():
 def test_of_two_changes_one_wins():
     cluster = started((1, 2, 3), (4, 5))
     assert change(cluster, 1, members(1, 2, 3, 4)) is None
-    assert change(cluster, 1, members(1, 2, 3, 5)) == CHANGING
+    assert change(cluster, 1, members(1, 2, 3, 5)) == CHANGE_IN_PROGRESS
     cluster.settle()
     assert change(cluster, 1, members(1, 2, 3, 4)) is None, "it is so already"
     assert change(cluster, 1, members(1, 2, 3, 5)) is None
@@ -121,7 +121,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_an_entry():
     fresh.cut.clear()
     fresh.silent.clear()
     while not any(fresh[node].role == "leader" for node in (1, 2, 3)):
-        node = min((1, 2, 3), key=lambda each: fresh[each].next_timer())
+        node = min((1, 2, 3), key=lambda each: fresh[each].next_tick_at())
         fresh.timer(node)
         while fresh.deliver() or fresh.sync(1) or fresh.sync(2) or fresh.sync(3):
             if leader := next((node for node in (1, 2, 3) if fresh[node].role == "leader"), 0):
@@ -190,10 +190,10 @@ def test_a_node_is_brought_up_to_date_before_it_counts():
     for _ in range(5):
         cluster.propose(1)
         cluster.settle()
-    cluster[1].bring_up(4, cluster.now)
+    cluster[1].set_joining(4, cluster.now)
     cluster.look(cluster.world.nodes[1])
     cluster.settle()
-    assert cluster[1].followers[4] == cluster[1].last_index
+    assert cluster[1].match_indexes[4] == cluster[1].last_index
     assert cluster[4].configuration == cluster[1].configuration == voters((1, 2, 3))
     cluster.isolate(4)
     cluster.propose(1)
@@ -208,14 +208,14 @@ def test_a_node_is_brought_up_to_date_before_it_counts():
 
 def test_a_node_that_does_not_become_a_member_gets_nothing_more():
     cluster = started((1, 2, 3), (4,))
-    cluster[1].bring_up(4, cluster.now)
+    cluster[1].set_joining(4, cluster.now)
     cluster.look(cluster.world.nodes[1])
     cluster.settle()
-    cluster[1].bring_up(4, cluster.now, wanted=False)
+    cluster[1].set_joining(4, cluster.now, is_joining=False)
     cluster.look(cluster.world.nodes[1])
     cluster.propose(1)
     cluster.settle()
-    assert set(cluster[1].followers) == {2, 3}
+    assert set(cluster[1].match_indexes) == {2, 3}
     assert cluster[4].last_index < cluster[1].last_index
 
 
@@ -223,11 +223,11 @@ def test_nodes_that_are_brought_up_to_date_do_not_count_for_commits():
     cluster = started((1, 2, 3), (4, 5))
     cluster.isolate(2, 3)
     for node in (4, 5):
-        cluster[1].bring_up(node, cluster.now)
+        cluster[1].set_joining(node, cluster.now)
     before = cluster[1].commit_index
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].followers[4] == cluster[1].followers[5] == cluster[1].last_index
+    assert cluster[1].match_indexes[4] == cluster[1].match_indexes[5] == cluster[1].last_index
     assert cluster[1].commit_index == before
 
 

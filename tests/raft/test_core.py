@@ -8,10 +8,10 @@ import pytest
 from danube_raft.config import NEVER, Config
 from danube_raft.raft.cluster_clock import ClusterClock
 from danube_raft.raft.core import Core
+from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS
 from danube_raft.raft.log import Log
 from danube_raft.raft.membership import Membership
-from danube_raft.raft.output import Refusal
-from danube_raft.raft.table import RAFT_MESSAGES, TABLE, TIMERS
+from danube_raft.raft.output import Rejection
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -39,18 +39,18 @@ def leader(config=None):
     """A sole voter that leads term 2, all durable and applied."""
     core = Core(1, config or Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1,)), 0, 0)
-    core.loaded(0, 0)
+    core.on_state_loaded(0, 0)
     while (write := core.take_output().write) is not None:
-        core.durable(write.seq, 0)
-    core.applied(core.commit_index)
+        core.on_durable(write.seq, 0)
+    core.on_applied(core.commit_index)
     assert core.role == "leader"
     return core
 
 
 def test_every_role_answers_every_message():
     """A missing cell would raise KeyError when that message arrives."""
-    assert set(TABLE) == set(TIMERS)
-    for row in TABLE.values():
+    assert set(MESSAGE_HANDLERS) == set(TICK_HANDLERS)
+    for row in MESSAGE_HANDLERS.values():
         assert set(row) == RAFT_MESSAGES
 
 
@@ -79,9 +79,9 @@ def test_refusals_name_the_leader():
     """A follower names the leader, and a node without a leader reports that."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
-    assert core.propose(NO_ORIGIN, b"", 0, 0) == Refusal("no-leader", 0)
+    assert core.propose(NO_ORIGIN, b"", 0, 0) == Rejection("no-leader", 0)
     core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
-    assert core.propose(NO_ORIGIN, b"", 0, 0) == Refusal("not-leader", 2)
+    assert core.propose(NO_ORIGIN, b"", 0, 0) == Rejection("not-leader", 2)
 
 
 def test_a_heartbeat_commits_only_what_is_verified():
@@ -104,7 +104,7 @@ def test_what_is_purged_matches():
     write = core.take_output().write
     assert write is not None
     assert (write.truncate_from, write.entries) == (0, entries[3:])
-    core.durable(write.seq, 0)
+    core.on_durable(write.seq, 0)
     assert core.take_output().messages[0].message == peer.AppendReply(True, 7, 0, 0, True)
 
 
@@ -134,7 +134,7 @@ def test_acks_that_were_never_asked_for_are_a_bug():
     """An ack for a write of another boot must not make anything durable."""
     core = leader()
     with pytest.raises(AssertionError):
-        core.durable(99, 0)
+        core.on_durable(99, 0)
 
 
 def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
@@ -145,12 +145,12 @@ def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
     first = core.take_output().write
     assert first is not None
     core.step(peer.Header(CLUSTER, 3, 1, 3, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 3),)), 0)
-    core.durable(first.seq, 0)
+    core.on_durable(first.seq, 0)
     assert (core.last_index, core.durable_index) == (2, 1)
     output = core.take_output()
     assert not output.messages, "nothing is acknowledged yet"
     assert output.write is not None
-    core.durable(output.write.seq, 0)
+    core.on_durable(output.write.seq, 0)
     assert core.durable_index == 2
     assert [send.message for send in core.take_output().messages] == [peer.AppendReply(True, 2, 0, 0, True)]
 
@@ -159,13 +159,13 @@ def test_removed_and_learner_nodes_do_not_campaign():
     """A learner whose leader times out forgets that leader, but does not request votes."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(Configuration((Member(1, LEARNER, "a", "b"), Member(2, VOTER, "c", "d"))), 0, 0)
-    core.loaded(0, 0)
+    core.on_state_loaded(0, 0)
     core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
     assert core.leader_id == 2
-    core.timer(10_000)
-    assert (core.role, core.leader_id, core.next_timer()) == ("follower", 0, NEVER)
+    core.tick(10_000)
+    assert (core.role, core.leader_id, core.next_tick_at()) == ("follower", 0, NEVER)
     core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 10_000)
-    assert core.next_timer() != NEVER
+    assert core.next_tick_at() != NEVER
 
 
 def test_log_terms_against_a_plain_list():
@@ -185,7 +185,7 @@ def test_log_terms_against_a_plain_list():
         for index in range(3, log.last_index + 3):
             for term in range(log.last_term + 2):
                 fits = [i for i, t in terms.items() if i <= index and t <= term]
-                assert log.last_at_most(index, term) == max(fits, default=3)
+                assert log.find_conflict_by_term(index, term) == max(fits, default=3)
 
 
 def test_probing_takes_the_steps_that_are_drawn_at_last_at_most():
@@ -195,8 +195,8 @@ def test_probing_takes_the_steps_that_are_drawn_at_last_at_most():
             log.append(entry(index, term))
     probes = [(8, 5)]
     while not following.matches(*probes[-1]):
-        hint = following.last_at_most(*probes[-1])
-        probed = leading.last_at_most(hint, following.term(hint))
+        hint = following.find_conflict_by_term(*probes[-1])
+        probed = leading.find_conflict_by_term(hint, following.term(hint))
         probes.append((probed, leading.term(probed)))
     assert probes == [(8, 5), (5, 2), (3, 2)]
 
@@ -207,13 +207,13 @@ def test_cache_keeps_what_is_not_durable():
     for index in range(1, 11):
         log.append(entry(index, 1, bytes(36)))
     log.evict(durable_index=4)
-    assert (log.cache_first, log.get(4), log.get(5)) == (5, None, entry(5, 1, bytes(36)))
+    assert (log.first_cached_index, log.get(4), log.get(5)) == (5, None, entry(5, 1, bytes(36)))
     log.evict(durable_index=10)
-    assert log.cache_first == 8
-    log.request(2, 50)
-    log.request(2, 50)
-    assert log.requests == [local.ReadLog(2, 7, 50)]
-    assert log.answered(2, (entry(2, 1), entry(3, 9))) == (entry(2, 1),), "what disagrees is not used"
+    assert log.first_cached_index == 8
+    log.request_read(2, 50)
+    log.request_read(2, 50)
+    assert log.read_requests == [local.ReadLog(2, 7, 50)]
+    assert log.complete_read(2, (entry(2, 1), entry(3, 9))) == (entry(2, 1),), "what disagrees is not used"
 
 
 def test_membership_by_index():
@@ -221,15 +221,15 @@ def test_membership_by_index():
     membership = Membership(((1, pack_configuration(voters((1, 2, 3)))),))
     membership.append(5, voters((2, 3)))
     assert membership.voters == (2, 3)
-    assert membership.may_campaign(1, commit_index=4), "the configuration without it may never be committed"
-    assert not membership.may_campaign(1, commit_index=5)
+    assert membership.can_campaign(1, commit_index=4), "the configuration without it may never be committed"
+    assert not membership.can_campaign(1, commit_index=5)
     membership.append(7, Configuration(voters((2, 3, 4)).members, outgoing=(2, 3)))
-    assert membership.others(2) == (3, 4)
+    assert membership.peer_ids(2) == (3, 4)
     membership.truncate(6)
     assert (membership.voters, membership.outgoing) == ((2, 3), ())
     membership.truncate(1)
     assert membership.configuration == Configuration()
-    assert not membership.may_campaign(1, 0)
+    assert not membership.can_campaign(1, 0)
 
 
 def test_cluster_time_runs_with_the_clock_of_the_leader():
@@ -237,7 +237,7 @@ def test_cluster_time_runs_with_the_clock_of_the_leader():
     assert clock.read(5) == 100
     clock.observe(3, 150)
     clock.observe(3, 90)
-    clock.lead(4, 120, 10)
+    clock.start(4, 120, 10)
     assert [clock.read(at) for at in (10, 500, 1_500, 2_501, 2_502)] == [150, 640, 1_640, 1_640, 1_641]
     clock.stop()
     assert clock.read(9_000) == 1_641
@@ -252,18 +252,18 @@ def test_whoever_leads_goes_on_from_the_time_of_the_newest_leader():
     for was_leader in (False, True):
         clock = ClusterClock(100, 1_000)
         if was_leader:
-            clock.lead(5, 0, 0)
+            clock.start(5, 0, 0)
             clock.read(900)
             clock.stop()
         else:
             clock.observe(5, 1_000)
         assert clock.read(1_000) == 1_000
         clock.observe(6, 400)
-        clock.lead(7, 0, 2_000)
+        clock.start(7, 0, 2_000)
         assert clock.read(2_050) == 450
         clock.stop()
         clock.observe(8, 300)
-        clock.lead(9, 350, 3_000)
+        clock.start(9, 350, 3_000)
         assert clock.read(3_000) == 350
 
 
@@ -288,8 +288,8 @@ def test_cost_of_a_proposal():
         core.propose((1, 1, now), payload, 0, now)
         write = core.take_output().write
         assert write is not None
-        core.durable(write.seq, now)
-        core.applied(core.take_output().committed[-1].index)
+        core.on_durable(write.seq, now)
+        core.on_applied(core.take_output().committed[-1].index)
     cost_us = (time.process_time() - started) / count * 1e6
     print(f"{cost_us:.1f} µs per proposal")
     assert cost_us < 75
@@ -298,12 +298,12 @@ def test_cost_of_a_proposal():
 def test_a_node_without_a_configuration_votes():
     """A node without a configuration replies, but never campaigns."""
     core = Core(7, Config(), EMPTY, random.Random(1), 0)
-    core.loaded(0, 0)
-    core.timer(5_000)
-    assert (core.role, core.next_timer()) == ("follower", NEVER)
+    core.on_state_loaded(0, 0)
+    core.tick(5_000)
+    assert (core.role, core.next_tick_at()) == ("follower", NEVER)
     core.step(peer.Header(CLUSTER, 1, 7, 3, 1), peer.RequestVote(5, 2, False), 5_000)
     output = core.take_output()
     assert output.write is not None
     assert not output.messages
-    core.durable(output.write.seq, 5_000)
+    core.on_durable(output.write.seq, 5_000)
     assert [send.message for send in core.take_output().messages] == [peer.VoteReply(True)]

@@ -17,7 +17,7 @@ SOON_MS = 600
 
 
 def disconnect(cluster, node_id, from_id=1):
-    cluster[node_id].disconnected(from_id, cluster.now)
+    cluster[node_id].report_disconnected(from_id, cluster.now)
     cluster.look(cluster.world.nodes[node_id])
 
 
@@ -44,9 +44,9 @@ def test_a_leader_that_ended_is_followed_long_before_an_election_timeout(size):
 def test_the_pause_before_the_campaign_is_random_and_leaves_time_for_a_heartbeat():
     """The followers must not all campaign at once, nor before a leader that still lives can restore the contact."""
     cluster = led()
-    before = [cluster[node].next_timer() for node in (2, 3)]
+    before = [cluster[node].next_tick_at() for node in (2, 3)]
     kill(cluster, 1)
-    pauses = [cluster[node].next_timer() - cluster.now for node in (2, 3)]
+    pauses = [cluster[node].next_tick_at() - cluster.now for node in (2, 3)]
     config = Config()
     shortest = config.heartbeat_ms + config.retry_min_ms
     assert pauses == [shortest + 20, shortest + 30]
@@ -60,11 +60,11 @@ def test_another_report_of_the_same_loss_changes_nothing():
     """
     cluster = led()
     disconnect(cluster, 2)
-    due = cluster[2].next_timer()
+    due = cluster[2].next_tick_at()
     cluster[2]._state.random = Drawn(0)
     cluster.world.now += 10
     disconnect(cluster, 2)
-    assert cluster[2].next_timer() == due
+    assert cluster[2].next_tick_at() == due
 
 
 def test_a_message_that_was_under_way_delays_the_campaign_until_the_next_report():
@@ -74,7 +74,7 @@ def test_a_message_that_was_under_way_delays_the_campaign_until_the_next_report(
     late = peer.AppendEntries(2, 2, 2, 0, ())
     for node in (2, 3):
         cluster.hear(node, 1, 2, late)
-        assert cluster[node].next_timer() - cluster.now >= Config().election_min_ms
+        assert cluster[node].next_tick_at() - cluster.now >= Config().election_min_ms
     cluster.world.now += 20
     kill(cluster, 1)
     cluster.run(SOON_MS)
@@ -102,7 +102,7 @@ def test_a_heartbeat_within_the_pause_restores_the_contact():
     cluster.hear(2, 1, 2, peer.Heartbeat(0, 2, 0))
     disconnect(cluster, 3)
     assert cluster.hear(2, 3, 2, peer.RequestPreVote(3, 2, 2)) == [(2, peer.PreVoteReply(3, False))]
-    assert cluster[2].next_timer() - cluster.now >= Config().election_min_ms
+    assert cluster[2].next_tick_at() - cluster.now >= Config().election_min_ms
 
 
 def test_a_follower_without_connection_grants_pre_votes_and_votes():
@@ -116,9 +116,9 @@ def test_a_follower_without_connection_grants_pre_votes_and_votes():
 
 def test_only_the_connection_to_the_leader_counts():
     cluster = led()
-    timers = {node: cluster[node].next_timer() for node in (1, 2)}
+    timers = {node: cluster[node].next_tick_at() for node in (1, 2)}
     kill(cluster, 3)
-    assert {node: cluster[node].next_timer() for node in (1, 2)} == timers
+    assert {node: cluster[node].next_tick_at() for node in (1, 2)} == timers
     cluster.run(3_000)
     assert (cluster[1].role, cluster[1].term, pre_votes(cluster)) == ("leader", 2, 0)
 
@@ -135,7 +135,7 @@ def test_the_old_leader_comes_back_as_a_follower():
 
 def test_a_leader_that_hands_over_may_lose_its_connections_meanwhile():
     cluster = led()
-    assert cluster[1].transfer(2, cluster.now) is None
+    assert cluster[1].transfer_leadership(2, cluster.now) is None
     cluster.look(cluster.world.nodes[1])
     for node in (2, 3):
         disconnect(cluster, node)
@@ -150,5 +150,5 @@ def test_a_learner_does_not_campaign():
     kill(cluster, 1)
     cluster.down.add(2)
     cluster.run(3_000)
-    assert (cluster[3].role, cluster[3].next_timer()) == ("follower", NEVER)
+    assert (cluster[3].role, cluster[3].next_tick_at()) == ("follower", NEVER)
     assert pre_votes(cluster) == 0

@@ -64,7 +64,7 @@ def test_what_it_has_committed_commits_nothing_at_a_leader_that_has_something_el
     assert (answer.match_index, answer.match_term) == (KEPT, 2)
     cluster.hear(2, 1, cluster[2].term, answer)
     cluster.settle()
-    assert (cluster[2].role, cluster[2].followers[1]) == ("leader", 0)
+    assert (cluster[2].role, cluster[2].match_indexes[1]) == ("leader", 0)
     assert cluster[2].commit_index == before, "no majority has the new entries"
 
 

@@ -73,7 +73,7 @@ def test_a_request_of_an_older_term_is_refused_with_the_newer_one(role):
     """§5.1, Figure 2: "reply false if term < currentTerm"; the reply carries the newer term."""
     cluster = in_role(role)
     core = cluster[1]
-    before = (core.role, core.term, core.vote, core.leader_id, core.last_index, core.next_timer())
+    before = (core.role, core.term, core.vote, core.leader_id, core.last_index, core.next_tick_at())
     older = core.term - 1
     assert cluster.hear(1, 3, older, vote()) == [(core.term, REFUSED)]
     [(term, reply)] = cluster.hear(1, 3, older, peer.AppendEntries(1, 1, 9, 0, (entry(2, older),)))
@@ -86,7 +86,7 @@ def test_a_request_of_an_older_term_is_refused_with_the_newer_one(role):
         core.vote,
         core.leader_id,
         core.last_index,
-        core.next_timer(),
+        core.next_tick_at(),
     )
 
 
@@ -138,11 +138,11 @@ def test_a_vote_that_is_given_sets_the_timer_anew_and_a_refused_one_does_not():
     """§5.2, Figure 2 "Followers": only granting a vote, or a leader, keeps a follower from campaigning."""
     for request, is_later in ((vote(), True), (vote(0, 0), False)):
         cluster = Cluster(3)
-        before = cluster[1].next_timer()
+        before = cluster[1].next_tick_at()
         assert before is not None
         cluster.world.now = 500
         cluster.hear(1, 2, 5, request)
-        after = cluster[1].next_timer()
+        after = cluster[1].next_tick_at()
         assert after is not None
         assert (after > before) == is_later
 
@@ -231,9 +231,9 @@ def test_election_timeouts_are_drawn_at_random_from_the_whole_range():
     first, later = [], []
     for seed in range(1_000):
         core = Core(1, config, recovered, random.Random(seed), 0)
-        first.append(core.next_timer())
+        first.append(core.next_tick_at())
         core.step(peer.Header(1, 2, 1, 1, 1), peer.Heartbeat(0, 0, 0), 0)
-        later.append(core.next_timer())
+        later.append(core.next_tick_at())
     # A node that has just started campaigns sooner, which Pre-Vote makes harmless, but never before a leader has had
     # time to contact it.
     _spread(first, config.election_min_ms * 3 // 5, config.election_min_ms)

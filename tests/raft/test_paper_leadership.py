@@ -55,7 +55,7 @@ def test_a_learner_gets_every_entry_and_is_never_counted():
     cluster.read(1, 1)
     cluster.settle()
     assert cluster[4].last_index == cluster[5].last_index == 3
-    assert cluster[1].followers[4] == 3
+    assert cluster[1].match_indexes[4] == 3
     assert (cluster[1].commit_index, cluster.answer(1, 1)) == (2, None)
     cluster.run(Config().election_max_ms + 200)
     assert cluster[1].role == "follower", "check-quorum does not count them either"
@@ -71,7 +71,7 @@ def test_a_leader_outside_its_own_configuration_does_not_count_itself():
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
-    assert cluster[1].change(voters((2, 3)), 0, cluster.now) is None
+    assert cluster[1].change_membership(voters((2, 3)), 0, cluster.now) is None
     cluster.look(cluster.world.nodes[1])
     before = cluster[1].commit_index
     cluster.read(1, 1)
@@ -265,7 +265,7 @@ def test_a_candidate_whose_requests_are_held_stands_in_nobodys_way():
     cluster.silent = {1}
     cluster.timer(1)
     cluster.settle()
-    assert (cluster[1].role, len(cluster[1]._state.writes.held), cluster[1].next_timer()) == (
+    assert (cluster[1].role, len(cluster[1]._state.writes.held_messages), cluster[1].next_tick_at()) == (
         "candidate",
         2,
         NEVER,

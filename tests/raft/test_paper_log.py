@@ -157,9 +157,9 @@ def test_an_ack_that_comes_late_or_twice_takes_nothing_back():
     cluster.sync(1)
     for match_index in (5, 3, 5, 2):
         cluster.hear(1, 2, 2, accepted(match_index))
-        assert (cluster[1].followers[2], cluster[1].commit_index) == (5, 5)
+        assert (cluster[1].match_indexes[2], cluster[1].commit_index) == (5, 5)
     cluster.hear(1, 2, 2, peer.AppendReply(False, 4, 1, 1, True))
-    assert (cluster[1].followers[2], cluster[1].progress[2]) == (5, "replicate")
+    assert (cluster[1].match_indexes[2], cluster[1].progress_states[2]) == (5, "replicate")
 
 
 def test_a_leader_never_overwrites_or_deletes_its_own_entries():
@@ -328,7 +328,7 @@ def test_a_follower_that_crashes_in_the_middle_is_brought_up_again(answered):
     cluster.boot(3)
     assert cluster[3].last_index == (3 if answered else 2)
     cluster.run(300)
-    assert cluster[1].followers[3] == 3
+    assert cluster[1].match_indexes[3] == 3
     assert [e.payload for e in cluster.world.nodes[3].handed].count(b"a") == 1
     assert cluster[3].applied_index == 3
 
@@ -459,6 +459,6 @@ def test_a_new_leader_starts_behind_its_own_log_and_knows_nothing_of_others():
     for voter in (2, 3):
         cluster.hear(1, voter, 1, peer.PreVoteReply(2, True))
         cluster.hear(1, voter, 2, peer.VoteReply(True))
-    assert cluster[1].followers == {2: 0, 3: 0}
+    assert cluster[1].match_indexes == {2: 0, 3: 0}
     probes = [m for m in cluster.take_sent() if isinstance(m, peer.AppendEntries)]
     assert [(m.prev_index, len(m.entries)) for m in probes] == [(3, 1), (3, 1)]

@@ -33,11 +33,11 @@ def test_it_learns_from_the_leader_what_of_its_log_is_committed_and_takes_nothin
     cluster = led()
     last = cluster[3].last_index
     made_passive(cluster, 3)
-    assert cluster[3].passive_index == -1, "nobody has told it yet"
+    assert cluster[3].passive_commit_index == -1, "nobody has told it yet"
     cluster.propose(1)
     cluster.run(500)
     assert (cluster[3].last_index, cluster[3].commit_index) == (last, last)
-    assert cluster[3].passive_index == last
+    assert cluster[3].passive_commit_index == last
     assert cluster[1].commit_index == last + 1, "the two others are a quorum"
     assert not cluster.world.nodes[3].disk.pending
 
@@ -67,7 +67,7 @@ def test_it_votes_for_nobody_and_campaigns_not_even_when_told():
     assert [message for _, message in said] == [peer.PreVoteReply(term + 9, False)]
     cluster.hear(3, 1, term + 5, peer.TimeoutNow())
     cluster.world.now += 10_000
-    node.core.timer(cluster.now)
+    node.core.tick(cluster.now)
     assert node.core.role == "follower"
     assert node.core.take_output().write is None
 
@@ -82,7 +82,7 @@ def test_a_tail_that_is_not_the_leaders_is_never_shown():
     cluster.run(1_000)
     assert [each.term for each in node.handed] == [1, 1]
     assert cluster.terms(3) == [1, 1, 2, 2, 2]
-    assert cluster[3].passive_index == -1
+    assert cluster[3].passive_commit_index == -1
 
 
 def test_a_matching_heartbeat_commits_no_more_than_was_compared():
@@ -106,5 +106,5 @@ def test_the_only_voter_there_ever_was_knows_its_whole_log_to_be_committed():
     last = cluster[1].last_index
     node = made_passive(cluster, 1)
     cluster.settle()
-    assert (cluster[1].passive_index, cluster[1].role) == (last, "follower")
+    assert (cluster[1].passive_commit_index, cluster[1].role) == (last, "follower")
     assert node.handed[-1].index == last

@@ -48,7 +48,7 @@ def test_agreed(voters, outgoing):
             ),
             default=0,
         )
-        assert quorum.agreed(voters, outgoing, {**reached, 9: 99}) == expected
+        assert quorum.quorum_value(voters, outgoing, {**reached, 9: 99}) == expected
 
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
@@ -62,7 +62,7 @@ def test_tally(voters, outgoing):
         if is_quorum(voters, outgoing, granted):
             expected = quorum.WON
         elif is_quorum(voters, outgoing, possible):
-            expected = quorum.OPEN
+            expected = quorum.PENDING
         else:
             expected = quorum.LOST
         assert quorum.tally(voters, outgoing, {**votes, 9: True}) == expected
@@ -82,5 +82,5 @@ def test_two_quorums_share_a_node():
 
 def test_no_voters_decide_nothing():
     """A node without a configuration does not form a quorum."""
-    assert quorum.agreed((), (), {1: 5}) == 0
+    assert quorum.quorum_value((), (), {1: 5}) == 0
     assert quorum.tally((), (), {1: True}) != quorum.WON

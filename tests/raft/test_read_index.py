@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.raft.leader import LATER_MS
+from danube_raft.raft.leader import MAX_DEFER_MS
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, Configuration
 
@@ -60,13 +60,13 @@ def test_a_witness_that_completes_no_quorum_waits_for_a_round(size, learner):
 
 def test_a_witness_must_complete_both_majorities_of_a_joint_configuration():
     cluster = led(5)
-    assert cluster[1].change(voters((1, 2, 3)), 0, cluster.now) is None
+    assert cluster[1].change_membership(voters((1, 2, 3)), 0, cluster.now) is None
     assert forward(cluster, 2) is None
 
 
 def test_a_leader_that_is_being_removed_does_not_count_itself():
     cluster = led()
-    assert cluster[1].change(voters((2, 3)), 0, cluster.now) is None
+    assert cluster[1].change_membership(voters((2, 3)), 0, cluster.now) is None
     assert forward(cluster, 2) is None
 
 
@@ -84,7 +84,7 @@ def test_a_witnessed_read_waits_for_the_first_commit_of_the_term():
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_transfer_target_is_no_witness_for_the_old_leader(restarts):
     cluster = led()
-    assert cluster[1].transfer(2, cluster.now) is None
+    assert cluster[1].transfer_leadership(2, cluster.now) is None
     cluster.look(cluster.world.nodes[1])
     cluster.deliver()
     cluster.isolate(1)
@@ -118,7 +118,7 @@ def test_a_silent_confirmer_delays_one_read_and_is_replaced():
     cluster.read(1, 2)
     assert asked(cluster) == [2]
     cluster.settle()
-    assert (cluster.answer(1, 2), cluster.now - began, asked(cluster)) == (2, LATER_MS, [3])
+    assert (cluster.answer(1, 2), cluster.now - began, asked(cluster)) == (2, MAX_DEFER_MS, [3])
     cluster.read(1, 3)
     assert asked(cluster) == [3]
 
@@ -128,7 +128,7 @@ def test_a_steady_stream_of_reads_does_not_postpone_asking_the_other_peers():
     cluster.read(1, 0)
     cluster.settle()
     cluster.down = {2}
-    for counter in range(1, LATER_MS + 2):
+    for counter in range(1, MAX_DEFER_MS + 2):
         cluster.read(1, counter)
         cluster.world.now += 1
         while cluster.move():

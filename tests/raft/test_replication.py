@@ -10,8 +10,8 @@ from collections import Counter
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.raft.leader import LATER_MS
-from danube_raft.raft.output import Refusal
+from danube_raft.raft.leader import MAX_DEFER_MS
+from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES
 
@@ -61,10 +61,10 @@ def test_a_commit_is_reported_at_once_only_to_the_node_that_waits_for_it():
     while cluster.move():
         pass
     assert [cluster[node].commit_index for node in (1, 2, 3)] == [3, 3, 2]
-    assert leader.core.next_timer() == cluster.now + LATER_MS
+    assert leader.core.next_tick_at() == cluster.now + MAX_DEFER_MS
     cluster.settle()
     assert cluster[3].commit_index == 3
-    assert leader.core.next_timer() > cluster.now + LATER_MS
+    assert leader.core.next_tick_at() > cluster.now + MAX_DEFER_MS
 
 
 def entries_to(cluster, node):
@@ -209,13 +209,13 @@ def test_a_new_leader_pipelines_after_one_probe_per_peer():
     """No heartbeat is needed between the first ack and a full window."""
     cluster = Cluster(3)
     cluster.elect(1)
-    assert set(cluster[1].progress.values()) == {"replicate"}
+    assert set(cluster[1].progress_states.values()) == {"replicate"}
     before = cluster.now
     for _ in range(20):
         cluster.propose(1)
     assert sum(isinstance(m, peer.AppendEntries) and len(m.entries) == 1 for m in cluster.take_sent()) >= 20
     cluster.settle()
-    assert (cluster[3].commit_index, cluster.now) == (22, before + LATER_MS)
+    assert (cluster[3].commit_index, cluster.now) == (22, before + MAX_DEFER_MS)
 
 
 @pytest.mark.parametrize("lost", ["entries", "ack", "commit", "probe"])
@@ -244,7 +244,7 @@ def test_a_lost_message_costs_one_heartbeat(lost):
     cluster.cut.clear()
     cluster.run(HEARTBEAT_MS)
     last = cluster[1].last_index
-    assert (cluster[3].commit_index, cluster[1].followers[3]) == (last, last)
+    assert (cluster[3].commit_index, cluster[1].match_indexes[3]) == (last, last)
 
 
 @pytest.mark.parametrize("after_ms", [0, 10, 50, 90])
@@ -254,11 +254,11 @@ def test_an_unreachable_peer_is_back_within_two_heartbeats(after_ms):
     cluster.run(after_ms)
     cluster.propose(1)
     cluster.world.flight = [(h, m) for h, m in cluster.world.flight if h.receiver != 3]
-    cluster[1].unreachable(3, cluster.now)
+    cluster[1].report_unreachable(3, cluster.now)
     cluster.look(cluster.world.nodes[1])
-    assert cluster[1].progress[3] == "probe"
+    assert cluster[1].progress_states[3] == "probe"
     cluster.run(2 * HEARTBEAT_MS)
-    assert (cluster[1].progress[3], cluster[3].commit_index) == ("replicate", 3)
+    assert (cluster[1].progress_states[3], cluster[3].commit_index) == ("replicate", 3)
 
 
 def test_a_follower_that_restarts_with_what_it_had_synced_is_brought_up():
@@ -274,7 +274,7 @@ def test_a_follower_that_restarts_with_what_it_had_synced_is_brought_up():
     cluster.boot(3)
     assert cluster[3].last_index == 2
     cluster.run(2 * HEARTBEAT_MS)
-    assert (cluster[3].commit_index, cluster[1].progress[3]) == (32, "replicate")
+    assert (cluster[3].commit_index, cluster[1].progress_states[3]) == (32, "replicate")
 
 
 def test_a_follower_far_behind_is_streamed_from_disk_at_full_window():
@@ -294,7 +294,7 @@ def test_a_follower_far_behind_is_streamed_from_disk_at_full_window():
         cluster.settle()
     cluster.cut = {(3, 1)}
     node = cluster.world.nodes[1]
-    node.core.unreachable(3, cluster.now)
+    node.core.report_unreachable(3, cluster.now)
     cluster.cut.clear()
     cluster.run(HEARTBEAT_MS // 2)
     cluster.take_sent()
@@ -377,7 +377,7 @@ def test_a_member_that_lost_what_it_acknowledged_without_noticing_is_sent_it_aga
     node.disk.log = {index: entry for index, entry in node.disk.log.items() if index <= 5}
     assert node.disk.hard_state.term == cluster[1].term
     if not idle:
-        cluster[1].unreachable(2, cluster.now)
+        cluster[1].report_unreachable(2, cluster.now)
         cluster.propose(1)
     cluster.boot(2)
     cluster.take_sent()
@@ -386,7 +386,7 @@ def test_a_member_that_lost_what_it_acknowledged_without_noticing_is_sent_it_aga
     assert node.lost_acks == []
     assert cluster.world.nodes[1].lost_acks == [(2, 8)]
     assert cluster[2].last_index == node.disk.last_index == cluster[1].last_index
-    assert cluster[1].followers[2] == cluster[1].last_index
+    assert cluster[1].match_indexes[2] == cluster[1].last_index
     cluster.down = {3}
     cluster.propose(1)
     cluster.settle()
@@ -398,9 +398,9 @@ def test_a_member_that_lost_what_it_acknowledged_does_not_count_for_it():
     cluster.silent = {1, 3}
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].followers == {2: 3, 3: 2}
+    assert cluster[1].match_indexes == {2: 3, 3: 2}
     assert cluster.hear(1, 2, 2, peer.AppendReply(False, 3, 2, 2, True)) != []
-    assert cluster[1].followers[2] == 0
+    assert cluster[1].match_indexes[2] == 0
     cluster.silent = {3}
     cluster.sync(1)
     assert cluster[1].commit_index == 2, "the leader alone has it"
@@ -416,7 +416,7 @@ def test_a_new_leader_counts_the_uncommitted_tail_that_it_inherits():
     for _ in range(3):
         cluster.propose(1, payload)
     cluster.settle()
-    assert cluster[1].propose((1, 1, 9), payload, 0, cluster.now) == Refusal("overloaded", 0)
+    assert cluster[1].propose((1, 1, 9), payload, 0, cluster.now) == Rejection("overloaded", 0)
     assert cluster[2].last_index == 5
     cluster.down = {1}
     cluster.world.now += 2_000
@@ -430,7 +430,7 @@ def test_a_new_leader_counts_the_uncommitted_tail_that_it_inherits():
         if cluster[2].role == "leader":
             break
     assert (cluster[2].role, cluster[2].commit_index) == ("leader", 2)
-    assert cluster[2].propose((2, 1, 1), payload, 0, cluster.now) == Refusal("overloaded", 0)
+    assert cluster[2].propose((2, 1, 1), payload, 0, cluster.now) == Rejection("overloaded", 0)
     cluster.settle()
     assert cluster[2].commit_index == 6
     cluster.propose(2, payload)
@@ -460,12 +460,12 @@ def test_a_peer_that_needs_a_snapshot_is_shown_and_left_alone():
         del node.disk.log[index]
     cluster.boot(1)
     cluster.elect(1)
-    assert cluster[1].progress == {2: "replicate", 3: "snapshot"}
+    assert cluster[1].progress_states == {2: "replicate", 3: "snapshot"}
     cluster.take_sent()
     for _ in range(5):
         cluster.propose(1)
         cluster.read(1, cluster.now)
-        cluster[1].unreachable(3, cluster.now)
+        cluster[1].report_unreachable(3, cluster.now)
         cluster.hear(1, 3, 2, peer.AppendReply(False, 4, 1, 1, True))
         cluster.run(HEARTBEAT_MS)
     sent = [m for h, m in cluster.sent if h.receiver == 3]
@@ -474,7 +474,7 @@ def test_a_peer_that_needs_a_snapshot_is_shown_and_left_alone():
     assert (cluster[1].role, cluster[2].commit_index) == ("leader", cluster[1].last_index)
     # It got the state in another way: it is probed and replicated to again.
     cluster.hear(1, 3, 2, peer.HeartbeatReply(0, 3, 1, True))
-    assert cluster[1].progress[3] != "snapshot"
+    assert cluster[1].progress_states[3] != "snapshot"
 
 
 # ---------------------------------------------------------------- time
@@ -489,7 +489,7 @@ def test_followers_hear_the_leaders_time_and_a_new_leader_goes_on_from_there():
     cluster.propose(1)
     cluster.settle()
     stamp = cluster[1].cluster_time(cluster.now)
-    assert stamp == cluster.world.nodes[2].handed[-1].stamp_ms + LATER_MS == cluster[2].cluster_time(cluster.now)
+    assert stamp == cluster.world.nodes[2].handed[-1].stamp_ms + MAX_DEFER_MS == cluster[2].cluster_time(cluster.now)
     cluster.down = {1}
     cluster.world.now += 10_000
     assert cluster[2].cluster_time(cluster.now) == stamp
@@ -526,20 +526,20 @@ def test_nodes_that_start_at_once_soon_have_a_leader(size, fresh):
 def test_a_leader_waits_for_its_peers_before_its_own_disk_matters():
     cluster = led()
     cluster.silent = {1}
-    assert not cluster[1].waits_for_peers, "nothing is under way"
+    assert not cluster[1].is_waiting_for_peers, "nothing is under way"
     cluster.propose(1)
-    assert cluster[1].waits_for_peers
+    assert cluster[1].is_waiting_for_peers
     while cluster.move():
         pass
-    assert not cluster[1].waits_for_peers, "node 2 has the entry, so the own disk commits it"
+    assert not cluster[1].is_waiting_for_peers, "node 2 has the entry, so the own disk commits it"
     cluster.settle()
     assert cluster[1].commit_index == 3
-    assert not cluster[1].waits_for_peers, "the state machine gets only what is on the own disk"
+    assert not cluster[1].is_waiting_for_peers, "the state machine gets only what is on the own disk"
     alone = Cluster(1)
     alone.settle()
     alone.silent = {1}
     alone.propose(1)
-    assert not alone[1].waits_for_peers
+    assert not alone[1].is_waiting_for_peers
 
 
 def test_a_leader_does_not_wait_for_a_peer_that_waits_for_the_leaders_disk():
@@ -552,9 +552,9 @@ def test_a_leader_does_not_wait_for_a_peer_that_waits_for_the_leaders_disk():
     cluster.down, cluster.silent = {2}, {1}
     cluster.propose(1)
     node = cluster.world.nodes[1]
-    node.core.unreachable(3, cluster.now)
-    assert node.core.waits_for_peers
+    node.core.report_unreachable(3, cluster.now)
+    assert node.core.is_waiting_for_peers
     cluster.world.now += HEARTBEAT_MS
     cluster.hear(1, 3, 2, peer.HeartbeatReply(0, 2, 2, True))
     assert node.reads
-    assert not node.core.waits_for_peers
+    assert not node.core.is_waiting_for_peers

@@ -101,10 +101,10 @@ def test_what_was_handed_over_and_lies_in_the_loaded_snapshot_counts_as_applied(
     for index in range(2, 6):
         filled.append(entry(index, 1, b"x" * 50))
     delivery = Delivery(1, 100, 1_000)
-    assert [each.index for each in delivery.take(5, filled)] == [2]
-    delivery.jump(2)
+    assert [each.index for each in delivery.next_entries(5, filled)] == [2]
+    delivery.skip_to(2)
     assert delivery.applied_index == 2
-    assert [each.index for each in delivery.take(5, filled)] == [3]
+    assert [each.index for each in delivery.next_entries(5, filled)] == [3]
 
 
 def test_what_replaces_the_log_replaces_the_configurations_in_it():
@@ -116,10 +116,10 @@ def test_what_replaces_the_log_replaces_the_configurations_in_it():
     core.step(peer.Header(7, 2, 1, 3, 1), peer.Heartbeat(0, 0, 0), 1)
     core.take_output()
     assert core.configuration == lost
-    seq = core.install(10, 3, ours, 0, 2)
+    seq = core.install_snapshot(10, 3, ours, 0, 2)
     assert seq is not None
     core.take_output()
-    core.durable(seq, 3)
+    core.on_durable(seq, 3)
     assert (core.last_index, core.configuration) == (10, ours)
 
 
@@ -128,7 +128,7 @@ def test_what_replaces_the_log_replaces_the_configurations_in_it():
 
 def test_a_follower_that_lags_behind_the_purged_log_needs_a_snapshot():
     cluster = lagging()
-    assert cluster[1].progress == {2: "replicate", 3: "snapshot"}
+    assert cluster[1].progress_states == {2: "replicate", 3: "snapshot"}
     assert cluster[3].last_index < cluster[1].purged_index
 
 
@@ -136,7 +136,7 @@ def test_only_what_is_applied_is_purged():
     cluster = led()
     cluster.silent = {2, 3}
     cluster.propose(1)
-    with pytest.raises(AssertionError, match="only what is applied"):
+    with pytest.raises(AssertionError, match="only applied entries"):
         cluster[1].purge(cluster[1].last_index, cluster.now)
 
 
@@ -146,7 +146,7 @@ def test_a_follower_within_the_window_that_is_overtaken_by_the_purge_needs_a_sna
     cluster.isolate(3)
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].progress[3] == "replicate"
+    assert cluster[1].progress_states[3] == "replicate"
     for _ in range(3):
         cluster.propose(1)
         cluster.settle()
@@ -169,9 +169,9 @@ def test_a_follower_whose_window_is_closed_while_the_log_is_purged_needs_a_snaps
         cluster.settle()
     cluster.world.nodes[1].purge(cluster[1].applied_index)
     cluster.run(HEARTBEAT_MS)
-    assert cluster[1].progress[3] == "replicate"
+    assert cluster[1].progress_states[3] == "replicate"
     cluster.hear(1, 3, cluster[1].term, peer.HeartbeatReply(0, 2, 1, True))
-    assert cluster[1].progress[3] == "snapshot"
+    assert cluster[1].progress_states[3] == "snapshot"
 
 
 # ---------------------------------------------------------------- a follower that installs
@@ -181,13 +181,13 @@ def test_an_installed_snapshot_stands_for_the_log_before_it():
     cluster = lagging()
     snapshot, node = newest(cluster.world.nodes[1]), cluster.world.nodes[3]
     assert node.install(snapshot)
-    assert cluster[3].installing
+    assert cluster[3].is_installing_snapshot
     cluster.settle()
-    assert not cluster[3].installing
+    assert not cluster[3].is_installing_snapshot
     assert cluster[3].applied_index >= snapshot.index
     cluster.propose(1)
     cluster.run(3 * HEARTBEAT_MS)
-    assert cluster[1].progress[3] == "replicate"
+    assert cluster[1].progress_states[3] == "replicate"
     assert cluster[3].commit_index == cluster[1].commit_index == cluster[3].applied_index
     assert cluster[3].configuration == cluster[1].configuration
     assert node.handed[0].index == snapshot.index + 1
@@ -220,7 +220,7 @@ def test_a_node_whose_leader_died_during_the_installation_campaigns_after_it():
     assert node.install(newest(cluster.world.nodes[1]))
     cluster.isolate(3)
     cluster.run(10_000)
-    assert cluster[3].next_timer() == NEVER
+    assert cluster[3].next_tick_at() == NEVER
     cluster.silent.clear()
     cluster.run(3_000)
     assert cluster[3].role == "pre-candidate"
@@ -321,9 +321,9 @@ def test_a_snapshot_that_a_crash_kept_from_being_installed_is_not_loaded():
     node.disk.snapshots.append(node.point(4)._replace(term=3))
     cluster.boot(1)
     assert cluster[1].applied_index == 0
-    assert not cluster[1].has(4, 3)
-    assert cluster[1].has(4, 2)
-    assert not cluster[1].has(6, 2)
+    assert not cluster[1].has_durable_entry(4, 3)
+    assert cluster[1].has_durable_entry(4, 2)
+    assert not cluster[1].has_durable_entry(6, 2)
 
 
 def test_a_restart_goes_on_behind_its_snapshot():
@@ -347,8 +347,8 @@ def test_a_gap_between_snapshot_and_log_is_refused():
     node.disk.snapshots.append(node.point(index))
     node.purge(index)
     node.start()
-    with pytest.raises(AssertionError, match="a gap behind the snapshot"):
-        node.core.loaded(index - 1, cluster.now)
+    with pytest.raises(AssertionError, match="gap between the snapshot and the log"):
+        node.core.on_state_loaded(index - 1, cluster.now)
 
 
 def test_an_installation_is_a_write_in_its_order():

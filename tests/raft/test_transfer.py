@@ -2,17 +2,17 @@
 
 import pytest
 
-from danube_raft.raft.output import Refusal
+from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
 
 from .cluster import Cluster, led
 
-UNFIT = Refusal("unfit", 0)
+UNFIT = Rejection("unfit", 0)
 
 
 def transfer(cluster, to, by=1):
-    refusal = cluster[by].transfer(to, cluster.now)
+    refusal = cluster[by].transfer_leadership(to, cluster.now)
     cluster.look(cluster.world.nodes[by])
     return refusal
 
@@ -120,7 +120,7 @@ def test_a_target_that_dies_costs_an_election_timeout_and_no_leadership():
     cluster = led()
     cluster.down.add(2)
     assert transfer(cluster, 2) is None
-    refused = Refusal("transferring", 2)
+    refused = Rejection("transferring", 2)
     assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == refused
     cluster.run(900)
     assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == refused
@@ -181,7 +181,7 @@ def test_who_may_not_campaign_does_not_because_it_is_told_to(state):
     if state == "passive":
         inner.passive = True
     elif state == "not loaded":
-        inner.may_campaign = False
+        inner.is_state_loaded = False
     cluster.hear(2, 1, cluster[1].term, peer.TimeoutNow())
     assert cluster[2].role == "follower"
 
@@ -236,7 +236,7 @@ def test_a_node_that_has_just_stopped_is_not_chosen(gone, chosen):
     """It has the whole log, and is not silent yet. The cluster would be without a leader until an election."""
     cluster = led()
     cluster.isolate(gone)
-    cluster[1].unreachable(gone, cluster.now)
+    cluster[1].report_unreachable(gone, cluster.now)
     assert transfer(cluster, 0) is None
     cluster.settle()
     assert cluster[chosen].role == "leader"

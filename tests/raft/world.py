@@ -161,15 +161,15 @@ class Node:
 
     def owes_commit(self):
         """Whether it leads, and will report a commit index to some peer in a few ms."""
-        lead = self.core._state.lead
-        return lead is not None and lead.later_at != NEVER
+        lead = self.core._state.leader_state
+        return lead is not None and lead.flush_deferred_at != NEVER
 
     def load(self):
         """Load the newest snapshot that matches the log, and discard the others."""
-        fit = [each for each in self.disk.snapshots if self.core.has(each.index, each.term)]
+        fit = [each for each in self.disk.snapshots if self.core.has_durable_entry(each.index, each.term)]
         self.disk.snapshots = fit
         index = max([each.index for each in fit], default=self.disk.purged[0])
-        self.core.loaded(index, self.world.now)
+        self.core.on_state_loaded(index, self.world.now)
         self.jump(index)
 
     def jump(self, index):
@@ -194,7 +194,9 @@ class Node:
         """Receive a snapshot from the leader."""
         self.absorb()
         configuration = unpack_configuration(snapshot.configuration)
-        seq = self.core.install(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, self.world.now)
+        seq = self.core.install_snapshot(
+            snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, self.world.now
+        )
         if seq is None:
             return False
         self.disk.snapshots.append(snapshot)
@@ -212,8 +214,8 @@ class Node:
             expected = self.handed_from + len(self.handed) + 1
             assert entry.index == expected, "each index is handed over once, in order"
             self.handed.append(entry)
-        self.reads.extend(output.read_log)
-        self.answers.update(output.read_answers)
+        self.reads.extend(output.log_reads)
+        self.answers.update(output.read_results)
         self.lost_acks += output.lost_acks
         return output
 
@@ -222,20 +224,20 @@ class Node:
 
     def synced(self, seq):
         """Complete the disk writes up to `seq`."""
-        self.core.durable(seq, self.world.now)
-        if not self.core.installing:
+        self.core.on_durable(seq, self.world.now)
+        if not self.core.is_installing_snapshot:
             self.jump(self.disk.purged[0])
 
     def answer_read(self):
         request = self.reads.popleft()
-        self.core.log_chunk(request.first, self.disk.read(request), self.world.now)
+        self.core.on_log_chunk(request.first, self.disk.read(request), self.world.now)
 
     def work(self):
         """Serve a log read, or else apply delivered entries. Returns False if neither is pending."""
         if self.reads:
             self.answer_read()
         elif self.handed and self.core.applied_index < self.handed[-1].index:
-            self.core.applied(self.handed[-1].index)
+            self.core.on_applied(self.handed[-1].index)
         else:
             return False
         return True

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from danube_raft.errors import DiskFailed, DiskFull
 from danube_raft.storage import durable_mark
-from danube_raft.storage.recovery import Point, is_older
+from danube_raft.storage.recovery import LogPosition, is_hard_state_older
 from danube_raft.storage.snapshot_file import SUFFIX
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
@@ -314,13 +314,13 @@ class Disk(MemoryLog):
         self._look()
 
     def renew(self, old, cluster_id):
-        """While the node is down: as `DataDir.renew`, make sure that the mark names the old node. Returns what the log is
+        """While the node is down: as `DataDir.assign_new_id`, make sure that the mark names the old node. Returns what the log is
         purged up to, and the terms of its entries."""
-        if self.mark.known() is None:
+        if self.mark.read_mark() is None:
             # If the disk is full, the ballast file makes room for this.
             full, self.no_room = self.no_room, 0
             self.mark.folder.syncs_take_time = False
-            self.mark.create(durable_mark.slots_of(durable_mark.Mark(node_id=old, cluster_id=cluster_id)))
+            self.mark.create(durable_mark.initial_slots(durable_mark.DurableMark(node_id=old, cluster_id=cluster_id)))
             self.mark.folder.syncs_take_time = True
             self.no_room = full
             self._under_way.clear()
@@ -335,15 +335,15 @@ class Disk(MemoryLog):
     def _is_noticeable(self, found, older):
         """A promised term or vote is gone, or an entry that the mark names. (What is younger than the mark is no loss that
         anybody could notice.)"""
-        known = self.mark.known()
+        known = self.mark.read_mark()
         if known is None:
             return False
-        point = known.point
-        if is_older(found.hard_state, self.promised):
+        point = known.position
+        if is_hard_state_older(found.hard_state, self.promised):
             return True
         if point.index > found.last.index:
             return True
-        return point.index >= found.purged.index and older.point(point.index) != point
+        return point.index >= found.purged.index and older.position_at(point.index) != point
 
     def _has_snapshots(self, found, older):
         """The log can be gone on with: its beginning is in a snapshot, and no snapshot is of what it has lost."""
@@ -353,22 +353,22 @@ class Disk(MemoryLog):
     def _fit(self, found, log):
         """Of each good snapshot, whether this log goes on behind it."""
         purged, last = found.purged.index, found.last.index
-        return [purged <= index <= last and log.point(index).term == term for index, term in self.good()]
+        return [purged <= index <= last and log.position_at(index).term == term for index, term in self.good()]
 
     def damage_mark(self):
         """While the node is down: the mark cannot be read any more, or is gone; perhaps the log comes back older, too. What it
         holds; None if that is nothing, so that there is nothing to notice."""
-        if self.mark.read() is None:
+        if self.mark.read_slots() is None:
             return None
         lost = self.forget() if self._random.random() < FORGET_TOO_SHARE else None
         found = lost or self._older(self.database.age).open()
-        if lost is None and found.last == Point() and found.hard_state == HardState():
+        if lost is None and found.last == LogPosition() and found.hard_state == HardState():
             return None
         how = self._random.randrange(3)
         if how == 0:
             self.mark.lose()
         elif how == 1:
-            self.mark.folder.cut(durable_mark.NAME, 0)
+            self.mark.folder.cut(durable_mark.FILE_NAME, 0)
         else:
             for place in (0, 1):
                 self.mark.damage(place)
@@ -387,9 +387,9 @@ class Disk(MemoryLog):
             with self._changing(write):
                 super().write((write,))
 
-    def _cut(self, first, hard_state):
+    def _discard_suffix(self, first, hard_state):
         with self._changing(local.Write(0, first, (), hard_state)):
-            super()._cut(first, hard_state)
+            super()._discard_suffix(first, hard_state)
 
     @contextmanager
     def _changing(self, change):
@@ -430,10 +430,10 @@ class Disk(MemoryLog):
         with self._changing(Begun(index, 0, installed=False)):
             super().purge(index, beginning)
 
-    def install_point(self, index, term, chain, beginning, term_starts=()):
+    def install_snapshot(self, index, term, chain, beginning, term_starts=()):
         """See LogStore; safe only after `finish`."""
         with self._changing(Begun(index, term, installed=True)):
-            super().install_point(index, term, chain, beginning, term_starts)
+            super().install_snapshot(index, term, chain, beginning, term_starts)
 
 
 def _point(name):

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.storage import durable_mark
-from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_PLACES, Mark, MarkFile, slots_of
-from danube_raft.storage.files import File, Files
-from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, verify
+from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_OFFSETS, DurableMark, MarkFile, initial_slots
+from danube_raft.storage.files import FileSystem, WritableFile
+from danube_raft.storage.snapshot_file import NAME_PATTERN, TEMP_SUFFIX, verify
 from danube_raft.storage.snapshot_store import SnapshotDir
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER
 
@@ -43,7 +43,7 @@ class _Change(NamedTuple):
     offset: int = 0
 
 
-class MemoryFolder(Files):
+class MemoryFolder(FileSystem):
     """The files by name; what ends in `.tmp` is unfinished. Of a path only the name counts."""
 
     def __init__(self):
@@ -120,7 +120,7 @@ class MemoryFolder(Files):
     @property
     def whole(self):
         """Names of finished files, sorted by age."""
-        return sorted(name for name in self.files if NAME.fullmatch(name))
+        return sorted(name for name in self.files if NAME_PATTERN.fullmatch(name))
 
     def good(self):
         """Those of `whole` that can be read to their end; what is to fail does not fail here."""
@@ -138,7 +138,7 @@ class MemoryFolder(Files):
 
     @property
     def unfinished(self):
-        return sorted(name for name in self.files if name.endswith(UNFINISHED_SUFFIX))
+        return sorted(name for name in self.files if name.endswith(TEMP_SUFFIX))
 
     def flip(self, name, place, bit=0):
         data = bytearray(self.files[name])
@@ -165,7 +165,7 @@ class MemoryFolder(Files):
 
     def will_change(self, name, data, offset):
         """Remember what a finished file is like before `data` is put into it."""
-        if not name.endswith(UNFINISHED_SUFFIX):
+        if not name.endswith(TEMP_SUFFIX):
             self._unsynced.append(_Change(name, bytes(self.files[name]), data, offset))
 
     # Files.
@@ -180,7 +180,7 @@ class MemoryFolder(Files):
     def source(self, path):
         return _Source(self, path.name)
 
-    def names(self, _directory):
+    def list_names(self, _directory):
         return list(self.files)
 
     def make_directory(self, _path):
@@ -208,7 +208,7 @@ class MemoryFolder(Files):
             self.finish()
 
 
-class _Opened(File):
+class _Opened(WritableFile):
     """A file that is open for writing."""
 
     def __init__(self, folder, name):
@@ -277,8 +277,8 @@ class MemoryMark(MarkFile):
 
     def __init__(self):
         self.folder = MemoryFolder()
-        super().__init__(Path(durable_mark.NAME), self.folder)
-        super().create(slots_of(Mark()))
+        super().__init__(Path(durable_mark.FILE_NAME), self.folder)
+        super().create(initial_slots(DurableMark()))
 
     def fail_next_write(self, when=BEFORE):
         """The next write raises DiskFailed, `BEFORE` or `AFTER` it took effect. `NEVER`: it does not, after all."""
@@ -288,11 +288,11 @@ class MemoryMark(MarkFile):
             self.folder.fail_next(WRITE if when == BEFORE else SYNC)
 
     def damage(self, place):
-        offset = SLOT_PLACES[place]
-        self.folder.files[durable_mark.NAME][offset : offset + SLOT_BYTES] = bytes(SLOT_BYTES)
+        offset = SLOT_OFFSETS[place]
+        self.folder.files[durable_mark.FILE_NAME][offset : offset + SLOT_BYTES] = bytes(SLOT_BYTES)
 
     def lose(self):
-        del self.folder.files[durable_mark.NAME]
+        del self.folder.files[durable_mark.FILE_NAME]
 
 
 def _put(content, data, offset):

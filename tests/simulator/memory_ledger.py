@@ -15,13 +15,13 @@ class MemoryLedger:
         self._founding = None
         self._at = at
 
-    def identity(self):
+    def read_identity(self):
         return self._identity
 
-    def founding(self):
+    def read_founding(self):
         return self._founding
 
-    def promise(self, founding):
+    def save_founding(self, founding):
         """Be bound to `founding` instead of any earlier promise."""
         assert self._identity.cluster_id == 0, "a node that belongs to a cluster promises nothing"
         self._at("before promise")

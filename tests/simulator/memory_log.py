@@ -172,7 +172,7 @@ class MemoryDatabase:
     def scan(self, first):
         yield from sorted(item for item in self.entries.items() if item[0] >= first)
 
-    def explain(self, _error, _doing):
+    def convert_error(self, _error, _doing):
         """It raises no errors of its own."""
 
     def set_aside(self):

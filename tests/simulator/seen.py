@@ -31,7 +31,7 @@ class SeenConsensus(Consensus):
 
     def hand_over(self, to, now):
         """Whether it begins to."""
-        return self._core is not None and self._core.transfer(to, now) is None
+        return self._core is not None and self._core.transfer_leadership(to, now) is None
 
 
 class SeenSessions(Sessions):

@@ -30,8 +30,8 @@ def used(seed):
         group = [local.Write(now, first if first <= last else 0, (entry,), HardState(term, OLD))]
         keeper.before_write(group)
         disk.write(group)
-        keeper.wrote(group)
-        keeper.keep(now)
+        keeper.after_write(group)
+        keeper.tick(now)
         disk.finish()
     keeper.close()
     disk.close()
@@ -49,7 +49,7 @@ def test_every_loss_costs_the_id_and_the_intact_part_stays(loss):
         noticed += 1
         with pytest.raises(RaftStateLost):
             MarkKeeper(disk.mark, disk, 0, OLD, CLUSTER).open(0, (1, 2))
-        known = disk.mark.known()
+        known = disk.mark.read_mark()
         if known is None:
             continue
         found = MarkKeeper(disk.mark, disk, 0, NEW, CLUSTER).open(0, (OLD,))

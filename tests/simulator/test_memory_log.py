@@ -7,7 +7,7 @@ can do.
 import pytest
 
 from danube_raft.errors import DiskFailed
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire.entry import Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
@@ -65,7 +65,7 @@ def test_a_process_that_ends_loses_nothing(log):
 
 def test_an_unsynced_purge_comes_back_after_a_crash(log):
     log.database.syncs_take_time = False
-    log.purge(3, Beginning())
+    log.purge(3, LogBase())
     assert log.read(3, 3, ALL) == ()
     assert after_crash(log) == entries(1, 5)
 

@@ -18,9 +18,9 @@ from danube_raft.node.handler import Handler
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system.forked_job import SlicedJob
-from danube_raft.storage.durable_mark import Mark, decode, encode
+from danube_raft.storage.durable_mark import DurableMark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire import local
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry, HardState
 from tests.simulator.disk import Begun, Disk
@@ -105,11 +105,11 @@ def test_a_mark_that_fails_may_be_there_after_the_crash_or_not(when, kept):
         disk.write((write(1),))
         disk.fail_next_write(when)
         with pytest.raises(DiskFailed):
-            disk.mark.write(0, encode(7, Mark()))
+            disk.mark.write(0, encode(7, DurableMark()))
         assert disk.has_failed()
         disk.crash()
-        slots = disk.mark.read()
-        there = decode(slots[0]) == (7, Mark())
+        slots = disk.mark.read_slots()
+        there = decode(slots[0]) == (7, DurableMark())
         assert not there or disk.open().last.index == 1, "the log was written before"
         found.add(int(there))
     assert found == kept
@@ -317,7 +317,7 @@ def test_a_crash_may_bring_back_what_was_purged():
     found = set()
     for seed in range(20):
         disk, safe = disk_of(5, seed)
-        disk.purge(3, Beginning())
+        disk.purge(3, LogBase())
         assert disk.bounds == (3, 5)
         assert safe == []
         disk.crash()
@@ -331,7 +331,7 @@ def test_an_installed_point_is_safe_when_its_sync_is_over():
     found = set()
     for seed in range(20):
         disk, safe = disk_of(5, seed)
-        disk.install_point(9, 2, ZERO_CHAIN, Beginning())
+        disk.install_snapshot(9, 2, ZERO_CHAIN, LogBase())
         assert safe == []
         if seed % 2:
             disk.finish()
@@ -347,7 +347,7 @@ def reads(disk):
     """Which snapshots can be read by a node that starts."""
     store = MemorySnapshots(disk.folder, 77)
     store.open()
-    return [meta.index for meta in store.newest().candidates]
+    return [meta.index for meta in store.list_snapshots().candidates]
 
 
 def test_the_only_way_back_can_be_read():
@@ -355,7 +355,7 @@ def test_the_only_way_back_can_be_read():
     disk, _ = disk_of(9)
     keep(disk, 4)
     keep(disk, 8)
-    disk.purge(6, Beginning())
+    disk.purge(6, LogBase())
     disk.finish()
     writer = MemorySnapshots(disk.folder, 77).writer(9, 2, ZERO_CHAIN)
     writer.write(b"of another log")

@@ -9,7 +9,7 @@ from danube_raft.storage import chain_cache, entry_format
 from danube_raft.storage.chain_cache import MIN_ENTRY_BYTES
 from danube_raft.storage.inspection import InspectedLog
 from danube_raft.storage.log_store import RocksLogStore
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire.entry import KIND_BATCH, Entry, HardState
 from danube_raft.wire.local import Write
 
@@ -29,8 +29,8 @@ def store(tmp_path):
 @pytest.fixture
 def hashed(store, monkeypatch):
     """The entries that were hashed since the log was written."""
-    found, chain_of = [], entry_format.chain_of
-    monkeypatch.setattr(entry_format, "chain_of", lambda data: found.append(data) or chain_of(data))
+    found, chain_of = [], entry_format.chain_hash
+    monkeypatch.setattr(entry_format, "chain_hash", lambda data: found.append(data) or chain_of(data))
     return found
 
 
@@ -70,7 +70,7 @@ def test_an_entry_with_an_unusable_cached_hash_is_hashed(store, hashed, fault):
 
 
 def test_a_replaced_entry_with_a_valid_crc_breaks_the_chain(store):
-    other = entry_format.encode(large(3, byte=b"b"), store.point(2).chain)
+    other = entry_format.encode(large(3, byte=b"b"), store.position_at(2).chain)
     overwrite(store, store.database.log_family, (3).to_bytes(8), other)
     with pytest.raises(Corrupt, match="entry 4 does not follow entry 3"):
         reopen(store)
@@ -85,7 +85,7 @@ def test_a_corrupt_payload_is_detected_although_its_hash_is_cached(store):
 
 def test_the_cache_follows_truncations_and_purges(store):
     store.write([Write(2, 4, (large(4, term=2),), None)])
-    store.purge(2, Beginning())
+    store.purge(2, LogBase())
     last = store.last
     assert reopen(store).last == last
     cached = [index for index in range(1, 5) if store.database.get_meta(chain_cache.key(index))]

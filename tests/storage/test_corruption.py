@@ -38,7 +38,7 @@ corruption_trial.run_trial = attempt
 sys.argv[:] = ["corruption", *sys.argv[1:]]
 runpy.run_path("tests/storage/corruption/__main__.py", run_name="__main__")
 """
-NO_MARK = "mark_keeper.judge = lambda *_: ''"
+NO_MARK = "mark_keeper.describe_loss = lambda *_: ''"
 OTHER_BYTES = (
     "read = RocksLogStore.read; "
     "RocksLogStore.read = lambda *given: tuple(each._replace(payload=each.payload + b'?') for each in read(*given))"

@@ -22,8 +22,8 @@ import pytest
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFailed, DiskFull, NewerFormat
 from danube_raft.storage import ownership
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
-from danube_raft.storage.durable_mark import Mark, MarkFile, slots_of
-from danube_raft.storage.files import Files
+from danube_raft.storage.durable_mark import DurableMark, MarkFile, initial_slots
+from danube_raft.storage.files import FileSystem
 from danube_raft.wire.credentials import public_key
 from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member, pack_configuration
 
@@ -74,7 +74,7 @@ def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(pat
     try:
         directory = taken(path)
         directory.load_or_create_identity(secrets.randbelow)
-        Files().make_directory(path / "snapshots")
+        FileSystem().make_directory(path / "snapshots")
         directory.set_aside()
         directory.release()
     finally:
@@ -89,10 +89,10 @@ def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(pat
 def test_an_empty_directory_of_the_system_or_a_home_keeps_its_mode(path, monkeypatch):
     path.mkdir(parents=True)
     path.chmod(0o755)
-    monkeypatch.setattr(ownership, "_SYSTEM", {path.parent.resolve()})
+    monkeypatch.setattr(ownership, "_SYSTEM_DIRS", {path.parent.resolve()})
     taken(path).release()
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
-    monkeypatch.setattr(ownership, "_SYSTEM", set())
+    monkeypatch.setattr(ownership, "_SYSTEM_DIRS", set())
     owner = pwd.getpwuid(os.getuid())
     monkeypatch.setattr(pwd, "getpwuid", lambda _: pwd.struct_passwd((*owner[:5], str(path.resolve()), "")))
     taken(path).release()
@@ -111,29 +111,29 @@ def test_a_directory_whose_contents_a_node_would_take_for_its_own_is_refused(pat
 
 
 def test_a_fresh_directory_gets_one_identity_and_keeps_it(held, path):
-    assert held.identity() is None
+    assert held.read_identity() is None
     first = held.load_or_create_identity(secrets.randbelow)
     assert 0 < first.node_id < NODE_ID_LIMIT
     assert first.cluster_id == 0
     assert held.load_or_create_identity(secrets.randbelow) == first
     held.release()
-    assert taken(path).identity() == first
+    assert taken(path).read_identity() == first
 
 
 def test_a_directory_that_has_to_have_data_is_not_touched_without(path):
     """A volume may be mounted there later, which would hide whatever the node writes now."""
     with pytest.raises(ConfigInvalid, match="is empty, but expect_data is set"):
-        DataDir(path).expect_data()
+        DataDir(path).check_has_data()
     assert not path.exists()
     (path / "lost+found").mkdir(parents=True)
     with pytest.raises(ConfigInvalid, match="mount the volume"):
-        DataDir(path).expect_data()
+        DataDir(path).check_has_data()
     assert [file.name for file in path.iterdir()] == ["lost+found"]
 
 
 def test_a_directory_with_data_is_as_expected(held, path):
     held.load_or_create_identity(secrets.randbelow)
-    DataDir(path).expect_data()
+    DataDir(path).check_has_data()
 
 
 @pytest.mark.parametrize(("drawn", "node_id"), [(0, 1), (NODE_ID_LIMIT - 2, NODE_ID_LIMIT - 1)])
@@ -148,25 +148,25 @@ def test_a_node_joins_one_cluster_for_ever(held, path):
     with pytest.raises(AssertionError):
         held.join_cluster(98)
     held.release()
-    assert taken(path).identity() == joined
+    assert taken(path).read_identity() == joined
 
 
 def test_the_secret_key_belongs_to_the_node_id(held):
     """The members hold the public key, so a lost key file or another node's key file forces a new ID."""
     first = held.load_or_create_identity(secrets.randbelow)
-    assert public_key(held.secret_key()) == first.key
+    assert public_key(held.read_secret_key()) == first.key
     file = held.path / "node.key"
     assert file.stat().st_mode & 0o777 == 0o600
     before = file.read_bytes()
-    held.renew(first._replace(cluster_id=9), Configuration(), secrets.randbelow, 1)
-    renewed = held.identity()
-    assert public_key(held.secret_key()) == renewed.key != first.key
+    held.assign_new_id(first._replace(cluster_id=9), Configuration(), secrets.randbelow, 1)
+    renewed = held.read_identity()
+    assert public_key(held.read_secret_key()) == renewed.key != first.key
     file.write_bytes(before)
     with pytest.raises(Corrupt, match=r"node\.key"):
-        held.secret_key()
+        held.read_secret_key()
     file.unlink()
     with pytest.raises(Corrupt, match=r"node\.key is missing"):
-        held.secret_key()
+        held.read_secret_key()
 
 
 def founding_of(count, cluster_id=99):
@@ -180,37 +180,37 @@ def founding_of(count, cluster_id=99):
 @pytest.mark.parametrize("count", [1, 3, 7])
 def test_a_promise_is_kept_as_it_was_given_and_replaced_until_the_node_joins(held, path, count):
     held.load_or_create_identity(secrets.randbelow)
-    assert held.founding() is None
-    held.promise(founding_of(1, 98))
-    held.promise(founding_of(count))
+    assert held.read_founding() is None
+    held.save_founding(founding_of(1, 98))
+    held.save_founding(founding_of(count))
     held.release()
     again = taken(path)
-    assert again.founding() == founding_of(count)
+    assert again.read_founding() == founding_of(count)
     with pytest.raises(AssertionError):
         again.join_cluster(98)
     again.join_cluster(99)
     with pytest.raises(AssertionError):
-        again.promise(founding_of(count))
-    assert again.founding() == founding_of(count)
+        again.save_founding(founding_of(count))
+    assert again.read_founding() == founding_of(count)
     again.release()
 
 
 def test_a_promise_that_the_node_has_joined_by_is_missed(held, path):
     """Without the promise, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
     held.load_or_create_identity(secrets.randbelow)
-    held.promise(founding_of(3))
+    held.save_founding(founding_of(3))
     held.join_cluster(99)
     (path / "founding.json").unlink()
     with pytest.raises(
         Corrupt, match=r"founding\.json is missing, but this node bootstrapped its cluster with other nodes"
     ):
-        held.founding()
+        held.read_founding()
 
 
 def test_a_node_that_has_promised_nothing_misses_nothing(held):
     held.load_or_create_identity(secrets.randbelow)
     held.join_cluster(99)
-    assert held.founding() is None
+    assert held.read_founding() is None
 
 
 def test_the_mark_is_there_before_the_identity(path, monkeypatch):
@@ -226,7 +226,7 @@ def test_the_mark_is_there_before_the_identity(path, monkeypatch):
     monkeypatch.setattr(Path, "replace", record_rename)
     directory.load_or_create_identity(secrets.randbelow)
     assert made == ["node.key", "boot_epoch.json", "mark", "identity.json"]
-    assert MarkFile(path / "mark").read() == slots_of(Mark())
+    assert MarkFile(path / "mark").read_slots() == initial_slots(DurableMark())
     (path / "mark").unlink()
     directory.load_or_create_identity(secrets.randbelow)
     assert not (path / "mark").exists()
@@ -288,14 +288,14 @@ def test_a_file_with_the_name_of_another_one_is_damage(path, name, other):
     """Its checksum is right."""
     directory = taken(path)
     directory.load_or_create_identity(secrets.randbelow)
-    directory.promise(founding_of(3))
+    directory.save_founding(founding_of(3))
     directory.release()
     (path / name).write_bytes((path / other).read_bytes())
 
     def start():
         directory.acquire()
-        directory.secret_key()
-        directory.founding()
+        directory.read_secret_key()
+        directory.read_founding()
         directory.next_boot_epoch()
 
     with pytest.raises(Corrupt, match=name):
@@ -380,7 +380,7 @@ def test_a_file_is_synced_before_its_rename_and_the_directory_after(held, path, 
     monkeypatch.setattr(os, "fsync", record_sync)
     monkeypatch.setattr(os, "fdatasync", record_sync)
     monkeypatch.setattr(Path, "replace", record_rename)
-    held.promise(founding_of(3))
+    held.save_founding(founding_of(3))
     held.next_boot_epoch()
     files = ("founding.json.tmp", "boot_epoch.json.tmp")
     assert calls == [call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")]
@@ -415,7 +415,7 @@ def test_what_the_disk_refuses_is_one_clear_line(held, monkeypatch, number, kind
         patch.setattr(os, "fsync", refuse)
         with pytest.raises(kind, match=rf"cannot write boot_epoch.json: {os.strerror(number)}; "):
             held.next_boot_epoch()
-    assert held.identity() == identity
+    assert held.read_identity() == identity
     assert held.next_boot_epoch() in (2, 3)
 
 
@@ -516,7 +516,7 @@ def test_the_lock_is_taken_once_the_orphans_are_gone(orphaned, path, monkeypatch
         with (path / "lock").open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
 
-    monkeypatch.setattr("danube_raft.storage.held_dir.time.sleep", pause)
+    monkeypatch.setattr("danube_raft.storage.locked_dir.time.sleep", pause)
     directory = DataDir(path)
     directory.acquire(wait_ms=20_000)
     assert paused
@@ -535,5 +535,5 @@ def test_a_file_that_this_user_may_not_open_comes_with_the_way_out(tmp_path, use
     """An operator has run a command as root on the directory of a node."""
     if used:
         (tmp_path / "identity.json").touch()
-    with pytest.raises(ConfigInvalid, match=way_out), DataDir(tmp_path)._disk("read it"):
+    with pytest.raises(ConfigInvalid, match=way_out), DataDir(tmp_path)._convert_errors("read it"):
         raise PermissionError(errno.EACCES, "Permission denied")

@@ -23,26 +23,26 @@ def test_ballast_takes_real_room_once_and_gives_it_back(tmp_path):
     """Deleting a sparse file would free nothing."""
     ballast = Ballast(tmp_path, 2 * MIB)
     for _ in range(2):
-        ballast.take(0)
+        ballast.allocate(0)
         found = (tmp_path / "ballast").stat()
         assert found.st_size == 2 * MIB <= found.st_blocks * 512
-    ballast.give_up()
-    ballast.give_up()
+    ballast.release()
+    ballast.release()
     assert list(tmp_path.iterdir()) == []
 
 
 def test_ballast_is_not_taken_where_it_would_make_room_scarce(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_space, "free_bytes", lambda path: 10 * MIB)
     ballast = Ballast(tmp_path, 2 * MIB)
-    ballast.take(8 * MIB + 1)
+    ballast.allocate(8 * MIB + 1)
     assert list(tmp_path.iterdir()) == []
-    ballast.take(8 * MIB)
+    ballast.allocate(8 * MIB)
     assert (tmp_path / "ballast").exists()
 
 
 def test_no_ballast_is_wanted_and_what_was_there_goes(tmp_path):
-    Ballast(tmp_path, MIB).take(0)
-    Ballast(tmp_path, 0).take(0)
+    Ballast(tmp_path, MIB).allocate(0)
+    Ballast(tmp_path, 0).allocate(0)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -50,5 +50,5 @@ def test_damaged_files_go_before_the_disk_stays_full(tmp_path):
     (tmp_path / "log").write_text("damaged")
     set_aside(tmp_path, ["log"])
     assert (tmp_path / "set-aside" / "log").read_text() == "damaged"
-    Ballast(tmp_path, MIB).give_up()
+    Ballast(tmp_path, MIB).release()
     assert list(tmp_path.iterdir()) == []

@@ -12,17 +12,25 @@ import pytest
 from disk_calls import DiskCalls
 
 from danube_raft.errors import DiskFailed, DiskFull, NewerFormat
-from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_PLACES, Mark, MarkFile, decode, encode, newest
-from danube_raft.storage.recovery import Point
+from danube_raft.storage.durable_mark import (
+    SLOT_BYTES,
+    SLOT_OFFSETS,
+    DurableMark,
+    MarkFile,
+    decode,
+    encode,
+    newest_slot,
+)
+from danube_raft.storage.recovery import LogPosition
 from danube_raft.wire.entry import HardState
 from tests.simulator.memory_files import MemoryMark
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER
 
-MARK = Mark(Point(9, 3, bytes(range(16))), HardState(4, 2), 7, 4711)
+MARK = DurableMark(LogPosition(9, 3, bytes(range(16))), HardState(4, 2), 7, 4711)
 
 
 def slots(*seqs):
-    one, other = (encode(seq, Mark(Point(seq, 1, bytes(16)))) for seq in seqs)
+    one, other = (encode(seq, DurableMark(LogPosition(seq, 1, bytes(16)))) for seq in seqs)
     return one, other
 
 
@@ -71,25 +79,25 @@ def test_a_newer_format_is_refused_and_no_damage():
 
 
 def test_what_is_written_is_read_again(store):
-    assert store.read() is None
+    assert store.read_slots() is None
     one, other = slots(1, 0)
     store.create((one, other))
-    assert store.read() == (one, other)
+    assert store.read_slots() == (one, other)
     third = slots(2, 2)[0]
     store.write(1, third)
-    assert store.read() == (one, third)
+    assert store.read_slots() == (one, third)
     store.create((other, one))
     store.write(0, third)
     store.close()
-    assert store.read() == (third, one)
+    assert store.read_slots() == (third, one)
 
 
 def test_the_higher_seq_counts_and_a_damaged_slot_does_not():
     one, other = slots(7, 6)
-    assert newest((one, other)) == (7, 0, Mark(Point(7, 1, bytes(16))))
-    assert newest((other, one)) == (7, 1, Mark(Point(7, 1, bytes(16))))
-    assert newest((one[:-1], other)) == (6, 1, Mark(Point(6, 1, bytes(16))))
-    assert newest((b"", bytes(SLOT_BYTES))) is None
+    assert newest_slot((one, other)) == (7, 0, DurableMark(LogPosition(7, 1, bytes(16))))
+    assert newest_slot((other, one)) == (7, 1, DurableMark(LogPosition(7, 1, bytes(16))))
+    assert newest_slot((one[:-1], other)) == (6, 1, DurableMark(LogPosition(6, 1, bytes(16))))
+    assert newest_slot((b"", bytes(SLOT_BYTES))) is None
 
 
 def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
@@ -100,7 +108,7 @@ def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
     calls = DiskCalls(monkeypatch)
     file.write(0, slots(3, 3)[0])
     assert calls.calls == ["pwrite", "fdatasync"]
-    assert (tmp_path / "mark").stat().st_size == SLOT_PLACES[1] + SLOT_BYTES
+    assert (tmp_path / "mark").stat().st_size == SLOT_OFFSETS[1] + SLOT_BYTES
 
 
 def test_a_mark_is_made_whole(tmp_path, monkeypatch):
@@ -153,8 +161,8 @@ def test_a_failed_write_may_have_taken_effect_and_ends_all_others(when, left):
             mark.write(1, slots(seq, seq)[0])
     assert mark.folder.unsynced == left - 1, "nothing of it is safe"
     mark.close()
-    held = mark.read()
-    known = newest(held)
+    held = mark.read_slots()
+    known = newest_slot(held)
     assert known[0] == left
     mark.write(0, slots(9, 9)[0])
     mark.fail_next_write(when)
@@ -169,11 +177,11 @@ def test_a_crash_keeps_a_prefix_and_tears_at_most_one_slot():
     two, three, four = (slots(seq, seq)[0] for seq in (2, 3, 4))
     for place, slot in ((1, two), (0, three), (1, four)):
         mark.write(place, slot)
-    assert mark.read() == (three, four)
+    assert mark.read_slots() == (three, four)
     mark.folder.take_back(2, torn=True)
-    torn = mark.read()
-    assert newest(torn) == (3, 0, Mark(Point(3, 1, bytes(16))))
+    torn = mark.read_slots()
+    assert newest_slot(torn) == (3, 0, DurableMark(LogPosition(3, 1, bytes(16))))
     assert decode(torn[1]) is None
     mark.write(1, four)
     mark.folder.take_back()
-    assert mark.read() == torn
+    assert mark.read_slots() == torn

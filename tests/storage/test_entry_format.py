@@ -13,7 +13,7 @@ from danube_raft.storage.entry_format import (
     CHAIN_BYTES,
     MIN_BYTES,
     ZERO_CHAIN,
-    chain_of,
+    chain_hash,
     decode,
     encode,
 )
@@ -48,7 +48,7 @@ BOUNDED = settings(max_examples=300, derandomize=True, deadline=None, database=N
 def test_the_bytes_on_disk_do_not_change():
     data = encode(ENTRY, bytes(range(16)))
     assert data.hex() == GOLDEN
-    assert chain_of(data).hex() == GOLDEN_CHAIN
+    assert chain_hash(data).hex() == GOLDEN_CHAIN
     assert decode(7, data) == (ENTRY, bytes(range(16)))
 
 

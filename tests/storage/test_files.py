@@ -41,4 +41,4 @@ def test_a_data_directory_on_a_failing_disk_is_not_reported_as_empty(tmp_path, m
     with monkeypatch.context() as patch:
         fail_stat(patch, errno.EIO)
         with pytest.raises(DiskFailed, match=os.strerror(errno.EIO)):
-            DataDir(tmp_path).expect_data()
+            DataDir(tmp_path).check_has_data()

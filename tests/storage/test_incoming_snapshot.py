@@ -38,15 +38,15 @@ def test_a_snapshot_arrives_as_it_is(source, store, size):
 def test_a_chunk_at_another_offset_is_answered_with_the_one_that_is_wanted(source, store):
     meta = add_snapshot(source, 5)
     data = source.path(meta).read_bytes()
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     assert receiver.receive(10, data[10:20]) == 0
     assert receiver.receive(0, data[:10]) == 10
     assert receiver.receive(0, data[:10]) == 10
     assert receiver.receive(11, data[11:]) == 10
     assert receiver.receive(10, b"") == 10
-    assert not receiver.complete
+    assert not receiver.is_complete
     assert receiver.receive(10, data[10:]) == len(data)
-    assert receiver.complete
+    assert receiver.is_complete
     assert receiver.finish() == meta
 
 
@@ -56,11 +56,11 @@ def test_a_transfer_goes_on_where_it_was_with_another_peer(tmp_path, source, sto
     other = open_store(tmp_path / "other")
     assert add_snapshot(other, 5) == meta
     data = source.path(meta).read_bytes()
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     receiver.receive(0, data[:99])
     receiver.release()
-    again = store.incoming(meta)
-    assert again.wanted == 99
+    again = store.start_receiving(meta)
+    assert again.next_offset == 99
     again.release()
     assert transfer(other, store, meta) == meta
     assert stored_payloads(store.directory) == [payload(5)]
@@ -68,15 +68,15 @@ def test_a_transfer_goes_on_where_it_was_with_another_peer(tmp_path, source, sto
 
 def test_two_transfers_of_one_index_do_not_mix(source, store):
     meta = add_snapshot(source, 5)
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     receiver.receive(0, b"x" * 50)
-    other = store.incoming(meta._replace(sha256=bytes(32)))
-    assert other.wanted == 0
+    other = store.start_receiving(meta._replace(sha256=bytes(32)))
+    assert other.next_offset == 0
 
 
 def test_chunks_that_were_left_longer_than_the_snapshot_are_forgotten(source, store):
     meta = add_snapshot(source, 5)
-    store.incoming(meta).release()
+    store.start_receiving(meta).release()
     (stage,) = store.directory.iterdir()
     stage.write_bytes(bytes(meta.size + 1))
     assert transfer(source, store, meta) == meta
@@ -88,20 +88,20 @@ def test_a_byte_that_changed_on_the_way_is_noticed_and_nothing_stays(source, sto
     meta = add_snapshot(source, 5)
     data = bytearray(source.path(meta).read_bytes())
     data[place] ^= 4
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     receiver.receive(0, bytes(data))
     with pytest.raises((Corrupt, NewerFormat)):
         receiver.finish()
     assert file_names(store) == [old.name]
     with pytest.raises(AssertionError):
-        receiver.receive(receiver.wanted, b"")
+        receiver.receive(receiver.next_offset, b"")
     assert transfer(source, store, meta) == meta
 
 
 @pytest.mark.parametrize("change", [{"index": 6}, {"term": 2}, {"chain": bytes(16)}, {"sha256": bytes(32)}])
 def test_another_snapshot_than_the_announced_one_is_refused(source, store, change):
     meta = add_snapshot(source, 5)
-    receiver = store.incoming(meta._replace(**change))  # one field of its own type
+    receiver = store.start_receiving(meta._replace(**change))  # one field of its own type
     receiver.receive(0, source.path(meta).read_bytes())
     with pytest.raises(Corrupt, match="index"):
         receiver.finish()
@@ -110,7 +110,7 @@ def test_another_snapshot_than_the_announced_one_is_refused(source, store, chang
 
 def test_more_than_was_announced_is_refused(source, store):
     meta = add_snapshot(source, 5)
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     with pytest.raises(Corrupt, match="longer than"):
         receiver.receive(0, bytes(meta.size + 1))
     assert file_names(store) == []
@@ -126,24 +126,24 @@ def test_more_than_was_announced_is_refused(source, store):
 def test_an_announcement_that_cannot_be_true_is_refused(source, store, change):
     meta = add_snapshot(source, 5)
     with pytest.raises(Corrupt):
-        store.incoming(meta._replace(**change))  # as above
+        store.start_receiving(meta._replace(**change))  # as above
     assert file_names(store) == []
 
 
 def test_an_incomplete_snapshot_is_not_finished(source, store):
-    receiver = store.incoming(add_snapshot(source, 5))
+    receiver = store.start_receiving(add_snapshot(source, 5))
     with pytest.raises(AssertionError):
         receiver.finish()
 
 
 def test_a_finished_snapshot_is_not_thrown_away_and_a_given_up_one_is(source, store):
     meta = add_snapshot(source, 5)
-    receiver = store.incoming(meta)
+    receiver = store.start_receiving(meta)
     receiver.receive(0, source.path(meta).read_bytes())
     receiver.finish()
     receiver.abort()
     assert file_names(store) == [meta.name]
-    other = store.incoming(meta._replace(index=6))
+    other = store.start_receiving(meta._replace(index=6))
     other.receive(0, b"half")
     other.abort()
     other.abort()

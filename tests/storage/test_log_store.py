@@ -28,9 +28,9 @@ from danube_raft.errors import (
 )
 from danube_raft.storage import log_options, rocks_database
 from danube_raft.storage.entry_format import ZERO_CHAIN, encode
-from danube_raft.storage.files import guarded
+from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.log_store import RocksLogStore
-from danube_raft.storage.recovery import Beginning, Point, recover
+from danube_raft.storage.recovery import LogBase, LogPosition, scan_log
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, Entry, HardState
 from danube_raft.wire.local import Write
@@ -40,7 +40,7 @@ MIB = 1 << 20
 ROOM_MIB = 24
 """The disk space that RocksDB may use in addition to the retained entries, after compaction."""
 TERM = HardState(1, 5)
-BEGINNING = Beginning(90, b"members")
+BEGINNING = LogBase(90, b"members")
 
 
 def entry(index, term=1, payload=b"value", kind=KIND_BATCH):
@@ -94,14 +94,14 @@ def edit(path, family, key, value):
 def test_a_new_log_is_empty_and_stays_so(path):
     for _ in range(2):
         found, held = reopened(path)
-        assert (found.hard_state, found.last, held) == (HardState(), Point(), ())
+        assert (found.hard_state, found.last, held) == (HardState(), LogPosition(), ())
         assert (found.runs, found.configurations, found.last_stamp_ms) == ((), (), 0)
 
 
 def test_the_files_in_which_rocksdb_describes_its_work_stay_small(path, monkeypatch):
     """A node that runs for months creates and deletes files all the time."""
     library_log_bytes, manifest_bytes = 44 << 10, 2 << 10
-    monkeypatch.setattr(log_options, "LIBRARY_LOG_BYTES", library_log_bytes)
+    monkeypatch.setattr(log_options, "INFO_LOG_BYTES", library_log_bytes)
     monkeypatch.setattr(log_options, "MANIFEST_BYTES", manifest_bytes)
     monkeypatch.setattr(log_options, "WRITE_BUFFER_BYTES", 64 << 10)
     store = RocksLogStore(path)
@@ -111,7 +111,7 @@ def test_the_files_in_which_rocksdb_describes_its_work_stay_small(path, monkeypa
         store.purge(index, BEGINNING)
     store.close()
     sizes = [file.stat().st_size for file in path.glob("LOG*")]
-    assert log_options.LIBRARY_LOGS - 1 <= len(sizes) <= log_options.LIBRARY_LOGS
+    assert log_options.INFO_LOG_FILES - 1 <= len(sizes) <= log_options.INFO_LOG_FILES
     assert max(sizes) < 2 * library_log_bytes
     assert sum(file.stat().st_size for file in path.glob("MANIFEST-*")) < 4 * manifest_bytes
     found, _ = reopened(path)
@@ -119,11 +119,11 @@ def test_the_files_in_which_rocksdb_describes_its_work_stay_small(path, monkeypa
 
 
 def test_files_of_another_user_are_not_blamed_on_the_disk(path):
-    """An operator has run `node recover` as root, and the node cannot open its log."""
+    """An operator has run `node scan_log` as root, and the node cannot open its log."""
     said = f"IO error: While open a file for appending: {path}/000004.log: Permission denied"
-    found = RocksDatabase(path, print).explain(Exception(said), "open the log")
+    found = RocksDatabase(path, print).convert_error(Exception(said), "open the log")
     assert isinstance(found, DiskFailed)
-    with pytest.raises(DiskFailed) as raised, guarded(path, "read"):
+    with pytest.raises(DiskFailed) as raised, convert_os_errors(path, "read"):
         raise PermissionError(errno.EACCES, "Permission denied")
     for message in (found.message, raised.value.message):
         assert "owner of the files" in message
@@ -185,13 +185,13 @@ def test_what_a_purged_log_has_said_of_members_and_time_stays_with_it(store, pat
     """A node votes before it has loaded its snapshot, so it needs the configuration."""
     conf = entry(6, payload=b"newer", kind=KIND_CONFIGURATION)
     store.write([Write(1, 0, (*entries(1, 5), conf), TERM)])
-    store.purge(4, Beginning(40, b"older"))
+    store.purge(4, LogBase(40, b"older"))
     store.close()
     found, _ = reopened(path)
     assert (found.configurations, found.last_stamp_ms) == (((4, b"older"), (6, b"newer")), 60)
     again = RocksLogStore(path)
     again.open()
-    again.install_point(9, 1, ZERO_CHAIN, BEGINNING)
+    again.install_snapshot(9, 1, ZERO_CHAIN, BEGINNING)
     again.close()
     found, _ = reopened(path)
     assert (found.configurations, found.last_stamp_ms) == (((9, b"members"),), 90)
@@ -232,37 +232,37 @@ def test_an_install_keeps_what_follows_its_very_entry(store, path):
     chain = ZERO_CHAIN
     for each in entries(1, 3):
         chain = chain_after(each, chain)
-    store.install_point(3, 1, chain, BEGINNING)
+    store.install_snapshot(3, 1, chain, BEGINNING)
     store.close()
     found, read = reopened(path)
-    assert found.purged == found.snapshot == Point(3, 1, chain)
+    assert found.purged == found.snapshot == LogPosition(3, 1, chain)
     assert read == entries(4, 5)
 
 
 @pytest.mark.parametrize("index", [3, 8])
 def test_an_install_over_another_term_or_past_the_end_begins_anew(store, path, index):
     store.write([Write(1, 0, entries(1, 5), HardState(2, 0))])
-    store.install_point(index, 2, bytes(range(16)), BEGINNING)
+    store.install_snapshot(index, 2, bytes(range(16)), BEGINNING)
     store.write([Write(3, 0, entries(index + 1, index + 2, 2), None)])
     store.close()
     found, read = reopened(path)
-    assert found.purged == found.snapshot == Point(index, 2, bytes(range(16)))
+    assert found.purged == found.snapshot == LogPosition(index, 2, bytes(range(16)))
     assert read == entries(index + 1, index + 2, 2)
 
 
 def test_nothing_of_a_conflicting_log_is_left_behind_an_install(store, path):
     """Entries after the snapshot's index, from a different history, would reappear at the next start."""
     store.write([Write(1, 0, entries(1, 9), HardState(2, 0))])
-    store.install_point(3, 2, bytes(range(16)), BEGINNING)
+    store.install_snapshot(3, 2, bytes(range(16)), BEGINNING)
     store.close()
     found, read = reopened(path)
-    assert (found.last, read) == (Point(3, 2, bytes(range(16))), ())
+    assert (found.last, read) == (LogPosition(3, 2, bytes(range(16))), ())
 
 
 def test_install_with_different_chain_raises_history_conflict(store):
     store.write([Write(1, 0, entries(1, 5), TERM)])
     with pytest.raises(HistoryConflict, match="entry 3 of this node belongs to another history"):
-        store.install_point(3, 1, bytes(range(16)), BEGINNING)
+        store.install_snapshot(3, 1, bytes(range(16)), BEGINNING)
 
 
 @pytest.mark.parametrize(
@@ -385,7 +385,7 @@ def test_a_database_without_its_current_file_is_not_begun_anew(store, path):
 def test_terms_that_fall_are_refused():
     first = encode(entry(1, 2), ZERO_CHAIN)
     second = encode(entry(2, 1), chain_after(entry(1, 2), ZERO_CHAIN))
-    found, damage = recover(HardState(2, 0), Point(), Point(), Beginning(), [(1, first), (2, second)])
+    found, damage = scan_log(HardState(2, 0), LogPosition(), LogPosition(), LogBase(), [(1, first), (2, second)])
     assert found.last.index == 1
     assert damage.message == "log entry 2 has term 1 after term 2"
 
@@ -484,7 +484,7 @@ def test_after_a_failure_the_store_refuses_everything_but_close(store, monkeypat
         lambda: store.write([Write(2, 0, entries(3, 3), None)]),
         lambda: store.read(1, 1, ALL),
         lambda: store.purge(1, BEGINNING),
-        lambda: store.install_point(9, 1, ZERO_CHAIN, BEGINNING),
+        lambda: store.install_snapshot(9, 1, ZERO_CHAIN, BEGINNING),
     ):
         with pytest.raises(DiskFailed, match="after an earlier failure"):
             use()

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.log_store import RocksLogStore
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire.entry import KINDS, Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import MemoryLog
@@ -35,7 +35,7 @@ class Twins(RuleBasedStateMachine):
         self.purged_term = 0
         self.hard_state = HardState()
         self.serial = 0
-        self.beginning = Beginning()
+        self.beginning = LogBase()
 
     def teardown(self):
         self.rocks.close()
@@ -99,7 +99,7 @@ class Twins(RuleBasedStateMachine):
     def begin_with(self, moves=True):
         """What is kept with the next purge point, if that moves."""
         self.serial += 1
-        beginning = Beginning(self.serial, b"%d" % self.serial * (self.serial % 3))
+        beginning = LogBase(self.serial, b"%d" % self.serial * (self.serial % 3))
         if moves:
             self.beginning = beginning
         return beginning
@@ -113,10 +113,10 @@ class Twins(RuleBasedStateMachine):
     @rule(data=st.data())
     def install_at_a_matching_entry(self, data):
         index = data.draw(st.integers(self.purged + 1, self.last))
-        term, chain = self.log[index].term, self.memory.point(index).chain
+        term, chain = self.log[index].term, self.memory.position_at(index).chain
         beginning = self.begin_with()
-        self.rocks.install_point(index, term, chain, beginning)
-        self.memory.install_point(index, term, chain, beginning)
+        self.rocks.install_snapshot(index, term, chain, beginning)
+        self.memory.install_snapshot(index, term, chain, beginning)
         self.forget(index, term)
 
     @rule(ahead=st.integers(1, 10), jump=st.integers(-20, 20), chain=st.binary(min_size=16, max_size=16))
@@ -128,7 +128,7 @@ class Twins(RuleBasedStateMachine):
         beginning = self.begin_with()
         for store in (self.rocks, self.memory):
             store.write(write)
-            store.install_point(index, term, chain, beginning)
+            store.install_snapshot(index, term, chain, beginning)
         self.log.clear()
         self.last = self.purged = index
         self.purged_term = term

@@ -10,9 +10,9 @@ import pytest
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed, RaftStateLost
-from danube_raft.storage.durable_mark import Mark, slots_of
-from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, MarkKeeper
-from danube_raft.storage.recovery import Beginning, Point, is_older
+from danube_raft.storage.durable_mark import DurableMark, initial_slots
+from danube_raft.storage.mark_keeper import MARK_MISSING, MARK_UNREADABLE, MarkKeeper
+from danube_raft.storage.recovery import LogBase, LogPosition, is_hard_state_older
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_files import READ, MemoryMark
@@ -50,10 +50,10 @@ class Machine:
     def lost(self):
         """The data loss that the next start would detect. Changes nothing."""
         self.stop()
-        before = self.slots.read()
+        before = self.slots.read_slots()
         with pytest.raises(RaftStateLost) as raised:
             self.open()
-        assert self.slots.read() == before
+        assert self.slots.read_slots() == before
         return raised.value.message
 
     def renew(self):
@@ -65,12 +65,12 @@ class Machine:
         group = [Write(1, cut, entries, state)]
         self.keeper.before_write(group)
         self.log.write(group)
-        self.keeper.wrote(group)
+        self.keeper.after_write(group)
 
     def follow(self):
         """Time passes, and the mark follows."""
         self.now += INTERVAL_MS
-        self.keeper.keep(self.now)
+        self.keeper.tick(self.now)
 
     def forget(self, changes):
         """Drop the most recent changes of the log."""
@@ -80,7 +80,7 @@ class Machine:
 
     @property
     def mark(self):
-        return self.slots.known()
+        return self.slots.read_mark()
 
 
 @pytest.fixture
@@ -98,30 +98,30 @@ def machine():
 
 def test_a_fresh_log_begins_with_a_mark_that_names_its_node():
     machine = Machine()
-    assert machine.mark == Mark(node_id=NODE, cluster_id=CLUSTER)
-    assert machine.reopen().last == Point()
+    assert machine.mark == DurableMark(node_id=NODE, cluster_id=CLUSTER)
+    assert machine.reopen().last == LogPosition()
 
 
 def test_entries_are_followed_when_it_is_time_and_not_before():
     """A stream of puts costs only one extra fsync per `INTERVAL_MS`."""
     machine = Machine()
     machine.write(entry(1), state=HardState(1, 5))
-    assert machine.keeper.keep_at == NEVER
+    assert machine.keeper.tick_at == NEVER
     machine.write(entry(2))
     machine.write(entry(3))
-    before = machine.slots.read()
-    assert machine.keeper.keep_at == 1_000 + INTERVAL_MS
-    machine.keeper.keep(1_000 + INTERVAL_MS - 1)
-    assert machine.slots.read() == before
-    machine.keeper.keep(1_000 + INTERVAL_MS)
-    assert machine.mark.point == machine.log.last
-    assert machine.keeper.keep_at == NEVER
+    before = machine.slots.read_slots()
+    assert machine.keeper.tick_at == 1_000 + INTERVAL_MS
+    machine.keeper.tick(1_000 + INTERVAL_MS - 1)
+    assert machine.slots.read_slots() == before
+    machine.keeper.tick(1_000 + INTERVAL_MS)
+    assert machine.mark.position == machine.log.last
+    assert machine.keeper.tick_at == NEVER
 
 
 def test_a_first_write_after_a_quiet_time_is_followed_at_once(machine):
-    machine.keeper.keep(5_000)
+    machine.keeper.tick(5_000)
     machine.write(entry(4))
-    due = machine.keeper.keep_at
+    due = machine.keeper.tick_at
     assert due <= 5_000
 
 
@@ -129,7 +129,7 @@ def test_a_first_write_after_a_quiet_time_is_followed_at_once(machine):
 def test_a_term_or_vote_is_in_the_mark_before_anybody_is_told(machine, state):
     machine.write(state=state)
     assert machine.mark.hard_state == state
-    assert machine.mark.point == machine.log.last
+    assert machine.mark.position_at == machine.log.last
 
 
 def test_the_last_vote_of_a_group_counts(machine):
@@ -139,14 +139,14 @@ def test_the_last_vote_of_a_group_counts(machine):
         Write(3, 0, (entry(4),), None),
     ]
     machine.log.write(group)
-    machine.keeper.wrote(group)
+    machine.keeper.after_write(group)
     assert machine.mark.hard_state == (2, 7)
 
 
 def test_the_mark_is_lowered_before_the_log_is_cut(machine):
     machine.write(state=HardState(2, 0))
     machine.keeper.before_write([Write(1, 0, (entry(4, 2),), None), Write(2, 2, (entry(2, 2),), None)])
-    assert machine.mark.point == machine.log.point(1)
+    assert machine.mark.position_at == machine.log.position_at(1)
     assert machine.mark.hard_state == (2, 0)
 
 
@@ -155,8 +155,8 @@ def test_a_purge_does_not_overtake_the_mark():
     machine.write(entry(1), entry(2), entry(3), state=HardState(1, 0))
     machine.write(entry(4))
     machine.keeper.before_purge(4)
-    assert machine.mark.point.index == 4
-    machine.log.purge(4, Beginning(0, b""))
+    assert machine.mark.position.index == 4
+    machine.log.purge(4, LogBase(0, b""))
     machine.reopen()
 
 
@@ -166,11 +166,11 @@ def test_an_install_is_sound_whenever_it_is_interrupted(machine, at):
     machine.keeper.before_install()
     machine.reopen()
     machine.keeper.before_install()
-    machine.log.install_point(at, 7, bytes(16), Beginning(0, b""))
+    machine.log.install_snapshot(at, 7, bytes(16), LogBase(0, b""))
     machine.reopen()
     machine.write(state=HardState(7, 0))
-    machine.keeper.installed()
-    assert machine.mark.point == Point(at, 7, bytes(16))
+    machine.keeper.after_install()
+    assert machine.mark.position_at == LogPosition(at, 7, bytes(16))
     machine.reopen()
 
 
@@ -229,7 +229,7 @@ def test_no_crash_costs_a_sound_node_its_id():
             return
         power.back()
         machine.reopen()
-        assert machine.mark.point == machine.log.last, f"power lost at write {at}"
+        assert machine.mark.position_at == machine.log.last, f"power lost at write {at}"
     raise AssertionError("it never ends")
 
 
@@ -273,7 +273,7 @@ def test_another_past_of_the_same_entry(machine):
     ],
 )
 def test_which_hard_state_is_older(log, mark, older):
-    assert is_older(HardState(*log), HardState(*mark)) is older
+    assert is_hard_state_older(HardState(*log), HardState(*mark)) is older
 
 
 def test_a_lost_vote(machine):
@@ -292,16 +292,16 @@ def test_a_mark_that_is_missing_or_damaged(machine):
     machine.reopen()
     for place in (0, 1):
         machine.slots.damage(place)
-    assert machine.lost() == UNREADABLE
+    assert machine.lost() == MARK_UNREADABLE
     machine.slots.lose()
-    assert machine.lost() == MISSING
+    assert machine.lost() == MARK_MISSING
 
 
 def test_a_missing_mark_of_a_log_that_holds_nothing():
     """The mark is older than the log: both may have been lost."""
     machine = Machine()
     machine.slots.lose()
-    assert machine.lost() == MISSING
+    assert machine.lost() == MARK_MISSING
 
 
 def test_the_mark_of_another_node(machine):
@@ -332,10 +332,10 @@ def test_a_new_id_keeps_the_intact_part_of_the_log(machine):
     machine.log.database.damage((3).to_bytes(8, "big"), b"\x01garbage")
     found = machine.renew()
     assert (found.last.index, found.hard_state) == (2, HardState(1, 5))
-    assert machine.mark == Mark(found.last, found.hard_state, RENEWED, CLUSTER)
+    assert machine.mark == DurableMark(found.last, found.hard_state, RENEWED, CLUSTER)
     machine.write(entry(3, 2), state=HardState(2, 0))
     machine.stop()
-    assert machine.open(RENEWED, NODE).last == machine.log.point(3)
+    assert machine.open(RENEWED, NODE).last == machine.log.position_at(3)
 
 
 @pytest.mark.parametrize(("state", "lost", "kept"), [((4, 2), 1, (4, 2)), ((1, 5), 0, (1, 5))])
@@ -349,7 +349,7 @@ def test_a_new_id_keeps_the_newest_vote_that_is_known(machine, state, lost, kept
 
 
 def test_new_id_keeps_the_commit_index_of_an_intact_log(machine):
-    machine.keeper.committed(2)
+    machine.keeper.record_commit(2)
     machine.follow()
     machine.renew()
     assert (machine.keeper.commit_index, machine.mark.commit_index) == (2, 2)
@@ -358,7 +358,7 @@ def test_new_id_keeps_the_commit_index_of_an_intact_log(machine):
 def test_new_id_drops_the_commit_index_of_a_log_with_replaced_entries(machine):
     """The log comes back with entry 3 of term 1, but the committed entry 3 has term 2."""
     machine.write(entry(3, 2), cut=3, state=HardState(2, 0))
-    machine.keeper.committed(3)
+    machine.keeper.record_commit(3)
     machine.follow()
     assert machine.mark.commit_index == 3
     machine.forget(1)
@@ -369,7 +369,7 @@ def test_new_id_drops_the_commit_index_of_a_log_with_replaced_entries(machine):
 def test_a_new_id_knows_the_term_of_its_last_entry(machine):
     """Also if neither log nor mark hold it any more."""
     machine.write(entry(4, 3), state=HardState(3, 5))
-    machine.slots.create(slots_of(Mark(node_id=NODE, cluster_id=CLUSTER)))
+    machine.slots.create(initial_slots(DurableMark(node_id=NODE, cluster_id=CLUSTER)))
     machine.log.database.lose_meta(b"hard_state")
     assert machine.renew().hard_state == HardState(3, 0)
 

@@ -12,13 +12,13 @@ from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 from danube_raft.errors import Corrupt, DiskFailed, RaftStateLost
 from danube_raft.storage import set_aside
-from danube_raft.storage.data_dir import RENEWALS_MS, REPLACES_MAX, DataDir, SavedIdentity
-from danube_raft.storage.durable_mark import Mark, MarkFile
+from danube_raft.storage.data_dir import ID_CHANGE_WINDOW_MS, MAX_PREVIOUS_IDS, DataDir, SavedIdentity
+from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.wire.entry import Configuration, unpack_configuration
 
-NOW_MS = 10 * RENEWALS_MS
+NOW_MS = 10 * ID_CHANGE_WINDOW_MS
 OTHER = MEMBER._replace(node_id=9, raft_addr="127.0.0.1:3")
 MEMBERS = Configuration((MEMBER, OTHER))
 
@@ -33,13 +33,13 @@ def held(tmp_path):
 
 
 def renew(held, at_ms=NOW_MS, configuration=MEMBERS):
-    old = held.last_identity()
-    return held.renew(old, configuration, secrets.randbelow, at_ms)
+    old = held.last_known_identity()
+    return held.assign_new_id(old, configuration, secrets.randbelow, at_ms)
 
 
 def opened(held):
     """Open the log as the log-writer does."""
-    found = held.identity()
+    found = held.read_identity()
     log, slots = RocksLogStore(held.log_path), MarkFile(held.path / "mark")
     try:
         return MarkKeeper(slots, log, 0, found.node_id, found.cluster_id).open(0, found.replaces)
@@ -51,10 +51,10 @@ def opened(held):
 def test_the_identity_names_the_earlier_ids_and_the_log_stays(held):
     first = renew(held)
     assert first == SavedIdentity(first.node_id, CLUSTER, (NODE,), (NOW_MS,), first.key)
-    assert held.identity() == first
+    assert held.read_identity() == first
     assert opened(held).last.index == 40
     found = opened(held)
-    assert MarkFile(held.path / "mark").known() == Mark(found.last, found.hard_state, first.node_id, CLUSTER)
+    assert MarkFile(held.path / "mark").read_mark() == DurableMark(found.last, found.hard_state, first.node_id, CLUSTER)
     second = renew(held, NOW_MS + 1)
     assert second.replaces == (first.node_id, NODE)
     assert len({first.node_id, second.node_id, NODE}) == 3
@@ -63,23 +63,23 @@ def test_the_identity_names_the_earlier_ids_and_the_log_stays(held):
 
 def test_the_new_id_knows_the_members_and_never_begins_a_log(held):
     """The log may be lost, and only the initialiser may create a new log."""
-    assert held.founding() is None
+    assert held.read_founding() is None
     renew(held)
-    founding = held.founding()
+    founding = held.read_founding()
     assert (founding.cluster_id, founding.initialiser) == (CLUSTER, NODE)
     assert unpack_configuration(founding.configuration) == MEMBERS
     (held.path / "founding.json").unlink()
     with pytest.raises(Corrupt, match="is missing"):
-        held.founding()
+        held.read_founding()
 
 
 def test_a_node_that_joins_as_a_learner_does_so_under_its_new_id(held):
     renew(held)
-    founding = held.founding()
+    founding = held.read_founding()
     assert not founding.learner
     held._write_founding(founding._replace(learner=True))
     renew(held)
-    founding = held.founding()
+    founding = held.read_founding()
     assert founding.learner
 
 
@@ -90,7 +90,7 @@ def test_a_lost_identity_is_taken_from_the_mark(held, damage):
         file.unlink()
     else:
         file.write_text(file.read_text().replace(str(CLUSTER), str(CLUSTER + 1)))
-    assert held.last_identity() == SavedIdentity(NODE, CLUSTER)
+    assert held.last_known_identity() == SavedIdentity(NODE, CLUSTER)
     assert renew(held).replaces == (NODE,)
     assert opened(held).last.index == 40
 
@@ -98,7 +98,7 @@ def test_a_lost_identity_is_taken_from_the_mark(held, damage):
 def test_nothing_proves_the_id_of_a_node_without_identity_and_mark(held):
     (held.path / "identity.json").unlink()
     (held.path / "mark").unlink()
-    assert held.last_identity() is None
+    assert held.last_known_identity() is None
 
 
 def test_a_lost_boot_epoch_begins_anew(held):
@@ -108,23 +108,23 @@ def test_a_lost_boot_epoch_begins_anew(held):
 
 
 def test_the_third_time_within_an_hour_the_disk_is_bad(held):
-    for at_ms in (NOW_MS, NOW_MS + RENEWALS_MS - 2):
+    for at_ms in (NOW_MS, NOW_MS + ID_CHANGE_WINDOW_MS - 2):
         kept = renew(held, at_ms)
     with pytest.raises(DiskFailed, match="is faulty: it has lost this node's data 3 times within an hour"):
-        renew(held, NOW_MS + RENEWALS_MS - 1)
-    assert held.identity() == kept
-    assert renew(held, NOW_MS + RENEWALS_MS).replaces == (kept.node_id, *kept.replaces)
+        renew(held, NOW_MS + ID_CHANGE_WINDOW_MS - 1)
+    assert held.read_identity() == kept
+    assert renew(held, NOW_MS + ID_CHANGE_WINDOW_MS).replaces == (kept.node_id, *kept.replaces)
 
 
 def test_only_the_newest_ids_are_kept(held):
-    ids = [renew(held, NOW_MS + count * RENEWALS_MS).node_id for count in range(REPLACES_MAX + 2)]
-    found = held.identity()
+    ids = [renew(held, NOW_MS + count * ID_CHANGE_WINDOW_MS).node_id for count in range(MAX_PREVIOUS_IDS + 2)]
+    found = held.read_identity()
     assert found.replaces == tuple(reversed(ids[1:-1]))
 
 
 def start(held):
     """Read what a starting node reads before it sends anything."""
-    held.boot_epoch()
+    held.read_boot_epoch()
     opened(held)
 
 
@@ -154,16 +154,16 @@ def test_a_crash_never_lets_the_old_id_act_again(held, monkeypatch, lost):
         with monkeypatch.context() as patch:
             dying(patch, "replace", survived)
             with pytest.raises(DiedError):
-                renew(held, NOW_MS + survived * RENEWALS_MS)
+                renew(held, NOW_MS + survived * ID_CHANGE_WINDOW_MS)
         with suppress(Corrupt):
-            promise, identity = held.founding(), held.identity()
+            promise, identity = held.read_founding(), held.read_identity()
             assert not (promise and identity and promise.initialiser == identity.node_id), (
                 "a node that joined would begin an empty log"
             )
         with pytest.raises((RaftStateLost, Corrupt)):
             start(held)
-    renew(held, NOW_MS + 4 * RENEWALS_MS)
-    assert held.boot_epoch() == (0 if lost == "boot_epoch.json" else 1)
+    renew(held, NOW_MS + 4 * ID_CHANGE_WINDOW_MS)
+    assert held.read_boot_epoch() == (0 if lost == "boot_epoch.json" else 1)
     assert opened(held).last.index == 40
 
 
@@ -178,9 +178,9 @@ def test_an_interrupted_move_is_continued(held, monkeypatch):
                 held.set_aside()
         if (held.path / "log").exists():
             with pytest.raises(Corrupt):
-                held.identity()
+                held.read_identity()
     held.set_aside()
-    assert {file.name for file in (held.path / set_aside.NAME).iterdir()} == names
-    assert {file.name for file in held.path.iterdir()} == {"lock", "format.json", set_aside.NAME}
+    assert {file.name for file in (held.path / set_aside.DIR_NAME).iterdir()} == names
+    assert {file.name for file in held.path.iterdir()} == {"lock", "format.json", set_aside.DIR_NAME}
     fresh = held.load_or_create_identity(secrets.randbelow)
     assert fresh == SavedIdentity(fresh.node_id, key=fresh.key)

@@ -44,7 +44,7 @@ def error_of_start(path):
     data_dir = DataDir(path)
     with as_user(), pytest.raises(ConfigInvalid) as raised:
         data_dir.acquire()
-        data_dir.identity()
+        data_dir.read_identity()
     data_dir.release()
     return raised.value.message
 
@@ -67,7 +67,7 @@ def test_a_directory_that_cannot_be_created_comes_with_the_command_that_creates_
 def test_chown_is_not_advised_for_a_parent_or_a_system_directory(place, path, monkeypatch):
     cause = take_as_root(place, 0o700)
     hidden = error_of_start(path)
-    monkeypatch.setattr(ownership, "_SYSTEM", {place})
+    monkeypatch.setattr(ownership, "_SYSTEM_DIRS", {place})
     for message in (hidden, error_of_start(place)):
         assert cause in message
         assert "chown" not in message
@@ -97,7 +97,7 @@ def test_the_owner_is_not_blamed_for_a_wrong_mode(path):
 def test_recovery_as_root_gives_all_files_to_the_owner_of_the_directory(path):
     (path / "lock").unlink()
     directory = RecoveredDir(path)
-    directory.hold(empty=False)
+    directory.acquire_for_recovery(empty=False)
     try:
         left = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
         create_cluster(directory, left, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
@@ -135,5 +135,5 @@ def test_recovery_rejects_a_symbolic_link_and_leaves_its_target_unchanged(place,
     (path / name).unlink(missing_ok=True)
     (path / name).symlink_to(outside / target)
     with pytest.raises(ConfigInvalid, match=f"{name} is a symbolic link"):
-        RecoveredDir(path).hold(empty=False)
+        RecoveredDir(path).acquire_for_recovery(empty=False)
     assert (outside / "file").read_text() == "content"

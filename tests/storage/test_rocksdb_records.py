@@ -105,7 +105,7 @@ def test_garbage_behind_what_was_synced_is_a_torn_end(log, kind, type_):
     data = file.read_bytes()
     torn = b"????\xff\xff" + bytes((type_,)) + b"?" * 40
     file.write_bytes(data + torn)
-    assert rocksdb_records.torn_ends(log) == [(file.name, len(data))]
+    assert rocksdb_records.find_torn_tails(log) == [(file.name, len(data))]
     assert opened(log) == [str(LAST)] * 2
 
 
@@ -122,7 +122,7 @@ def test_a_flipped_length_never_costs_what_comes_behind_it(tmp_path):
             file.write_bytes(data)
             said = ""
             try:
-                assert rocksdb_records.torn_ends(log) == []
+                assert rocksdb_records.find_torn_tails(log) == []
             except Corrupt as error:
                 said = error.message
             assert not said or f"corrupt record at byte {at}" in said
@@ -162,15 +162,15 @@ def test_blocks_are_walked_as_the_library_does(tmp_path):
     bad = b"????\xff\xff\x08"
     path = tmp_path / "000001.log"
     path.write_bytes(first + zeroed + bad)
-    assert rocksdb_records.torn_ends(tmp_path) == [("000001.log", 2 * whole)]
+    assert rocksdb_records.find_torn_tails(tmp_path) == [("000001.log", 2 * whole)]
     path.write_bytes(first + zeroed)
-    assert rocksdb_records.torn_ends(tmp_path) == []
+    assert rocksdb_records.find_torn_tails(tmp_path) == []
     path.write_bytes(b"")
-    assert rocksdb_records.torn_ends(tmp_path) == []
+    assert rocksdb_records.find_torn_tails(tmp_path) == []
 
 
 def test_a_log_of_many_records_is_no_concern_of_the_walk(tmp_path):
     """No record that a real store writes is mistaken for corruption, including records that span blocks."""
     log = killed(tmp_path, [bytes((index,)) * (index * 997) for index in range(1, 40)])
     assert wal(log).stat().st_size > 20 * rocksdb_records.BLOCK_BYTES
-    assert rocksdb_records.torn_ends(log) == []
+    assert rocksdb_records.find_torn_tails(log) == []

@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.storage import disk_space
-from danube_raft.storage.disk_space import room
+from danube_raft.storage.disk_space import reclaim_space
 from danube_raft.storage.set_aside import set_aside
 
 
@@ -23,8 +23,8 @@ def test_only_what_was_set_aside_last_is_kept(tmp_path):
 @pytest.mark.parametrize(("enough", "stays"), [(1_000, True), (1_001, False)])
 def test_it_is_deleted_if_there_is_little_room(tmp_path, enough, stays, monkeypatch):
     monkeypatch.setattr(disk_space, "free_bytes", lambda _: 1_000)
-    assert room(tmp_path, enough) == 1_000
+    assert reclaim_space(tmp_path, enough) == 1_000
     put(tmp_path, "x")
     set_aside(tmp_path, ["snapshots"])
-    assert room(tmp_path, enough) == 1_000
+    assert reclaim_space(tmp_path, enough) == 1_000
     assert (tmp_path / "set-aside").exists() == stays

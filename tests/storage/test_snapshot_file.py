@@ -17,11 +17,11 @@ from danube_raft.storage.snapshot_file import (
     FOOTER_BYTES,
     HEADER_BYTES,
     MIN_BYTES,
-    Chunks,
+    ChunkReader,
     SnapshotMeta,
     SnapshotWriter,
-    glance,
     read,
+    read_meta,
     verify,
 )
 
@@ -63,7 +63,7 @@ def test_what_was_written_is_read(tmp_path, size, chunk):
     assert b"".join(frames) == PAYLOAD[:size]
     assert all(len(frame) == FRAME_BYTES for frame in frames[:-1])
     assert meta == expected._replace(size=writer.path.stat().st_size, sha256=meta.sha256)
-    assert glance(writer.path, CLUSTER) == verify(writer.path, CLUSTER) == meta
+    assert read_meta(writer.path, CLUSTER) == verify(writer.path, CLUSTER) == meta
     assert len(meta.sha256) == 32
     assert [path.name for path in tmp_path.iterdir()] == [meta.name]
 
@@ -107,12 +107,12 @@ def test_progress_is_reported_while_a_file_is_proven(tmp_path):
 def test_chunks_make_the_file(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    with closing(Chunks(path)) as file:
+    with closing(ChunkReader(path)) as file:
         chunks = [file.read(offset, 50) for offset in range(0, len(data) + 100, 50)]
     assert b"".join(chunks) == data
     assert chunks[-1] == b""
     with pytest.raises(DiskFailed, match="No such file"):
-        Chunks(tmp_path / "none")
+        ChunkReader(tmp_path / "none")
 
 
 # ---------------------------------------------------------------- corruption
@@ -194,7 +194,7 @@ def test_two_frames_less_with_a_footer_that_says_so_still_fail_by_the_hash(tmp_p
 def sealed(body, size, frames):
     """`body` with a footer that has valid checksums, whatever its numbers are."""
     numbers = snapshot_file._FOOTER.pack(size, frames)
-    crc = snapshot_file._crc_of(numbers, frames, 0, crc32(body[:HEADER_BYTES]))
+    crc = snapshot_file._frame_crc(numbers, frames, 0, crc32(body[:HEADER_BYTES]))
     body += snapshot_file._FRAME.pack(0, crc) + numbers
     return body + hashlib.sha256(body).digest()
 
@@ -215,9 +215,9 @@ def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(t
     header = path.read_bytes()[:HEADER_BYTES]
     size = HEADER_BYTES + 11 + FOOTER_BYTES
     swallowed = sealed(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
-    crc = snapshot_file._crc_of(b"abc" + swallowed, 0, 11, crc32(header))
+    crc = snapshot_file._frame_crc(b"abc" + swallowed, 0, 11, crc32(header))
     path.write_bytes(sealed(header + snapshot_file._FRAME.pack(11, crc) + b"abc", size, 1))
-    assert glance(path).size == size
+    assert read_meta(path).size == size
     with pytest.raises(Corrupt, match="truncated"):
         verify(path)
 
@@ -228,7 +228,7 @@ def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
     for middle in (data[HEADER_BYTES + 1 : -FOOTER_BYTES], data[HEADER_BYTES:-FOOTER_BYTES] + b"x"):
         path.write_bytes(data[:HEADER_BYTES] + middle + data[-FOOTER_BYTES:])
         with pytest.raises(Corrupt, match="frames, expected"):
-            glance(path)
+            read_meta(path)
 
 
 def test_another_snapshot_under_this_name_is_refused(tmp_path):
@@ -239,7 +239,7 @@ def test_another_snapshot_under_this_name_is_refused(tmp_path):
 
 def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
     path = write_snapshot_file(tmp_path)
-    for refused in (lambda: verify(path, 98), lambda: glance(path, 98), lambda: list(read(path, 98))):
+    for refused in (lambda: verify(path, 98), lambda: read_meta(path, 98), lambda: list(read(path, 98))):
         with pytest.raises(Corrupt, match="belongs to cluster 99, but this node belongs to cluster 98"):
             refused()
 

@@ -41,7 +41,7 @@ def store(tmp_path):
 def test_a_fresh_directory_is_made_and_has_none(tmp_path):
     store = SnapshotDir(tmp_path / "snapshots", CLUSTER)
     assert store.open() == []
-    assert store.newest() == ([], [])
+    assert store.list_snapshots() == ([], [])
 
 
 def test_the_newest_comes_first_by_term_and_then_by_index(store):
@@ -51,7 +51,7 @@ def test_the_newest_comes_first_by_term_and_then_by_index(store):
         add_snapshot(store, 9, 2),
         add_snapshot(store, 8, 10),
     ]
-    found = store.newest()
+    found = store.list_snapshots()
     assert found.candidates == [metas[3], metas[0], metas[2], metas[1]]
     assert found.skipped == []
 
@@ -69,7 +69,7 @@ def test_all_that_are_older_go_damaged_or_not_and_no_other(store):
 def test_a_damaged_one_is_not_proven(store):
     meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     flip_bit(store.path(other), 63)
-    assert store.newest().candidates == [other, meta]
+    assert store.list_snapshots().candidates == [other, meta]
     snapshot_file.verify(store.path(meta))
     with pytest.raises(Corrupt):
         snapshot_file.verify(store.path(other))
@@ -108,7 +108,7 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
     store.path(empty).touch()
     directory = SnapshotMeta(9, 1, CLUSTER)
     store.path(directory).mkdir()
-    found = store.newest()
+    found = store.list_snapshots()
     assert found.candidates == [good]
     reasons = {name: error.message for name, error in found.skipped}
     for name, reason in (
@@ -131,11 +131,11 @@ def test_what_was_never_finished_is_removed_at_the_next_start(store):
     unfinished = store.writer(2, 1, CHAIN)
     unfinished.write(payload(2))
     unfinished.release()
-    receiver = store.incoming(good._replace(index=3))
+    receiver = store.start_receiving(good._replace(index=3))
     receiver.receive(0, b"half")
     receiver.release()
-    assert store.newest().candidates == [good]
-    assert len(open_store(store.directory).newest().candidates) == 1
+    assert store.list_snapshots().candidates == [good]
+    assert len(open_store(store.directory).list_snapshots().candidates) == 1
     assert file_names(store) == [good.name]
     (store.directory / "x.tmp").touch()
     assert SnapshotDir(store.directory, CLUSTER).open() == ["x.tmp"]
@@ -146,7 +146,7 @@ def test_a_directory_that_cannot_be_used_is_said(tmp_path):
     with pytest.raises(DiskFailed, match="file"):
         SnapshotDir(tmp_path / "file" / "snapshots", CLUSTER).open()
     with pytest.raises(DiskFailed, match="No such file"):
-        SnapshotDir(tmp_path / "none", CLUSTER).newest()
+        SnapshotDir(tmp_path / "none", CLUSTER).list_snapshots()
 
 
 # ---------------------------------------------------------------- crashes

@@ -17,7 +17,7 @@ from snapshot_store import CHAIN, CLUSTER
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
-from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta
+from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta
 from danube_raft.storage.snapshot_store import SnapshotDir
 from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryFolder, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE
@@ -90,14 +90,14 @@ class Twins(RuleBasedStateMachine):
         copy = meta._replace(index=meta.index + 10) if lie else meta
 
         def work(store):
-            receiver = store.incoming(copy)
-            assert receiver.receive(receiver.wanted + 1, b"early") == receiver.wanted
+            receiver = store.start_receiving(copy)
+            assert receiver.receive(receiver.next_offset + 1, b"early") == receiver.next_offset
             for _ in range(most):
-                if not receiver.complete:
-                    receiver.receive(receiver.wanted, content[receiver.wanted :][:chunk] or b"more")
-            if receiver.complete:
+                if not receiver.is_complete:
+                    receiver.receive(receiver.next_offset, content[receiver.next_offset :][:chunk] or b"more")
+            if receiver.is_complete:
                 return receiver.finish()
-            wanted = receiver.wanted
+            wanted = receiver.next_offset
             receiver.release()
             return wanted
 
@@ -147,9 +147,9 @@ class Twins(RuleBasedStateMachine):
 
     @invariant()
     def both_find_the_same(self):
-        self.both(lambda store: store.newest().candidates)
-        self.both(lambda store: [name for name, _ in store.newest().skipped])
-        for meta in [*self.memory.newest().candidates, SnapshotMeta(1, 999, CLUSTER)]:
+        self.both(lambda store: store.list_snapshots().candidates)
+        self.both(lambda store: [name for name, _ in store.list_snapshots().skipped])
+        for meta in [*self.memory.list_snapshots().candidates, SnapshotMeta(1, 999, CLUSTER)]:
             self.both(lambda store, meta=meta: store.find(meta.index, meta.term))
 
 
@@ -184,7 +184,7 @@ def test_it_fails_once_where_it_was_told_to(folder, doing, when):
     assert not folder.unfinished
     assert len(folder.whole) == 1 + (when == AFTER)
     made(folder, 7)
-    assert store.newest().candidates[0].index == 7
+    assert store.list_snapshots().candidates[0].index == 7
 
 
 def test_it_fails_after_as_many_as_it_was_told(folder):
@@ -221,13 +221,13 @@ def test_a_crash_keeps_what_is_whole_and_keeps_cuts_or_loses_what_is_not(folder)
     for seed in range(40):
         store.writer(6, 1, CHAIN).write(b"payload" * 10)
         (name,) = folder.unfinished
-        assert name.endswith(UNFINISHED_SUFFIX)
+        assert name.endswith(TEMP_SUFFIX)
         before = bytes(folder.files[name])
         folder.crash(random.Random(seed))
         after = folder.files.get(name)
         fates.add("lost" if after is None else "kept" if after == before else "cut")
         assert after is None or before.startswith(after)
-        assert [meta.index for meta in store.newest().candidates] == [5]
+        assert [meta.index for meta in store.list_snapshots().candidates] == [5]
     assert fates == {"lost", "kept", "cut"}
 
 
@@ -248,11 +248,11 @@ def test_what_was_staged_before_a_crash_is_proven_again(folder):
     meta = made(folder)
     content = bytes(folder.files[meta.name])
     other = MemoryFolder()
-    MemorySnapshots(other, CLUSTER).incoming(meta).receive(0, content[:30])
+    MemorySnapshots(other, CLUSTER).start_receiving(meta).receive(0, content[:30])
     (name,) = other.unfinished
     other.cut(name, 20)
-    again = MemorySnapshots(other, CLUSTER).incoming(meta)
-    assert again.wanted == 20
+    again = MemorySnapshots(other, CLUSTER).start_receiving(meta)
+    assert again.next_offset == 20
     again.receive(20, content[20:])
     assert again.finish() == meta
     other.flip(meta.name, 70)

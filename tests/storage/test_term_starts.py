@@ -5,7 +5,7 @@ import random
 import pytest
 
 from danube_raft.storage import entry_format
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
 from danube_raft.wire.local import Write
@@ -18,7 +18,7 @@ def points(terms):
     found = [TermStart(0, 0)]
     for index, term in enumerate(terms, 1):
         found.append(
-            TermStart(index, term, entry_format.chain_of(entry_format.encode(entry(index, term), found[-1].chain)))
+            TermStart(index, term, entry_format.chain_hash(entry_format.encode(entry(index, term), found[-1].chain)))
         )
     return found
 
@@ -58,7 +58,7 @@ def test_term_starts_match_the_whole_history(seed):
             log.write([Write(1, truncate_from, (entry(first, term),), HardState(term))])
         elif action == "purge":
             purged_index = source.randint(purged_index, len(terms))
-            log.purge(purged_index, Beginning())
+            log.purge(purged_index, LogBase())
         elif action == "install":
             terms += [term] * source.randint(0, 2)
             purged_index = source.randint(max(purged_index, 1), len(terms))
@@ -67,7 +67,7 @@ def test_term_starts_match_the_whole_history(seed):
             else:
                 del terms[log.last.index :]
             log.write([Write(1, 0, (), HardState(term))])
-            log.install_point(*points(terms)[purged_index], Beginning(), expected_starts([*terms, term + 1]))
+            log.install_snapshot(*points(terms)[purged_index], LogBase(), expected_starts([*terms, term + 1]))
         else:
             reopen(log)
         assert list(log.term_starts) == expected_starts(terms)
@@ -76,24 +76,24 @@ def test_term_starts_match_the_whole_history(seed):
 def test_term_starts_are_unknown_after_a_purge_by_an_older_release(monkeypatch):
     terms = [1, 2, 2, 3, 3, 4]
     log = log_with(terms)
-    log.purge(2, Beginning())
+    log.purge(2, LogBase())
     with monkeypatch.context() as patch:
         patch.setattr(log, "_put_term_starts", lambda *_: [])
-        log.purge(5, Beginning())
+        log.purge(5, LogBase())
     reopen(log)
     assert list(log.term_starts) == [TermStart(5, 3), points(terms)[6]]
 
 
 def test_term_starts_are_unknown_after_a_snapshot_from_an_older_leader():
     log = log_with([1, 2])
-    log.install_point(9, 2, b"c" * 16, Beginning())
+    log.install_snapshot(9, 2, b"c" * 16, LogBase())
     assert list(log.term_starts) == [TermStart(9, 2)]
 
 
 def test_purge_retains_only_the_newest_term_starts():
     terms = list(range(1, MAX_TERM_STARTS + 10))
     log = log_with(terms)
-    log.purge(len(terms), Beginning())
+    log.purge(len(terms), LogBase())
     reopen(log)
     assert list(log.term_starts) == expected_starts(terms)[-MAX_TERM_STARTS:]
 

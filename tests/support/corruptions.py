@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_PLACES
+from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_OFFSETS
 from danube_raft.storage.snapshot_file import FOOTER_BYTES, HEADER_BYTES, SHA_BYTES
 
 PAGE_BYTES = 4_096
@@ -89,7 +89,7 @@ def find_regions(kind, data):
             "SHA-256": range(size - SHA_BYTES, size),
         }
     elif kind == MARK:
-        first, second = SLOT_PLACES
+        first, second = SLOT_OFFSETS
         regions = {
             "first slot": range(first, first + SLOT_BYTES),
             "second slot": range(second, second + SLOT_BYTES),

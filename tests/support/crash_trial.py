@@ -162,7 +162,7 @@ def recover_state(target):
             if not chunk:
                 raise InvalidCrashStateError(f"entry {first + len(entries)} cannot be read")
             entries |= {entry.index: entry for entry in chunk}
-        candidates, skipped = snapshots.newest()
+        candidates, skipped = snapshots.list_snapshots()
         if skipped:
             raise InvalidCrashStateError(f"an incomplete snapshot has its final name: {skipped}")
         for meta in candidates:

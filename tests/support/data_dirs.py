@@ -11,7 +11,7 @@ from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
-from danube_raft.storage.recovery import Beginning, Point
+from danube_raft.storage.recovery import LogBase, LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.entry import (
@@ -59,7 +59,7 @@ def build_data_dir(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch
     mark = MarkKeeper(MarkFile(path / "mark"), log, 0, NODE, CLUSTER)
     mark.open(0)
     log.write(writes)
-    mark.wrote(writes)
+    mark.after_write(writes)
     machine, chain = Machine(), ZERO_CHAIN
     for entry in sample_entries(boot_epoch=boot_epoch):
         machine.apply(entry)
@@ -71,7 +71,7 @@ def build_data_dir(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch
             writer.commit()
     mark.close()
     if purged:
-        log.purge(purged, Beginning(purged, sample_entries()[0].payload))
+        log.purge(purged, LogBase(purged, sample_entries()[0].payload))
     if killed:
         shutil.copytree(path / "log", path / "copy")
     log.close()
@@ -85,5 +85,5 @@ def log_points():
     by_index, chain = {}, ZERO_CHAIN
     for entry in sample_entries():
         chain = chain_after(entry, chain)
-        by_index[entry.index] = Point(entry.index, entry.term, chain)
+        by_index[entry.index] = LogPosition(entry.index, entry.term, chain)
     return by_index

@@ -8,7 +8,7 @@ FALSE_VALUE = b'"wrong"'
 def falsify(store):
     """Replace RIGHT with WRONG in every snapshot of this directory. Returns the number of snapshots changed."""
     changed = 0
-    for meta in store.newest().candidates:
+    for meta in store.list_snapshots().candidates:
         payload = b"".join(store.read(meta))
         if TRUE_VALUE not in payload:
             continue

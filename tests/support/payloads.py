@@ -1,6 +1,6 @@
 """Builds entry payloads in the same way as the node that receives a request."""
 
-from danube_raft.storage.entry_format import chain_of, encode
+from danube_raft.storage.entry_format import chain_hash, encode
 from danube_raft.wire import client, codec
 from danube_raft.wire.commands import command_of, pack_batch
 
@@ -15,4 +15,4 @@ def payload(op, *args, **session):
 
 def chain_after(entry, previous_chain):
     """The chain up to and including `entry`, without a log."""
-    return chain_of(encode(entry, previous_chain))
+    return chain_hash(encode(entry, previous_chain))

@@ -31,7 +31,7 @@ def stored_payloads(path):
     """The snapshots that a starting node finds in the directory, newest first. All must be intact."""
     store = open_store(path)
     assert not list(path.glob("*.tmp"))
-    candidates, skipped = store.newest()
+    candidates, skipped = store.list_snapshots()
     assert skipped == []
     return [b"".join(read(store.path(meta), CLUSTER)) for meta in candidates]
 
@@ -44,7 +44,7 @@ def flip_bit(path, offset=70):
 
 
 def transfer(source, target, meta, size=37):
-    receiver = target.incoming(meta)
-    while not receiver.complete:
-        receiver.receive(receiver.wanted, source.read_chunk(meta, receiver.wanted, size))
+    receiver = target.start_receiving(meta)
+    while not receiver.is_complete:
+        receiver.receive(receiver.next_offset, source.read_chunk(meta, receiver.next_offset, size))
     return receiver.finish()

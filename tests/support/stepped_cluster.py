@@ -15,7 +15,7 @@ from danube_raft.errors import Corrupt, Fatal
 from danube_raft.node.handler import LOG, FromPeer, SendFailed
 from danube_raft.node.rejoin import ensure_identity
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.storage.durable_mark import NAME, MarkFile
+from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local, peer
@@ -72,16 +72,16 @@ class DiskNode(ClusterNode):
         with suppress(Corrupt):
             self._data_dir.load_or_create_identity(lambda _: self.node_id - 1)
         ensure_identity(CONFIG_WITH_SEEDS, self._data_dir)
-        identity = self._data_dir.identity()
+        identity = self._data_dir.read_identity()
         self.node_id, self.replaces = identity.node_id, identity.replaces
         if not identity.cluster_id:
-            self._data_dir.promise(FOUNDING)
+            self._data_dir.save_founding(FOUNDING)
             self._data_dir.join_cluster(CLUSTER_ID)
-        self.founding = self._data_dir.founding()
+        self.founding = self._data_dir.read_founding()
         return self._data_dir.next_boot_epoch()
 
     def _open_disks(self):
-        self.disk, self.mark = RocksLogStore(self.path / "log"), MarkFile(self.path / NAME)
+        self.disk, self.mark = RocksLogStore(self.path / "log"), MarkFile(self.path / FILE_NAME)
         self.snapshots = SnapshotDir(self.path / "snapshots", CLUSTER_ID)
 
     def close(self):

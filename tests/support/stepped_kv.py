@@ -144,7 +144,7 @@ class SteppedKv(SteppedHandler):
 
     def stored_snapshots(self):
         """(index, term) of the snapshots in the directory."""
-        return [(meta.index, meta.term) for meta in self.store.newest().candidates]
+        return [(meta.index, meta.term) for meta in self.store.list_snapshots().candidates]
 
 
 def machine_after(*entries):

@@ -66,7 +66,7 @@ class Bootstrap(Handler):
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        identity = data_dir.identity()
+        identity = data_dir.read_identity()
         assert identity is not None, "a node has an identity before it looks for a cluster"
         assert identity.cluster_id == 0, "a node that belongs to a cluster asks no seeds"
         super().__init__()
@@ -85,7 +85,7 @@ class Bootstrap(Handler):
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
         self._prepare_at = self._log_at = self._logged_count = self._now = 0
-        founding = data_dir.founding()
+        founding = data_dir.read_founding()
         if founding is not None:
             self._adopt_founding(founding)
 
@@ -346,7 +346,7 @@ class Bootstrap(Handler):
         return [self._describe_pending_member(member, now) for member in pending_members]
 
     def _persist_founding(self, founding: FoundingRecord) -> None:
-        self._data_dir.promise(founding)
+        self._data_dir.save_founding(founding)
         self._adopt_founding(founding)
         self._seeds.cancel_requests(self._now)
 

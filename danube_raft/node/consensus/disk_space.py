@@ -9,7 +9,7 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
   there is no such voter, the leader reports the condition in its heartbeats, and every node rejects those commands.
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
-  be committed (`Core.passive_index`).
+  be committed (`Core.passive_commit_index`).
 - To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
 """
 
@@ -69,12 +69,12 @@ class DiskSpace:
         """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.is_low
         if self.is_low and core.role == "leader" and now >= self._transfer_at:
-            rejection = core.transfer(0, now)
+            rejection = core.transfer_leadership(0, now)
             self._transfer_at = now + (TRANSFER_INTERVAL_MS if rejection is None else TRANSFER_RETRY_MS)
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_transfer("because its disk is nearly full", now)
-        space_status = (self.is_low or core.leader_low_space or core.passive, core.passive_index)
+        space_status = (self.is_low or core.leader_low_space or core.passive, core.passive_commit_index)
         if space_status == self._last_reported:
             return []
         self._last_reported = space_status

@@ -54,9 +54,9 @@ from danube_raft.node.handler import (
 )
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
+from danube_raft.raft.dispatch import RAFT_MESSAGES
 from danube_raft.raft.output import Output, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.raft.table import RAFT_MESSAGES
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
@@ -171,7 +171,7 @@ class Consensus(Handler):
             self._local_handlers[kind](message, now)
         elif type(message) is LinkDown:
             self._elections.record_disconnect(message.node_id, now)
-            self._require_core().disconnected(message.node_id, now)
+            self._require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
         elif edge == PROBES:
@@ -188,8 +188,8 @@ class Consensus(Handler):
             return
         if self._forwarding.batches:
             self._forwarding.flush(core, now)
-        if now >= core.next_timer():
-            core.timer(now)
+        if now >= core.next_tick_at():
+            core.tick(now)
         if is_housekeeping_due := now >= self._housekeeping_at:
             self._changes.tick(core, now)
             self._kv_outbox += self._space.tick(core, now)
@@ -211,7 +211,7 @@ class Consensus(Handler):
         for to, term, message in output.messages:
             self._send_in_term(to, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.muted_edge = LOG if core.waits_for_peers and not self._history_responder.is_waiting else ""
+        self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.is_waiting else ""
 
     def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
@@ -243,20 +243,20 @@ class Consensus(Handler):
         self._housekeeping_at = now if is_busy else min(now + self._config.heartbeat_ms, self._timer_at)
 
     def next_timer(self) -> int:
-        core_timer = NEVER if self._core is None else self._core.next_timer()
+        core_timer = NEVER if self._core is None else self._core.next_tick_at()
         return min(core_timer, self._timer_at, self._apply_at)
 
     # ---------------------------------------------------------------- log-writer
 
     def _on_durable(self, message: local.Durable, now: int) -> None:
         core = self._require_core()
-        core.durable(message.seq, now)
+        core.on_durable(message.seq, now)
         installed = self._snapshots.on_durable(core)
         if installed is not None:
             self._kv_outbox.append(installed)
 
     def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
-        self._require_core().log_chunk(message.first, message.entries, now)
+        self._require_core().on_log_chunk(message.first, message.entries, now)
 
     def _on_free_space(self, message: local.FreeSpace, now: int) -> None:
         self._space.record_free_space(message.free_bytes)
@@ -291,7 +291,7 @@ class Consensus(Handler):
         if recovered.last_index == 0 and not self._boot.read_only:
             self._bootstrap(self._core, now)
         if self._kv_loaded:
-            self._core.loaded(self._kv_loaded_index, now)
+            self._core.on_state_loaded(self._kv_loaded_index, now)
 
     def _bootstrap(self, core: Core, now: int) -> None:
         """Write the first entry to an empty log, if this node is responsible for that.
@@ -313,13 +313,13 @@ class Consensus(Handler):
     def _on_applied(self, message: local.Applied, now: int) -> None:
         self._changes.feature_level = message.feature_level
         if self._kv_loaded:
-            self._require_core().applied(message.index)
+            self._require_core().on_applied(message.index)
             return
         # The first report means that the state machine is loaded, up to that index.
         self._kv_loaded = True
         self._kv_loaded_index = message.index
         if self._core is not None:
-            self._core.loaded(message.index, now)
+            self._core.on_state_loaded(message.index, now)
 
     def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
         # Respond immediately: a status report needs neither the log nor the state.
@@ -327,7 +327,7 @@ class Consensus(Handler):
         self.outbox.append((KV, local.StatusReply(message.id, status)))
 
     def _on_transfer_request(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
-        has_started = self._core is not None and self._core.transfer(0, now) is None
+        has_started = self._core is not None and self._core.transfer_leadership(0, now) is None
         if has_started:
             self._elections.record_transfer("because it is shutting down", now)
         self._kv_outbox.append(local.TransferLeadershipReply(has_started))
@@ -341,9 +341,9 @@ class Consensus(Handler):
 
     def _serve_member_request(self, core: Core, request: tuple[Any, ...], now: int) -> tuple[int, Any]:
         self._housekeeping_at = now
-        previous_successor = core.successor
+        previous_successor = core.transfer_target
         response = self._requests.serve(core, request, now)
-        if core.successor != previous_successor:
+        if core.transfer_target != previous_successor:
             self._elections.record_transfer("at an operator's request", now)
         return response
 
@@ -358,7 +358,7 @@ class Consensus(Handler):
                 self.outbox.append((LINKS, peers))
         if output.write is not None:
             self.outbox.append((LOG, output.write))
-        self.outbox.extend([(LOG, read) for read in output.read_log])
+        self.outbox.extend([(LOG, read) for read in output.log_reads])
         if output.role is not None:
             self._on_role_change(output.role, now)
             self._kv_outbox.append(output.role)
@@ -366,7 +366,7 @@ class Consensus(Handler):
             self._committed_entries += len(output.committed)
             self._snapshots.record_committed(output.committed)
             self._deliver(output.committed, now)
-        for read, index in output.read_answers:
+        for read, index in output.read_results:
             self._forwarding.deliver_read_index(read, index)
         for node_id, index in output.lost_acks:
             self._losses.record_lost_ack(node_id, index, now)
@@ -402,7 +402,7 @@ class Consensus(Handler):
             "elections": self._elections.report(now),
             "round_trips": self._round_trips.report(),
             "syncs": self._fsync_samples.report(now),
-            "sync_waits_ms": 0 if self._core is None else self._core.sync_waits_ms(now),
+            "sync_waits_ms": 0 if self._core is None else self._core.oldest_write_age_ms(now),
             **self._losses.report(now),
         }
 
@@ -543,4 +543,4 @@ class Consensus(Handler):
         if not self._forwarding.on_send_failed(failure.message):
             if isinstance(failure.message, peer.SnapshotChunk):
                 self._snapshots.on_send_failed(failure.header.receiver)
-            self._require_core().unreachable(failure.header.receiver, now)
+            self._require_core().report_unreachable(failure.header.receiver, now)

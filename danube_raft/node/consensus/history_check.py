@@ -142,7 +142,7 @@ class HistoryCheck:
     def tick(self, core: Core, now: int) -> None:
         """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
         self.is_due = False
-        if not self._is_pending(core) or self._is_reading or core.installing:
+        if not self._is_pending(core) or self._is_reading or core.is_installing_snapshot:
             return
         if not self._leader_nonce:
             self._compare_with_old_leader(core, now)
@@ -208,7 +208,7 @@ class HistoryCheck:
             for entry in append.entries
             if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
         ]
-        index = core.last_at_most(append.prev_index, append.prev_term)
+        index = core.find_conflict_by_term(append.prev_index, append.prev_term)
         if shared_entries:
             self._is_reading, self._compared_index = True, shared_entries[-1].index
             self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))

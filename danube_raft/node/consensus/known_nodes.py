@@ -311,7 +311,7 @@ class KnownNodes:
     def _member_status(self, core: Core, member: Member, now: int) -> MemberStatus:
         node_id = member.node_id
         is_self = node_id == self._me.node_id
-        match_index = core.durable_index if is_self else core.followers.get(node_id)
+        match_index = core.durable_index if is_self else core.match_indexes.get(node_id)
         # Followers exchange no messages.
         is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id
         return {
@@ -322,8 +322,8 @@ class KnownNodes:
             "is_leader": node_id == core.leader_id,
             "reachable": self.is_reachable(node_id, now) if is_reachability_known else None,
             "match_index": match_index,
-            "progress": core.progress.get(node_id),
-            "low_space": core.low_space if is_self else core.low_on_space.get(node_id),
+            "progress": core.progress_states.get(node_id),
+            "low_space": core.low_space if is_self else core.peer_low_space.get(node_id),
             "lag_entries": None if match_index is None else max(core.last_index - match_index, 0),
         }
 

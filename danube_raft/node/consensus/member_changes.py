@@ -1,4 +1,4 @@
-"""The leader's membership decisions. `raft/change.py` executes them; `member_requests.py` handles operator requests.
+"""The leader's membership decisions. `raft/membership_change.py` executes them; `member_requests.py` handles operator requests.
 
 - A node joins automatically by sending Join until it is a member. The leader first lets it catch up outside the
   configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up
@@ -25,7 +25,7 @@ from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejec
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.raft.core import Core
-from danube_raft.raft.output import Refusal
+from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Configuration, Member, MemberChangeRecord
@@ -138,7 +138,7 @@ class MemberChanges:
             self._connect_joining()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `tick` has seen the change.
-        core.bring_up(sender, now)
+        core.set_joining(sender, now)
         node.seen_at, node.feature_level = now, join.feature_level
         self._check_at = min(self._check_at, now + CHECK_INTERVAL_MS)
 
@@ -167,7 +167,7 @@ class MemberChanges:
             if core.role != "leader" or is_member or now - node.seen_at > JOIN_TIMEOUT_MS:
                 del self.joining[node_id]
                 if not is_member:
-                    core.bring_up(node_id, now, wanted=False)
+                    core.set_joining(node_id, now, is_joining=False)
             elif predecessor := self._find_live_predecessor(core, node, now):
                 if now - node.joined_at > ADDRESS_CONFLICT_DELAY_MS:
                     self._record_obstacle(
@@ -181,7 +181,9 @@ class MemberChanges:
                     f"its version supports feature level {node.feature_level}, but the cluster is at level {self.feature_level}: install the "
                     "version that the other nodes run",
                 )
-            elif node.is_caught_up(core.followers.get(node_id, 0), core.last_index, self._config.election_min_ms, now):
+            elif node.is_caught_up(
+                core.match_indexes.get(node_id, 0), core.last_index, self._config.election_min_ms, now
+            ):
                 self._admit(core, node, now)
         self._connect_joining()
         if not self.joining:
@@ -227,7 +229,7 @@ class MemberChanges:
             log.warning("%s (node %d) cannot join: %s", node.member.raft_addr, node.member.node_id, obstacle)
 
     def _change_address(self, core: Core, old_member: Member, new_member: Member, now: int) -> None:
-        if old_member == new_member or core.is_changing:
+        if old_member == new_member or core.is_changing_membership:
             return
         members = tuple([new_member if member == old_member else member for member in core.configuration.members])
         change = MemberChangeRecord(
@@ -247,7 +249,7 @@ class MemberChanges:
         wall_ms = self._wall_clock_ms()
         changes = [change._replace(wall_ms=wall_ms) for change in changes]
         history = (*core.configuration.history, *changes)[-MAX_MEMBER_HISTORY:]
-        rejection = core.change(Configuration(members, (), history), wall_ms, now)
+        rejection = core.change_membership(Configuration(members, (), history), wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
         for change in changes:
@@ -261,7 +263,7 @@ class MemberChanges:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
-            raise _rejection_error(Refusal("no-voters", 0))
+            raise _rejection_error(Rejection("no-voters", 0))
         reachable = [member for member in voters if self._is_healthy(core, member.node_id, now)]
         quorum = len(voters) // 2 + 1
         if len(reachable) < quorum:
@@ -278,12 +280,12 @@ class MemberChanges:
         if node_id in self.joining:
             return True
         # A failover can take less than an election timeout, so the crashed leader may still count as reachable.
-        if core.is_awaiting_first_acks(now) and core.followers.get(node_id) == 0:
+        if core.is_awaiting_first_acks(now) and core.match_indexes.get(node_id) == 0:
             return False
         return self._nodes.is_reachable(node_id, now)
 
 
-def _rejection_error(rejection: Refusal) -> DanubeRaftError:
+def _rejection_error(rejection: Rejection) -> DanubeRaftError:
     if rejection.reason == "no-voters":
         return Rejected("the last voter cannot be removed or demoted: add another voter or promote a learner first")
     if rejection.reason == "changing":

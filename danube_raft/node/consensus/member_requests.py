@@ -95,13 +95,15 @@ class MemberRequests:
             )
             if action == "remove" and removal is not None:
                 return _build_response(
-                    removal.node_id, removal.raft_addr, WAITING_FOR_COMMIT if core.is_changing else ""
+                    removal.node_id, removal.raft_addr, WAITING_FOR_COMMIT if core.is_changing_membership else ""
                 )
             raise MemberNotFound(NOT_A_MEMBER.format(node=node))
         target_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_kind:
-            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT if core.is_changing else "")
-        lag_entries = core.last_index - core.followers.get(member.node_id, core.last_index)
+            return _build_response(
+                member.node_id, member.raft_addr, WAITING_FOR_COMMIT if core.is_changing_membership else ""
+            )
+        lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
         if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
             return _build_response(member.node_id, member.raft_addr, "waiting for it to catch up", lag_entries)
         new_members = [other for other in core.configuration.members if other != member]
@@ -119,7 +121,7 @@ class MemberRequests:
                 raise MemberNotFound(NOT_A_MEMBER.format(node=node))
             if member.node_id == self._me.node_id:
                 return _build_response(member.node_id, member.raft_addr, "")
-        rejection = core.transfer(member.node_id if node and member else 0, now)
+        rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._me.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
@@ -135,7 +137,7 @@ class MemberRequests:
                 f"{subject} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
         return _build_response(
-            core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader"
+            core.transfer_target, self._nodes.addresses.get(core.transfer_target, ""), "waiting for it to become leader"
         )
 
     # ---------------------------------------------------------------- adding a node
@@ -151,7 +153,7 @@ class MemberRequests:
         node = next((candidate for candidate in joining if _is_named(candidate.member, address)), None)
         if node is not None:
             node_id = node.member.node_id
-            lag_entries = core.last_index - core.followers.get(node_id, 0)
+            lag_entries = core.last_index - core.match_indexes.get(node_id, 0)
             wait_reason = node.obstacle or "catching up"
             response = _build_response(node_id, node.member.raft_addr, wait_reason, lag_entries)
             return response | {"bytes": self._snapshots.bytes_left(node_id)}
@@ -197,7 +199,7 @@ class MemberRequests:
             raise InvalidArgument(
                 f"{address} is the client address of {member.raft_addr} (node {member.node_id}), which is already a member"
             )
-        if core.is_changing:
+        if core.is_changing_membership:
             return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
         if replace and self._find_member(core, replace) is not None:
             return self._change_member(core, "remove", replace, force=force, now=now) | {"done": False}

@@ -28,7 +28,7 @@ from danube_raft.node.consensus.snapshot_receiver import SnapshotReceiver
 from danube_raft.node.consensus.snapshot_sender import SnapshotSender
 from danube_raft.node.handler import KV, LOG
 from danube_raft.raft.core import Core
-from danube_raft.storage.snapshot_store import NEWER_IS_LEFT, NONE_FITS, UNREADABLE_IS_LEFT
+from danube_raft.storage.snapshot_store import NEWER_SNAPSHOT_MESSAGE, NO_SNAPSHOT_MESSAGE, UNREADABLE_SNAPSHOT_MESSAGE
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
 from danube_raft.wire.local import SnapshotDone
@@ -94,7 +94,7 @@ class SnapshotCoordinator:
         point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
         if point is not None:
             self._outbox.append((LOG, point._replace(term_starts=leader_term_starts)))
-        self._sender.tick(core.progress, core.followers, self._retention.newest, core.purged_index, now)
+        self._sender.tick(core.progress_states, core.match_indexes, self._retention.newest, core.purged_index, now)
         pinned_index = self._sender.pinned_index(now)
         if self._should_purge or pinned_index != self._pinned_index:
             self._pinned_index = pinned_index
@@ -131,7 +131,7 @@ class SnapshotCoordinator:
             self._sender.discard_snapshot(message.index, message.term)
         elif isinstance(message, local.GetChain):
             assert core is not None, "the kv-server has applied that entry"
-            if not core.installing and message.index >= core.purged_index:
+            if not core.is_installing_snapshot and message.index >= core.purged_index:
                 self._outbox.append((LOG, local.GetChain(message.index)))
 
     def _choose_snapshot(self, core: Core) -> None:
@@ -144,7 +144,7 @@ class SnapshotCoordinator:
         if local_snapshots is None:
             return
         if local_snapshots.diverged_index:
-            if core.is_alone:
+            if core.was_always_sole_voter:
                 raise Corrupt(SOLE_VOTER_DIVERGED.format(index=local_snapshots.diverged_index))
             log.warning(
                 "the state of this node diverged at or before entry %d: this node serves no clients until it has "
@@ -153,14 +153,16 @@ class SnapshotCoordinator:
             )
             self._has_state, self._diverged_index = False, local_snapshots.diverged_index
             return
-        matching_point = next((point for point in local_snapshots.points if core.has(*point)), None)
+        matching_point = next((point for point in local_snapshots.points if core.has_durable_entry(*point)), None)
         if matching_point is None and core.purged_index:
             if local_snapshots.unreadable:
-                raise DiskFailed(UNREADABLE_IS_LEFT.format(index=core.purged_index, name=local_snapshots.unreadable))
+                raise DiskFailed(
+                    UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable)
+                )
             if local_snapshots.newer:
-                raise NewerFormat(NEWER_IS_LEFT.format(index=core.purged_index, newer=local_snapshots.newer))
-            if core.is_alone:
-                raise Corrupt(NONE_FITS.format(index=core.purged_index))
+                raise NewerFormat(NEWER_SNAPSHOT_MESSAGE.format(index=core.purged_index, newer=local_snapshots.newer))
+            if core.was_always_sole_voter:
+                raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.purged_index))
             log.warning(
                 "the log is purged up to entry %d and no local snapshot matches it: this node serves no clients until it has loaded "
                 "a snapshot from the leader",

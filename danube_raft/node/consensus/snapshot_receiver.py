@@ -63,7 +63,7 @@ class SnapshotReceiver:
                 # Its last entry is committed, but not durable here yet. The ack of that entry follows.
                 return None
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
-        if core.installing:
+        if core.is_installing_snapshot:
             return None
         snapshot = SnapshotDone(*chunk[:7])
         if snapshot != self._arriving:
@@ -94,7 +94,12 @@ class SnapshotReceiver:
         There is nothing to install in the log then.
         """
         snapshot = self._arriving
-        if snapshot is None or not self.is_complete or core.installing or not core.has(snapshot.index, snapshot.term):
+        if (
+            snapshot is None
+            or not self.is_complete
+            or core.is_installing_snapshot
+            or not core.has_durable_entry(snapshot.index, snapshot.term)
+        ):
             return None
         self._arriving, self.is_complete = None, False
         return snapshot
@@ -102,11 +107,11 @@ class SnapshotReceiver:
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
         """Install a complete snapshot if it is still needed. The caller has taken the core's output."""
         snapshot = self._arriving
-        if snapshot is None or not self.is_complete or core.installing:
+        if snapshot is None or not self.is_complete or core.is_installing_snapshot:
             return None
         self._arriving, self.is_complete = None, False
         configuration = unpack_configuration(snapshot.configuration)
-        seq = core.install(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
+        seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
         if seq is None:
             log.info("the snapshot at index %d is no longer needed", snapshot.index)
             return None
@@ -119,7 +124,7 @@ class SnapshotReceiver:
     def finish_install(self, core: Core) -> peer.SnapshotChunkReply | None:
         """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""
         snapshot = self._installing
-        if snapshot is None or core.installing:
+        if snapshot is None or core.is_installing_snapshot:
             return None
         self._installing = None
         log.info("installed the snapshot at index %d: the log now starts after that index", snapshot.index)

@@ -140,7 +140,8 @@ class SnapshotSender:
     ) -> None:
         """Start, retry and end transfers, and request the chunks to send from the log-writer.
 
-        `progress` is `Core.progress` and `match_indexes` is `Core.followers`. `newest` is the snapshot to send, if any.
+        `progress` is `Core.progress_states` and `match_indexes` is `Core.match_indexes`. `newest` is the snapshot to
+        send, if any.
         """
         if newest is None:
             self._transfers.clear()

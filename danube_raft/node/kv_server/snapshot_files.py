@@ -83,7 +83,7 @@ class SnapshotFiles:
         self._diverged_index = self.store.diverged_index()
         if self._diverged_index:
             return
-        listing = self.store.newest()
+        listing = self.store.list_snapshots()
         for name, error in listing.skipped:
             self._record_skipped(name, error)
         self._candidates = list(listing.candidates)

@@ -33,7 +33,7 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.log_store import LogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
-from danube_raft.storage.recovery import Beginning
+from danube_raft.storage.recovery import LogBase
 from danube_raft.wire import local
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.status import LogStatus
@@ -125,7 +125,7 @@ class LogWriter(Handler):
         Any error terminates the process.
         """
         self._now = now
-        self._mark.keep(now)
+        self._mark.tick(now)
         processed_bytes = 0
         while self._jobs and processed_bytes < self._group_max_bytes:
             try:
@@ -143,7 +143,7 @@ class LogWriter(Handler):
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
         if self._jobs:
             return self._now
-        return min(self._mark.keep_at, self._space_check_at)
+        return min(self._mark.tick_at, self._space_check_at)
 
     def report(self, now: int) -> LogStatus:  # noqa: ARG002
         return {"log_fsync_seconds": self._fsync_durations.report()}
@@ -174,9 +174,9 @@ class LogWriter(Handler):
         started_ns = self._stopwatch()
         self._store.write(group)
         self._fsync_durations.observe(self._stopwatch() - started_ns)
-        self._mark.wrote(group)
+        self._mark.after_write(group)
         if commit_index:
-            self._mark.committed(commit_index)
+            self._mark.record_commit(commit_index)
         self._send(local.Durable(group[-1].seq))
         return size
 
@@ -185,20 +185,20 @@ class LogWriter(Handler):
         if isinstance(job, local.InstallPoint):
             self._advance_seq(job.seq)
             self._mark.before_install()
-            log_start = Beginning(job.stamp_ms, job.configuration)
+            log_start = LogBase(job.stamp_ms, job.configuration)
             term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
-            self._store.install_point(job.index, job.term, job.chain, log_start, term_starts)
-            self._mark.installed()
+            self._store.install_snapshot(job.index, job.term, job.chain, log_start, term_starts)
+            self._mark.after_install()
             self._send(local.Durable(job.seq))
         elif isinstance(job, local.Purge):
             self._mark.before_purge(job.index)
-            self._store.purge(job.index, Beginning(job.stamp_ms, job.configuration))
+            self._store.purge(job.index, LogBase(job.stamp_ms, job.configuration))
         elif isinstance(job, local.CommitIndex):
-            self._mark.committed(job.index)
+            self._mark.record_commit(job.index)
         elif isinstance(job, local.GetChain):
             if not self._read_only:
                 self._mark.before_snapshot(job.index)
-            self._send(local.Chain(*self._store.point(job.index)))
+            self._send(local.Chain(*self._store.position_at(job.index)))
         elif isinstance(job, local.GetOutline | local.CompareEntry):
             self._send(self._inspect(job))
         elif isinstance(job, local.ReadChunk):

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
-from danube_raft.storage.snapshot_file import Chunks, SnapshotMeta
+from danube_raft.storage.snapshot_file import ChunkReader, SnapshotMeta
 from danube_raft.storage.snapshot_store import IncomingSnapshot, SnapshotDir
 from danube_raft.wire import local
 
@@ -40,7 +40,7 @@ class SnapshotIo:
         self._store = store
         self._cluster_id = cluster_id
         self._on_progress = on_progress
-        self._open_snapshots: dict[SnapshotMeta, tuple[Chunks, int]] = {}
+        self._open_snapshots: dict[SnapshotMeta, tuple[ChunkReader, int]] = {}
         """The snapshots that are being sent: the open file, and when it was last read."""
         self._incoming: IncomingSnapshot | None = None
         self._last_completed: SnapshotMeta | None = None
@@ -60,7 +60,7 @@ class SnapshotIo:
         reader, _ = self._open_snapshots.get(meta, (None, 0))
         if reader is None or job.offset == 0:
             try:
-                new_reader = self._store.chunks(meta)
+                new_reader = self._store.open_chunk_reader(meta)
             except DiskFailed:
                 if reader is None:
                     raise
@@ -91,7 +91,7 @@ class SnapshotIo:
         try:
             incoming = self._open_incoming(meta)
             next_offset = incoming.receive(job.offset, job.data)
-            if not incoming.complete:
+            if not incoming.is_complete:
                 return local.Staged(meta.index, meta.term, next_offset, complete=False)
             self._last_completed = incoming.finish(self._on_progress)
         except (Corrupt, NewerFormat) as error:
@@ -117,5 +117,5 @@ class SnapshotIo:
             self._incoming.abort()
             self._incoming = None
         if self._incoming is None:
-            self._incoming = self._store.incoming(meta)
+            self._incoming = self._store.start_receiving(meta)
         return self._incoming

@@ -31,8 +31,8 @@ from danube_raft.node.handler import KV
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
-from danube_raft.storage.files import DISK, guarded, is_directory
-from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, Chunks, SnapshotMeta, verify
+from danube_raft.storage.files import DISK, convert_os_errors, is_directory
+from danube_raft.storage.snapshot_file import SYNC_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.status import BackupStatus, NodeStatus
@@ -125,7 +125,7 @@ class BackupScheduler:
 
     def _is_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
-        with guarded(self._directory, "use backup_dir"):
+        with convert_os_errors(self._directory, "use backup_dir"):
             # Do not create the directory, because its volume may not be mounted.
             if not is_directory(self._directory):
                 raise errors.DanubeRaftError(
@@ -205,11 +205,9 @@ class BackupScheduler:
         meta = self._take_snapshot()
         path = self._directory / backup_name(identity.cluster_id, started_at)
         # The name is fixed per node, so the next backup overwrites a file left by a crash.
-        temporary_path = (
-            self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
-        )
+        temporary_path = self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{TEMP_SUFFIX}"
         try:
-            with guarded(path, "write"):
+            with convert_os_errors(path, "write"):
                 self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, temporary_path)
                 if verify(temporary_path, identity.cluster_id, self._keep_alive).sha256 != meta.sha256:
                     raise errors.Corrupt(
@@ -225,7 +223,7 @@ class BackupScheduler:
         )  # fmt: skip
         self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=meta.size, backup_error="")
         try:
-            with guarded(self._directory, "delete old backups in"):
+            with convert_os_errors(self._directory, "delete old backups in"):
                 self._delete_old_backups(path, identity.cluster_id)
         except errors.DiskFailed as error:
             log.warning("%s", error.message)
@@ -234,7 +232,7 @@ class BackupScheduler:
         older = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest.name]
         for path in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
             path.unlink(missing_ok=True)
-        temporary_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(UNFINISHED_SUFFIX)}")
+        temporary_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
         for path in self._directory.iterdir():
             with suppress(FileNotFoundError):
                 if temporary_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_S:
@@ -244,7 +242,7 @@ class BackupScheduler:
         # Always create a new file, because an existing file may have other permissions or be a link.
         target.unlink(missing_ok=True)
         with (
-            closing(Chunks(source)) as original,
+            closing(ChunkReader(source)) as original,
             open(target, "xb", opener=partial(os.open, mode=0o600)) as copy,
         ):
             while chunk := original.read(copy.tell(), SYNC_BYTES):

@@ -101,14 +101,14 @@ class FullDisk:
     def prepare(self) -> None:
         """Create the ballast file before a start, unless the node is read-only."""
         if not self.read_only:
-            self._ballast.take(self._config.low_space_bytes)
+            self._ballast.allocate(self._config.low_space_bytes)
 
     def enter_read_only(self, now: int) -> int:
         """Handle a write that failed for lack of space. Returns the delay in ms before the read-only restart."""
         if self.read_only:
             return NO_SPACE_RETRY_MS
         self.read_only = True
-        self._ballast.give_up()
+        self._ballast.release()
         is_full_again = self._recovered_at is not None and now - self._recovered_at < FULL_AGAIN_WINDOW_MS
         self._hold_ms = min(max(2 * self._hold_ms, READ_ONLY_HOLD_MS), READ_ONLY_HOLD_MAX_MS) if is_full_again else 0
         self._held_until = now + self._hold_ms

@@ -16,7 +16,7 @@ from typing import Any
 import zmq
 
 from danube_raft.errors import Fatal
-from danube_raft.storage.files import disk_failed
+from danube_raft.storage.files import disk_error
 from danube_raft.wire import local
 
 LINK_THREADS = 6
@@ -64,7 +64,7 @@ def attach(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
         reason = f"cannot connect the node's processes over {address}: {zmq.strerror(error.errno or 0)}"
         if error.errno in _DISK_ERRNOS:
             remedy = "check the disk of the data directory, free space and inodes"
-            raise disk_failed(OSError(error.errno, reason), f"{reason}; {remedy}") from None
+            raise disk_error(OSError(error.errno, reason), f"{reason}; {remedy}") from None
         raise Fatal(reason) from None
 
 

@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.files import disk_failed
+from danube_raft.storage.files import disk_error
 
 
 def clear_run_dir(run_dir: Path) -> None:
@@ -27,7 +27,7 @@ def clear_run_dir(run_dir: Path) -> None:
             if path.is_socket():
                 path.unlink()
     except OSError as error:
-        raise disk_failed(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None
+        raise disk_error(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None
 
 
 def choose_socket_dir(run_dir: Path) -> str:

@@ -24,7 +24,7 @@ from danube_raft.storage import inspection
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.inspection import InspectedLog
 from danube_raft.storage.recovered_dir import RecoveredDir
-from danube_raft.storage.recovery import Point
+from danube_raft.storage.recovery import LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
@@ -65,7 +65,7 @@ def load_verified_state(path):
 def read_identity(path):
     data_dir = DataDir(path)
     data_dir.acquire()
-    saved_identity = data_dir.identity()
+    saved_identity = data_dir.read_identity()
     data_dir.release()
     return saved_identity
 
@@ -133,7 +133,7 @@ def test_recover_skips_log_that_conflicts_with_snapshot(run, tmp_path):
 
 def test_recover_stops_before_corrupt_log_entry(run, tmp_path, monkeypatch):
     path = build_data_dir(tmp_path / "data")
-    monkeypatch.setattr(inspection._DamagedDatabase, "scan", corrupting_scan(inspection._DamagedDatabase.scan, 35))
+    monkeypatch.setattr(inspection._CorruptDatabase, "scan", corrupting_scan(inspection._CorruptDatabase.scan, 35))
     out, machine = run_recover(run, path)
     assert_state(machine, build_state(34))
     assert "last entry: 34 of term 3\n" in out
@@ -201,7 +201,7 @@ def test_recover_from_backup_creates_single_node_cluster(run, backup, tmp_path):
     new_identity = read_identity(path)
     assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
     with closing(InspectedLog(path / "log")) as log:
-        assert log.open().last == Point(old_state.applied_index, 2, CHAIN)
+        assert log.open().last == LogPosition(old_state.applied_index, 2, CHAIN)
     second_result = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
     assert second_result.code == 2
     assert "is not empty" in second_result.err
@@ -270,7 +270,7 @@ class Interrupted(Exception):
 def recover_unprompted(path):
     """Run the steps of `node recover` without the prompt."""
     directory = RecoveredDir(path)
-    directory.hold(empty=False)
+    directory.acquire_for_recovery(empty=False)
     try:
         create_cluster(directory, read_data_dir(path, OLD_IDENTITY), RAFT, CLIENT, lambda _: 100)
     finally:

@@ -5,7 +5,7 @@ from saved_snapshots import save_snapshot
 
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
-from danube_raft.storage.snapshot_file import glance
+from danube_raft.storage.snapshot_file import read_meta
 from danube_raft_cli.commands import snapshot_download
 
 
@@ -13,7 +13,7 @@ class FakeStore:
     """A node whose snapshot is ready after `polls_until_ready` requests."""
 
     def __init__(self, file, polls_until_ready=1):
-        meta = glance(file)
+        meta = read_meta(file)
         self.data = file.read_bytes()
         self.meta = SnapshotInfo(meta.index, meta.term, meta.size, meta.sha256)
         self.requests = []
@@ -61,7 +61,7 @@ def failures(store, monkeypatch):
         if errors:
             raise errors.pop()
         file.write_bytes(store.data)
-        return glance(file)
+        return read_meta(file)
 
     monkeypatch.setattr(snapshot_download, "save", save)
     return errors
@@ -78,7 +78,7 @@ def test_save_writes_private_file_and_leaves_no_temp_file(store, tmp_path):
     file = tmp_path / "out.snap"
     meta = snapshot_download.save(store, file, 1_000)
     assert file.read_bytes() == store.data
-    assert meta == glance(file)
+    assert meta == read_meta(file)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap", "out.snap"]
     assert file.stat().st_mode & 0o077 == 0, "a backup contains all data of the store"
 
@@ -145,7 +145,7 @@ def test_save_fails_over_to_next_endpoint_and_reports_it(run, node, store, tmp_p
 
     def write_snapshot(store, file):
         file.write_bytes(store.data)
-        return glance(file)
+        return read_meta(file)
 
     endpoints = ("--endpoints", f"127.0.0.1:1,{node.endpoint}", "--timeout", "300ms")
     result = run("snapshot", "save", str(tmp_path / "out"), *endpoints, "-o", "json")

@@ -9,7 +9,7 @@ import pytest
 from saved_snapshots import save_snapshot
 
 from danube_raft.errors import DiskFailed
-from danube_raft.storage.snapshot_file import glance
+from danube_raft.storage.snapshot_file import read_meta
 from danube_raft_cli.commands import snapshot_download, stream
 
 
@@ -78,7 +78,7 @@ def test_snapshot_to_terminal_is_rejected(run):
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])
 def test_stdout_receives_only_the_snapshot(run, tmp_path, monkeypatch, name):
-    meta = glance(save_snapshot(tmp_path))
+    meta = read_meta(save_snapshot(tmp_path))
 
     def save(store, file, wait_ms, progress):
         file.write_bytes(b"snapshot")

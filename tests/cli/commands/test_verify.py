@@ -68,7 +68,7 @@ def test_verify_falls_back_to_memory_without_temp_directory(run, data, monkeypat
     with monkeypatch.context() as patch:
         patch.setattr(tempfile, "tempdir", missing_dir)
         assert verify_parts(run, data, 0)["log"][0] == "ok"
-        patch.setattr(inspection, "_MEMORY", missing_dir)
+        patch.setattr(inspection, "_SHARED_MEMORY_DIR", missing_dir)
         state, detail = verify_parts(run, data, DiskFailed.exit_code)["log"]
     assert state != "ok"
     assert "cannot create temporary files" in detail

@@ -56,9 +56,9 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     world = BootstrapWorld(size, size)
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
-    founding = world.hosts[0].ledger.founding()
+    founding = world.hosts[0].ledger.read_founding()
     assert founding.initialiser == min(host.node_id for host in world.hosts)
-    assert all(host.ledger.founding() == founding for host in world.hosts)
+    assert all(host.ledger.read_founding() == founding for host in world.hosts)
     members = unpack_configuration(founding.configuration).members
     assert [member.node_id for member in members] == sorted(host.node_id for host in world.hosts)
     assert {(member.kind, member.raft_addr, member.client_addr) for member in members} == {
@@ -279,10 +279,10 @@ def heal(world):
 def test_restarted_initialiser_resumes_its_bootstrap():
     world = start_with_partition(9, partitioned_index=2)
     one, two, three = world.hosts
-    founding = one.ledger.founding()
+    founding = one.ledger.read_founding()
     assert founding is not None
-    assert two.ledger.founding() == founding
-    assert three.ledger.founding() is None
+    assert two.ledger.read_founding() == founding
+    assert three.ledger.read_founding() is None
     assert not world.completed_clusters
     assert one.waiting == "waiting for h3:1 (node 30) to respond"
     one.crash()
@@ -290,10 +290,10 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     assert two.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
     one.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert one.ledger.founding() == founding
+    assert one.ledger.read_founding() == founding
     world.cut_links = set()
     await_single_cluster(world)
-    assert one.ledger.founding() == founding
+    assert one.ledger.read_founding() == founding
 
 
 def test_member_down_during_bootstrap_joins_later():
@@ -324,26 +324,26 @@ def test_member_wiped_before_agreeing_restarts_bootstrap():
     world = BootstrapWorld(12, node_ids=[10, 20, 30])
     one, two, three = world.hosts
     start_all(world)
-    assert world.run(lambda: one.ledger.founding() is not None, BOOTSTRAP_TIMEOUT_MS)
-    first = one.ledger.founding()
-    assert three.ledger.founding() is None
+    assert world.run(lambda: one.ledger.read_founding() is not None, BOOTSTRAP_TIMEOUT_MS)
+    first = one.ledger.read_founding()
+    assert three.ledger.read_founding() is None
     three.crash()
     three.wipe(25)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert two.ledger.founding() == first
+    assert two.ledger.read_founding() == first
     assert not world.completed_clusters
     three.start()
     assert await_single_cluster(world) == {10, 20, 25}
-    assert one.ledger.founding() != first
+    assert one.ledger.read_founding() != first
 
 
 def test_member_wiped_after_agreeing_restarts_bootstrap():
     world = start_with_partition(13, partitioned_index=1)
     one, two, three = world.hosts
-    first = one.ledger.founding()
+    first = one.ledger.read_founding()
     assert first is not None
-    assert three.ledger.founding() == first
-    assert two.ledger.founding() is None
+    assert three.ledger.read_founding() == first
+    assert two.ledger.read_founding() is None
     three.crash()
     three.wipe(5)
     three.start()
@@ -353,7 +353,7 @@ def test_member_wiped_after_agreeing_restarts_bootstrap():
     assert one.waiting == "waiting for h2:1 to respond"
     heal(world)
     assert await_single_cluster(world) == {5, 10, 20}
-    founding = one.ledger.founding()
+    founding = one.ledger.read_founding()
     assert founding != first
     assert founding.initialiser == 10
 
@@ -376,7 +376,7 @@ def test_restarted_initialiser_detects_replaced_member():
 def test_initialiser_with_shorter_seed_list_omits_others():
     world = start_with_partition(17, partitioned_index=2)
     one, two, three = world.hosts
-    assert two.ledger.founding() == one.ledger.founding() is not None
+    assert two.ledger.read_founding() == one.ledger.read_founding() is not None
     three.crash()
     for host in (one, two):
         host.crash()
@@ -394,7 +394,8 @@ def test_lost_initialiser_blocks_members_until_wiped():
     one, two, three = world.hosts
     start_all(world)
     assert world.run(
-        lambda: two.ledger.founding() is not None and three.ledger.founding() is not None, BOOTSTRAP_TIMEOUT_MS
+        lambda: two.ledger.read_founding() is not None and three.ledger.read_founding() is not None,
+        BOOTSTRAP_TIMEOUT_MS,
     )
     one.crash()
     assert not one.cluster_id
@@ -419,7 +420,7 @@ def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
-    host.ledger.promise(FoundingRecord(cluster_id, host.node_id, packed, 1))
+    host.ledger.save_founding(FoundingRecord(cluster_id, host.node_id, packed, 1))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -434,7 +435,7 @@ def test_lowest_id_wins_among_racing_initialisers(seed):
         host.start()
     assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
-    founding = world.hosts[0].ledger.founding()
+    founding = world.hosts[0].ledger.read_founding()
     assert founding.initialiser == min(host.node_id for host in initialisers)
 
 
@@ -472,7 +473,7 @@ def inject_faults(world, steps):
             had_other_seed_lists = True
             host.start(tuple(rng.sample(world.addresses, rng.randint(1, len(world.addresses)))))
         elif kind == "plan" and not host.up and not host.cluster_id:
-            founding = host.ledger.founding()
+            founding = host.ledger.read_founding()
             if founding is None or founding.initialiser == host.node_id:
                 with contextlib.suppress(CrashError):
                     bind_to_own_plan(world, host, world.new_id())
@@ -596,7 +597,7 @@ def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
     reply = send_prepare_init(start_bootstrap(ledger), sender, peer.PrepareInit(77, configuration, 1))
     assert not reply.promised
     assert expected_text in reply.reason
-    assert ledger.founding() is None
+    assert ledger.read_founding() is None
 
 
 def test_prepare_init_is_idempotent_and_exclusive():
@@ -606,7 +607,7 @@ def test_prepare_init_is_idempotent_and_exclusive():
         assert send_prepare_init(node, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)) == peer.PrepareInitReply(
             True, "", 77
         )
-    assert ledger.founding() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
+    assert ledger.read_founding() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
     for message in (peer.PrepareInit(78, VALID_CONFIGURATION, 1), peer.PrepareInit(77, VALID_CONFIGURATION, 2)):
         reply = send_prepare_init(node, 20, message)
         assert not reply.promised
@@ -652,7 +653,7 @@ def take_probe_nonce(node, now):
 
 def test_reply_to_earlier_start_does_not_release_agreement():
     ledger = MemoryLedger(10)
-    ledger.promise(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
     earlier_start, later_start = (Bootstrap(CONFIG, ledger, rng.randrange, lambda: 5) for _ in range(2))
     old_nonce, new_nonce = take_probe_nonce(earlier_start, 0), take_probe_nonce(later_start, 0)
@@ -674,7 +675,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
     ledger = MemoryLedger(10)
-    ledger.promise(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 77)
     assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
@@ -684,13 +685,13 @@ def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
         assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     else:
         # No node is bound, and this one has the lowest ID.
-        founding = ledger.founding()
+        founding = ledger.read_founding()
         assert founding.initialiser == 10
 
 
 def test_node_joins_only_agreed_cluster_once_it_runs():
     ledger = MemoryLedger(10)
-    ledger.promise(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         deliver_node_info(
@@ -701,14 +702,14 @@ def test_node_joins_only_agreed_cluster_once_it_runs():
         assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     deliver_node_info(node, take_probe_nonce(node, 900), 77, initialised=True, node_id=30)
     assert node.done
-    assert ledger.identity().cluster_id == 77
+    assert ledger.read_identity().cluster_id == 77
 
 
 def test_agreements_count_only_for_same_cluster_and_member():
     ledger = MemoryLedger(10)
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
-    founding = ledger.founding()
+    founding = ledger.read_founding()
     ((edge, request),) = node.outbox
     assert (edge, request.header.receiver) == (SEED_EDGE, 20)
     assert request.message == peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)
@@ -725,7 +726,7 @@ def test_agreements_count_only_for_same_cluster_and_member():
     assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
     deliver_prepare_reply(20, True, founding.cluster_id)
     assert node.done
-    assert ledger.identity().cluster_id == founding.cluster_id
+    assert ledger.read_identity().cluster_id == founding.cluster_id
 
 
 def test_member_accepts_only_its_original_prepare_init():

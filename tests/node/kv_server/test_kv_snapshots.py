@@ -88,7 +88,7 @@ def test_a_damaged_snapshot_is_named_and_the_one_before_it_loaded(tmp_path, capl
     node.commit(*puts(11, 30))
     assert encode_snapshot(node.machine) == encode_snapshot(machine_after(*puts(1, 30)))
     node.take_snapshot()
-    assert node.store.path(node.store.newest().candidates[0]).exists()
+    assert node.store.path(node.store.list_snapshots().candidates[0]).exists()
     again = SteppedKv(tmp_path, boot_epoch=3)
     again.receive_from_consensus(local.LoadSnapshot(30, 1))
     assert again.machine.applied_index == 30
@@ -131,7 +131,7 @@ def test_one_that_the_disk_could_not_read_is_named_as_such():
         writer = store.writer(index, 1, ZERO_CHAIN)
         writer.write(encode_snapshot(machine_after(*puts(1, index))))
         writer.commit()
-    name = store.newest().candidates[0].name
+    name = store.list_snapshots().candidates[0].name
     folder.fail_next(READ)
     node = SteppedKv(Path(), boot_epoch=2, store=store)
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable=name)]
@@ -181,7 +181,7 @@ def test_a_snapshot_is_of_the_index_where_it_began_though_the_state_goes_on(tmp_
     node.commit(*puts(13, 14))
     node.advance(20)
     (done,) = node.pop_sent(local.SnapshotDone)
-    (meta,) = node.store.newest().candidates
+    (meta,) = node.store.list_snapshots().candidates
     assert done == local.SnapshotDone(10, 1, chain(10), meta.size, meta.sha256, 100, b"")
     assert b"".join(node.store.read(meta)) == encode_snapshot(machine_after(*puts(1, 10)))
 

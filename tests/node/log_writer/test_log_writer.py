@@ -12,7 +12,7 @@ from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.log_writer.handler import GROUPS_PER_CREDIT, LogWriter
 from danube_raft.node.log_writer.snapshot_io import IDLE_MS, SnapshotIo
-from danube_raft.storage.durable_mark import Mark
+from danube_raft.storage.durable_mark import DurableMark
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, HardState
 from danube_raft.wire.local import (
@@ -308,7 +308,7 @@ def test_close_releases_the_log_store(log):
 
 
 def read_mark(log):
-    return log.mark.known()
+    return log.mark.read_mark()
 
 
 def test_ack_waits_until_term_and_vote_are_in_the_mark(log):
@@ -326,10 +326,10 @@ def test_mark_is_written_once_per_interval(log):
     """Each write of the mark is an fsync that a put may have to wait for."""
     writer = start_writer(log, Config(mark_interval_ms=50))
     run_iteration(writer, FIRST_WRITE)
-    marks = {log.mark.read()}
+    marks = {log.mark.read_slots()}
     for number in range(2, 202):
         run_iteration(writer, write(number, entry(number)), now=1_001 + number)
-        marks.add(log.mark.read())
+        marks.add(log.mark.read_slots())
     assert len(marks) == 1 + 200 // 50
     due_at = writer.next_timer()
     run_iteration(writer, now=due_at)
@@ -341,9 +341,9 @@ def test_ack_is_sent_before_the_mark_advances(log):
     """An isolated put does not wait for a second fsync."""
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, now=2_000)
-    previous_mark = log.mark.read()
+    previous_mark = log.mark.read_slots()
     assert run_iteration(writer, write(2, entry(2)), now=3_000) == [Durable(2)]
-    assert log.mark.read() == previous_mark
+    assert log.mark.read_slots() == previous_mark
     due_at = writer.next_timer()
     assert due_at <= 3_000
     run_iteration(writer, now=3_000)
@@ -366,7 +366,7 @@ def test_lost_log_fails_start_until_node_has_new_id(log):
     writer.start(1)
     ((_, recovered),) = writer.outbox
     assert (recovered.last_index, recovered.hard_state) == (0, HardState(4, 2))
-    assert read_mark(log) == Mark(hard_state=HardState(4, 2), node_id=2, cluster_id=CLUSTER)
+    assert read_mark(log) == DurableMark(hard_state=HardState(4, 2), node_id=2, cluster_id=CLUSTER)
 
 
 def test_read_only_log_writer_checks_but_never_writes_mark(log):
@@ -374,12 +374,12 @@ def test_read_only_log_writer_checks_but_never_writes_mark(log):
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, write(2, entry(2)))
     writer.close()
-    previous_mark = log.mark.read()
+    previous_mark = log.mark.read_slots()
     writer = LogWriter(make_boot(read_only=True), log, log.mark, make_snapshot_io())
     writer.start(9_000)
     writer.tick(60_000)
     assert writer.next_timer() == NEVER
-    assert log.mark.read() == previous_mark
+    assert log.mark.read_slots() == previous_mark
     writer.close()
     with pytest.raises(RaftStateLost, match="the log is empty"):
         LogWriter(make_boot(read_only=True), CountingLog(), log.mark, make_snapshot_io()).start(9_000)
@@ -408,16 +408,16 @@ def test_mark_advances_immediately_on_install_and_purge(log):
 def test_get_chain_returns_chain_at_index(log):
     writer = start_writer(log)
     run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
-    assert run_iteration(writer, GetChain(2)) == [Chain(*log.point(2))]
+    assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))]
     run_iteration(writer, Purge(2, 0, b""))
-    assert run_iteration(writer, GetChain(2)) == [Chain(*log.point(2))], "also where the log begins"
+    assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))], "also where the log begins"
 
 
 def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
     writer = start_writer(log)
     run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
     run_iteration(writer, GetChain(2))
-    assert log.mark.known().commit_index == 2
+    assert log.mark.read_mark().commit_index == 2
 
 
 def test_snapshot_of_another_history_raises_history_conflict(log):
@@ -478,7 +478,7 @@ def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
     writer.start(1_000)
     run_iteration(writer, ReadChunk(9, 1, 0, 20), now=1_000)
     store.delete_before(source[1]._replace(term=2))
-    assert store.newest().candidates == []
+    assert store.list_snapshots().candidates == []
     for now in (5_000, 1_000 + IDLE_MS, 2 * IDLE_MS):
         assert Chunk(9, 1, 20, content[20:]) in run_iteration(writer, ReadChunk(9, 1, 20, 1 << 20), now=now)
         last = now
@@ -495,12 +495,12 @@ def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
         "not the next one"
     )
     assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)]
-    assert store.newest().candidates == []
+    assert store.list_snapshots().candidates == []
     assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)], "that is here"
     for _ in range(2):
         last = stage_request(meta, content, half, meta.size)
         assert run_iteration(writer, last) == [Staged(9, 1, meta.size, True)], "a repeat does not begin it anew"
-    assert store.newest().candidates == [meta]
+    assert store.list_snapshots().candidates == [meta]
 
 
 def test_restarted_log_writer_resumes_partial_snapshot(log, source, tmp_path):

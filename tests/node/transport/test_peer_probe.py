@@ -97,8 +97,8 @@ class BootstrapThread:
     def _run(self):
         with locked_data_dir(self._config, inheritable=False) as data_dir:
             self.result = ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),))
-            identity = data_dir.identity()
-            self.stored_state = (identity.cluster_id, data_dir.founding())
+            identity = data_dir.read_identity()
+            self.stored_state = (identity.cluster_id, data_dir.read_founding())
 
     def join(self, *, stop):
         if stop:
@@ -115,7 +115,7 @@ def test_bootstrap_stops_on_request_and_agreement_persists(tmp_path):
     bootstrap.join(stop=True)
     assert (bootstrap.result, bootstrap.stored_state) == (False, (0, None))
     with locked_data_dir(one, inheritable=False) as data_dir:
-        data_dir.promise(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
+        data_dir.save_founding(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
         without_seeds = replace(one, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             ensure_cluster(without_seeds, data_dir, ())
@@ -131,7 +131,7 @@ def test_member_starts_regardless_of_its_seeds(tmp_path):
     with locked_data_dir(one, inheritable=False) as data_dir:
         for seeds in ((), ("a:1",)):
             assert ensure_cluster(replace(one, seed_nodes=seeds), data_dir, ())
-        identity = data_dir.identity()
+        identity = data_dir.read_identity()
         assert identity.cluster_id == cluster_id
 
 

@@ -38,7 +38,7 @@ def stored_keys(disk, cluster_id):
     log = MemoryLog(disk.database.older(disk.database.age))
     last_index = log.open().last.index
     snapshots = MemorySnapshots(disk.folder, cluster_id)
-    usable = [meta for meta in snapshots.newest().candidates if log.chain_at(meta.index) == meta.chain]
+    usable = [meta for meta in snapshots.list_snapshots().candidates if log.chain_at(meta.index) == meta.chain]
     machine = restore(snapshots.read(usable[0])) if usable else Machine()
     for entry in log.read(machine.applied_index + 1, last_index, 1 << 40):
         machine.apply(entry)
@@ -107,7 +107,7 @@ class HistoryChecks:
         if state.applied_index >= committed.applied_index:
             self._require_keys(node, state.keys)
             applied = self._applied.setdefault(node.disk, state)
-            if not node.disk.is_busy and node.disk.mark.known().commit_index >= applied.applied_index:
+            if not node.disk.is_busy and node.disk.mark.read_mark().commit_index >= applied.applied_index:
                 self._committed[node.disk] = self._applied.pop(node.disk)
 
     def check_stopped(self, node, cluster_id):

@@ -25,8 +25,8 @@ from zlib import crc32
 import psutil
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
-from danube_raft.storage.files import CHECK_DISK, CHECK_OWNER, DISK, FORBIDDEN, disk_failed
-from danube_raft.storage.ownership import foreign_obstacle, is_shared, user_name, wrong_owner
+from danube_raft.storage.files import DISK, DISK_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error
+from danube_raft.storage.ownership import describe_wrong_owner, find_blocking_path, is_shared, user_name
 
 SMALL_FILE_MAX_BYTES = 16384
 """Maximum size of a small file. Large enough for a configuration in base64."""
@@ -34,8 +34,8 @@ LOCK_POLL_MS = 20
 START_TOLERANCE_S = 2.0
 """If a process's start time differs from the time in the lock file by more than this, the PID has been reused."""
 
-_CHOOSE_ANOTHER = "choose a directory that this user can write to"
-_MISUSE = frozenset(
+_OTHER_DIRECTORY_REMEDY = "choose a directory that this user can write to"
+_CONFIG_ERRNOS = frozenset(
     (
         errno.EACCES,
         errno.EPERM,
@@ -51,7 +51,7 @@ _MISUSE = frozenset(
 """Errors caused by the operator's choice of directory. All other errors are treated as disk failures."""
 
 
-class HeldDir:
+class LockedDir:
     """One directory. Its files can be read and written while it is locked."""
 
     def __init__(self, path: str | Path) -> None:
@@ -62,7 +62,7 @@ class HeldDir:
     @property
     def lock_fd(self) -> int:
         """File descriptor of the held lock, for child processes to inherit."""
-        assert self._lock is not None, "the data directory is not held"
+        assert self._lock is not None, "the data directory is not locked"
         return self._lock
 
     def release(self) -> None:
@@ -88,17 +88,17 @@ class HeldDir:
         deadline = time.monotonic() + wait_ms / 1000
         while True:
             try:
-                with self._disk("lock it"):
+                with self._convert_errors("lock it"):
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                holder = _holder(descriptor)
-                if time.monotonic() >= deadline or _alive(holder):
-                    raise self._in_use(holder) from None
+                holder = _read_holder(descriptor)
+                if time.monotonic() >= deadline or _is_alive(holder):
+                    raise self._in_use_error(holder) from None
                 time.sleep(LOCK_POLL_MS / 1000)
             else:
                 return
 
-    def _describe_holder(self, node_id: int) -> None:
+    def _write_holder(self, node_id: int) -> None:
         """Record this process as the holder in the lock file."""
         raft_address, client_address = self._addresses
         pid = os.getpid()
@@ -111,23 +111,23 @@ class HeldDir:
         }
         text = json.dumps(holder).encode() + b"\n"
         # The lock works without the description. Writing it needs free space on a copy-on-write file system.
-        with suppress(DiskFull), self._disk("write its lock"):
+        with suppress(DiskFull), self._convert_errors("write its lock"):
             os.pwrite(self.lock_fd, text, 0)
             os.ftruncate(self.lock_fd, len(text))
 
-    def _in_use(self, holder: dict[str, Any]) -> DataDirInUse:
+    def _in_use_error(self, holder: dict[str, Any]) -> DataDirInUse:
         pid = holder.get("pid", "unknown")
-        who = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
-        ended = "" if _alive(holder) else ", which has exited while its child processes are still running"
+        holder_text = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
+        exit_note = "" if _is_alive(holder) else ", which has exited while its child processes are still running"
         return DataDirInUse(
-            f"data directory {self.path} is in use by {who}{ended}; stop it or choose another data_dir",
+            f"data directory {self.path} is in use by {holder_text}{exit_note}; stop it or choose another data_dir",
             holder,
         )
 
-    def _read(self, name: str) -> dict[str, Any] | None:
+    def _read_json(self, name: str) -> dict[str, Any] | None:
         """Read the fields of a small file; None if the file does not exist. Raises Corrupt."""
-        assert self._lock is not None, "the data directory is not held"
-        with self._disk(f"read {name}"):
+        assert self._lock is not None, "the data directory is not locked"
+        with self._convert_errors(f"read {name}"):
             try:
                 with (self.path / name).open("rb") as file:
                     data = file.read(SMALL_FILE_MAX_BYTES)
@@ -136,57 +136,63 @@ class HeldDir:
         try:
             fields = json.loads(data)
         except (ValueError, RecursionError):
-            raise self._damaged(name, "is not valid JSON") from None
+            raise self._corrupt_error(name, "is not valid JSON") from None
         if not isinstance(fields, dict) or fields.pop("crc32", None) != _checksum(fields):
-            raise self._damaged(name, "does not match its checksum")
+            raise self._corrupt_error(name, "does not match its checksum")
         return _Fields(self.path / name, fields)
 
-    def _write(self, name: str, fields: dict[str, Any]) -> None:
+    def _write_json(self, name: str, fields: dict[str, Any]) -> None:
         """Replace a small file; durable on return."""
-        assert self._lock is not None, "the data directory is not held"
+        assert self._lock is not None, "the data directory is not locked"
         data = json.dumps({**fields, "crc32": _checksum(fields)}).encode() + b"\n"
-        with self._disk(f"write {name}"):
-            DISK.write_whole(self.path / name, (0, data))
+        with self._convert_errors(f"write {name}"):
+            DISK.write_atomically(self.path / name, (0, data))
 
-    def _damaged(self, name: str, what: str) -> Corrupt:
-        return Corrupt(f"{self.path / name} {what}")
+    def _corrupt_error(self, name: str, problem: str) -> Corrupt:
+        return Corrupt(f"{self.path / name} {problem}")
 
     @contextmanager
-    def _disk(self, doing: str) -> Iterator[None]:
+    def _convert_errors(self, operation: str) -> Iterator[None]:
         """Convert OSError to ConfigInvalid or DiskFailed, with the operation and the remedy in the message."""
         try:
             yield
         except BlockingIOError:
             raise
         except OSError as error:
-            said = f"data_dir = {str(self.path)!r}: cannot {doing}: {error.strerror or error}"
-            used = os.path.lexists(self.path / "identity.json")
+            message = f"data_dir = {str(self.path)!r}: cannot {operation}: {error.strerror or error}"
+            has_data = os.path.lexists(self.path / "identity.json")
             # If a node has run here, the directory was writable, so an error has made the file system read-only.
-            turned = error.errno == errno.EROFS and used
-            if error.errno in _MISUSE and not turned:
-                way_out = self._ownership_advice(error) or (CHECK_OWNER if used else _CHOOSE_ANOTHER)
-                raise ConfigInvalid(f"{said}; {way_out}") from None
-            raise disk_failed(error, f"{said}; {CHECK_DISK}") from None
+            is_remounted_read_only = error.errno == errno.EROFS and has_data
+            if error.errno in _CONFIG_ERRNOS and not is_remounted_read_only:
+                remedy = self._ownership_advice(error) or (OWNER_REMEDY if has_data else _OTHER_DIRECTORY_REMEDY)
+                raise ConfigInvalid(f"{message}; {remedy}") from None
+            raise disk_error(error, f"{message}; {DISK_REMEDY}") from None
 
     def _ownership_advice(self, error: OSError) -> str:
         """The wrong owner that has caused `error`, and the remedy; empty if the error has another cause."""
         path = Path(error.filename) if isinstance(error.filename, str | Path) else self.path
-        obstacle = foreign_obstacle(path) if error.errno in FORBIDDEN else None
+        obstacle = find_blocking_path(path) if error.errno in PERMISSION_ERRNOS else None
         if obstacle is None:
             return ""
-        cause, user, quoted = wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
+        cause, user, quoted_path = describe_wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
         if obstacle.is_relative_to(self.path) and not is_shared(self.path):
-            return f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted}` as root; otherwise run this as the node's user"
+            return (
+                f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted_path}` as root; otherwise run "
+                "this as the node's user"
+            )
         if obstacle in self.path.parents and os.access(obstacle, os.X_OK, effective_ids=True):
-            return f"{cause}; create the directory as root with `install -d -o {user} -m 0700 {quoted}`, or {_CHOOSE_ANOTHER}"
-        return f"{cause}; {_CHOOSE_ANOTHER}"
+            return (
+                f"{cause}; create the directory as root with `install -d -o {user} -m 0700 {quoted_path}`, or "
+                f"{_OTHER_DIRECTORY_REMEDY}"
+            )
+        return f"{cause}; {_OTHER_DIRECTORY_REMEDY}"
 
 
 class _Fields(dict[str, Any]):
     """The fields of a small file.
 
-    The checksum does not cover the file name, and an operator or a file system repair can put a valid file in the wrong
-    place. A missing field therefore raises Corrupt.
+    The checksum does not cover the file name, and an operator or a file system repair can put a valid file under the
+    wrong name. A missing field therefore raises Corrupt.
     """
 
     def __init__(self, path: Path, fields: dict[str, Any]) -> None:
@@ -201,24 +207,24 @@ def _checksum(fields: dict[str, Any]) -> int:
     return crc32(json.dumps(fields, sort_keys=True).encode())
 
 
-def _holder(descriptor: int) -> dict[str, Any]:
+def _read_holder(descriptor: int) -> dict[str, Any]:
     """Read the description of the holder from the lock file; empty while the holder writes it."""
     try:
-        found = json.loads(os.pread(descriptor, SMALL_FILE_MAX_BYTES, 0))
+        holder = json.loads(os.pread(descriptor, SMALL_FILE_MAX_BYTES, 0))
     except ValueError:
         return {}
-    return found if isinstance(found, dict) else {}
+    return holder if isinstance(holder, dict) else {}
 
 
-def _alive(holder: dict[str, Any]) -> bool:
+def _is_alive(holder: dict[str, Any]) -> bool:
     """Whether the process that took the lock still runs; true if that cannot be determined."""
     pid, started = holder.get("pid"), holder.get("started")
     if type(pid) is not int or not isinstance(started, int | float):
         return True
     try:
         process = psutil.Process(pid)
-        same = abs(process.create_time() - started) <= START_TOLERANCE_S
-        return same and process.status() != psutil.STATUS_ZOMBIE
+        is_same_process = abs(process.create_time() - started) <= START_TOLERANCE_S
+        return is_same_process and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
     except (psutil.Error, ValueError):

@@ -4,8 +4,9 @@
   are two exceptions. A RequestPreVote changes nothing. A RequestVote is ignored while this node is in contact with a
   leader, unless it is part of a leadership transfer, so that a previously partitioned node cannot disrupt the cluster.
 - A request with an older term has no effect. The reply carries the newer term, which makes the sender step down.
-- Messages of the current term go through `TABLE`. So do the two Pre-Vote messages, which concern the next term, even if
-  their sender's term is older: without the newer term in the reply, a lagging node could never win an election.
+- Messages of the current term go through `MESSAGE_HANDLERS`. So do the two Pre-Vote messages, which concern the next
+  term, even if their sender's term is older: without the newer term in the reply, a lagging node could never win an
+  election.
 - Every role has a row for every Raft message. `_ignore` marks a message that has no effect in that role.
 """
 
@@ -25,7 +26,7 @@ def _ignore(state: RaftState, header: peer.Header, message: peer.Message) -> Non
     """Ignore a message that is stale, or meant for a role that this node has left."""
 
 
-TABLE: dict[str, dict[type[peer.Message], Handler]] = {
+MESSAGE_HANDLERS: dict[str, dict[type[peer.Message], Handler]] = {
     FOLLOWER: {
         peer.RequestPreVote: follower.on_request_pre_vote,
         peer.PreVoteReply: _ignore,
@@ -51,7 +52,7 @@ TABLE: dict[str, dict[type[peer.Message], Handler]] = {
     CANDIDATE: {
         peer.RequestPreVote: follower.on_request_pre_vote,
         peer.PreVoteReply: _ignore,
-        peer.RequestVote: follower.refuse_vote,
+        peer.RequestVote: follower.reject_vote,
         peer.VoteReply: candidate.on_vote_reply,
         peer.AppendEntries: candidate.on_append_entries,
         peer.AppendReply: _ignore,
@@ -62,7 +63,7 @@ TABLE: dict[str, dict[type[peer.Message], Handler]] = {
     LEADER: {
         peer.RequestPreVote: follower.on_request_pre_vote,
         peer.PreVoteReply: _ignore,
-        peer.RequestVote: follower.refuse_vote,
+        peer.RequestVote: follower.reject_vote,
         peer.VoteReply: _ignore,
         peer.AppendEntries: leader.on_second_leader,
         peer.AppendReply: leader.on_append_reply,
@@ -72,29 +73,29 @@ TABLE: dict[str, dict[type[peer.Message], Handler]] = {
     },
 }
 
-TIMERS: dict[str, Callable[[RaftState], None]] = {
-    FOLLOWER: candidate.follower_timer,
-    PRE_CANDIDATE: candidate.candidate_timer,
-    CANDIDATE: candidate.candidate_timer,
-    LEADER: leader.timer,
+TICK_HANDLERS: dict[str, Callable[[RaftState], None]] = {
+    FOLLOWER: candidate.tick_follower,
+    PRE_CANDIDATE: candidate.tick_candidate,
+    CANDIDATE: candidate.tick_candidate,
+    LEADER: leader.tick,
 }
 
-RAFT_MESSAGES = frozenset(TABLE[FOLLOWER])
+RAFT_MESSAGES = frozenset(MESSAGE_HANDLERS[FOLLOWER])
 """The messages that `Core.step` processes. The caller of the core handles all other peer messages."""
 
-_FROM_LEADER = (peer.AppendEntries, peer.Heartbeat)
+_LEADER_MESSAGES = (peer.AppendEntries, peer.Heartbeat)
 
 
 def adopt_term(state: RaftState, header: peer.Header, message: peer.Message) -> None:
     """Adopt the newer term of a message, unless it is one of the exceptions above."""
     if isinstance(message, peer.RequestPreVote):
         return
-    if isinstance(message, peer.RequestVote) and not message.transfer and state.is_led():
+    if isinstance(message, peer.RequestVote) and not message.transfer and state.has_active_leader():
         return
-    state.follow(header.term, header.sender if isinstance(message, _FROM_LEADER) else 0)
+    state.become_follower(header.term, header.sender if isinstance(message, _LEADER_MESSAGES) else 0)
 
 
-def answer_older(state: RaftState, header: peer.Header, message: peer.Message) -> None:
+def reject_stale_term(state: RaftState, header: peer.Header, message: peer.Message) -> None:
     """Reply to a request with an older term. Only the term in the reply's header matters."""
     if isinstance(message, peer.RequestVote):
         state.send(header.sender, peer.VoteReply(False))
