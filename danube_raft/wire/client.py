@@ -169,8 +169,8 @@ def check(request: Any) -> Request:
             if replacement is not None:
                 request = (*request[:position], replacement, *request[position + 1 :])
         position += 1
-    checked: Request = request
-    return checked
+    validated: Request = request
+    return validated
 
 
 def _check_header(request: WireArray) -> None:

@@ -57,13 +57,13 @@ _WRITES_WITH_ADDED_ARGUMENTS = {
 }
 
 
-def command_of_key(request: client.Request, key: str) -> Command:
+def to_keyed_command(request: client.Request, key: str) -> Command:
     """Convert a validated request that was sent with the user access key `key` to a command."""
-    command = command_of(request)
+    command = to_command(request)
     return command[NAME], (key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
 
 
-def command_of(request: client.Request) -> Command:
+def to_command(request: client.Request) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     name, arguments = request[client.OP], request[client.ARGS :]
     if name in _WRITES_WITH_ADDED_ARGUMENTS:

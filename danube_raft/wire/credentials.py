@@ -104,7 +104,9 @@ def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
 def _parse_line(line: str, kind: type[Key], source: str) -> Key:
     prefix = _PREFIXES[kind]
     if not line.startswith(prefix):
-        actual_kind = next((each for each, start in _PREFIXES.items() if line.startswith(start)), None)
+        actual_kind = next(
+            (key_type for key_type, type_prefix in _PREFIXES.items() if line.startswith(type_prefix)), None
+        )
         if actual_kind is None:
             raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
         name = "a cluster key" if actual_kind is ClusterKey else "an access key"

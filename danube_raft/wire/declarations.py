@@ -51,13 +51,13 @@ REQUIRED: Any = object()
 """The default of an argument that has none."""
 
 ResultT = TypeVar("ResultT", bound=WireArray)
-OwnerT = TypeVar("OwnerT")
+HandlerOwnerT = TypeVar("OwnerT")
 SentT = TypeVar("SentT")
 ReceivedT = TypeVar("ReceivedT")
 
 WireStep: TypeAlias = tuple[str, *tuple[object, ...]]
 """A transaction step on the wire: its name and arguments. `transactions.parse_step` gives access to the arguments."""
-Handlers: TypeAlias = dict[str, Callable[[OwnerT, Any], Any]]
+Handlers: TypeAlias = dict[str, Callable[[HandlerOwnerT, Any], Any]]
 """The methods that execute operations, by operation name. `Operation.handler` fills such a table."""
 
 
@@ -100,7 +100,9 @@ class Declaration:
         self.needs_space = options.get("needs_space", True)
         self.writes_data = options.get("writes_data", False)
         # A field whose name would be a Python keyword has a trailing underscore.
-        self.arguments = tuple([field._replace(name=field.name.rstrip("_")) for field in operation_type.field_list])
+        self.arguments = tuple(
+            [field._replace(name=field.name.rstrip("_")) for field in operation_type.declared_fields]
+        )
         self.checks = [tuple(argument) for argument in self.arguments]
         """The arguments as plain tuples, which unpack several times faster when a request is validated."""
         self.defaults = tuple([argument.default for argument in self.arguments])
@@ -137,7 +139,7 @@ class Operation(tuple[object, ...], Generic[ResultT]):
     """
 
     declaration: ClassVar[Declaration]
-    field_list: ClassVar[tuple[Argument, ...]] = ()
+    declared_fields: ClassVar[tuple[Argument, ...]] = ()
     _options: ClassVar[DeclarationOptions] = {}
     _result_type: ClassVar[type[Any]]
 
@@ -156,12 +158,12 @@ class Operation(tuple[object, ...], Generic[ResultT]):
     @classmethod
     def _add_fields(cls) -> None:
         """Give the class the constructor and the accessors of a named tuple with its annotated fields."""
-        cls.field_list += tuple(
+        cls.declared_fields += tuple(
             Argument(name, annotation.__metadata__[0], vars(cls).get(name, REQUIRED))
             for name, annotation in cls.__annotations__.items()
         )
-        names = [field.name for field in cls.field_list]
-        defaults = [field.default for field in cls.field_list if field.default is not REQUIRED]
+        names = [field.name for field in cls.declared_fields]
+        defaults = [field.default for field in cls.declared_fields if field.default is not REQUIRED]
         template = namedtuple(cls.__name__, names, defaults=defaults)  # type: ignore[misc]  # noqa: PYI024
         for attribute in ("__new__", "__getnewargs__", "__repr__", "_make", "_replace", *names):
             setattr(cls, attribute, vars(template)[attribute])
@@ -205,11 +207,11 @@ class Operation(tuple[object, ...], Generic[ResultT]):
 
     @classmethod
     def handler(
-        cls, handlers: Handlers[OwnerT]
-    ) -> Callable[[Callable[[OwnerT, Self], ResultT]], Callable[[OwnerT, Self], ResultT]]:
+        cls, handlers: Handlers[HandlerOwnerT]
+    ) -> Callable[[Callable[[HandlerOwnerT, Self], ResultT]], Callable[[HandlerOwnerT, Self], ResultT]]:
         """Return a decorator that adds a method to `handlers`. mypy checks the method's argument and result types."""
 
-        def register(method: Callable[[OwnerT, Self], ResultT]) -> Callable[[OwnerT, Self], ResultT]:
+        def register(method: Callable[[HandlerOwnerT, Self], ResultT]) -> Callable[[HandlerOwnerT, Self], ResultT]:
             assert cls.declaration.name not in handlers, f"{cls.declaration.name} has two handlers"
             handlers[cls.declaration.name] = method
             return method

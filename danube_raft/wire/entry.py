@@ -104,7 +104,7 @@ class Configuration(NamedTuple):
     @property
     def voters(self) -> tuple[int, ...]:
         """Node ids of the incoming (or only) set of voters, in member order."""
-        return tuple(m.node_id for m in self.members if m.kind == VOTER)
+        return tuple(member.node_id for member in self.members if member.kind == VOTER)
 
 
 class FoundingRecord(NamedTuple):

@@ -82,17 +82,17 @@ class LeaderRequest(NamedTuple):
 class SnapshotsFound(NamedTuple):
     """A kv-server's first message: (index, term) of the snapshots that it can load, newest first.
 
-    If the chosen snapshot turns out to be corrupt, the kv-server sends this again with the remaining snapshots. `newer`
-    names the newest snapshot that only a newer version can read, and `unreadable` the newest snapshot that failed with
-    a disk error. Each is empty if there is no such snapshot.
+    If the chosen snapshot turns out to be corrupt, the kv-server sends this again with the remaining snapshots.
+    `newer_format_name` names the newest snapshot that only a newer version can read, and `unreadable_name` the newest
+    snapshot that failed with a disk error. Each is empty if there is no such snapshot.
 
     `diverged_index` is the index of a digest that found this node's state diverged, or 0. The node must then load a
     snapshot from the leader that reaches this index, and `points` is empty.
     """
 
     points: tuple[tuple[int, int], ...]
-    newer: str = ""
-    unreadable: str = ""
+    newer_format_name: str = ""
+    unreadable_name: str = ""
     diverged_index: int = 0
 
 
@@ -141,13 +141,13 @@ class Committed(NamedTuple):
 class ProposeRejected(NamedTuple):
     """Batch `seq` was rejected. `reason` is no-leader, not-leader, overloaded or transferring.
 
-    `hint` is the ID of the leader, or of the target of a leadership transfer, or 0 if unknown. `by_other_node` means
-    that another node rejected the batch, so a duplicate of it may still be in flight.
+    `leader_hint` is the ID of the leader, or of the target of a leadership transfer, or 0 if unknown. `by_other_node`
+    means that another node rejected the batch, so a duplicate of it may still be in flight.
     """
 
     seq: int
     reason: str
-    hint: int
+    leader_hint: int
     by_other_node: bool = False
 
 
@@ -508,8 +508,8 @@ _build_entry = partial(tuple.__new__, Entry)
 """Builds an Entry from its seven fields, skipping the validation that is needed only for messages from peers."""
 
 
-def _build_entries(raw: WireArray) -> tuple[Entry, ...]:
-    return tuple(map(_build_entry, raw))
+def _build_entries(raw_entries: WireArray) -> tuple[Entry, ...]:
+    return tuple(map(_build_entry, raw_entries))
 
 
 _NESTED_BUILDERS: dict[type, Callable[..., Message]] = {

@@ -360,8 +360,8 @@ class _Schema(NamedTuple):
     types: tuple[object, ...]
     defaults: tuple[object, ...]
     """`...` for a field without a default; it matches no type."""
-    integers: Callable[[WireArray], tuple[int, ...]]
-    arrays: tuple[tuple[int, Callable[[WireArray], bool]], ...]
+    get_integers: Callable[[WireArray], tuple[int, ...]]
+    array_validators: tuple[tuple[int, Callable[[WireArray], bool]], ...]
     """(position, validator) of each array field except entries."""
 
 
@@ -419,12 +419,12 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
-    message_type, types, defaults, integers, arrays = _SCHEMAS[kind]
+    message_type, types, defaults, get_integers, array_validators = _SCHEMAS[kind]
     if len(fields) != len(types):
         fields = fields[: len(types)] + defaults[len(fields) :]
-    if tuple(map(type, fields)) != types or max(integers(fields)) >= _INTEGER_LIMIT:
+    if tuple(map(type, fields)) != types or max(get_integers(fields)) >= _INTEGER_LIMIT:
         raise Malformed(f"a field of {message_type.__name__} is missing or of the wrong type")
-    for position, is_valid in arrays:
+    for position, is_valid in array_validators:
         if not is_valid(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
     header = Header._make(fields[2:_HEADER_FIELDS])
@@ -442,7 +442,7 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
             unpack_term_starts(message.term_starts)[-1].index <= message.last_index,
             "a term must not start after the end of the log",
         )
-        expect(min(integers(fields)) >= 0, f"a number in {message_type.__name__} is negative")
+        expect(min(get_integers(fields)) >= 0, f"a number in {message_type.__name__} is negative")
     elif isinstance(message, AskLeader):
         request = codec.unpack(message.question)
         expect(

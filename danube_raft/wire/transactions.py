@@ -145,10 +145,10 @@ class DeleteRangeStep(Operation[DeleteRangeResult], name="delete_range", kind=WR
     prev: BoolArg = False
 
     def required_permissions(self) -> RequiredPermissions:
-        to_write = permissions.for_range(permissions.WRITE, start=self.start, end=self.end)
+        write_permissions = permissions.for_range(permissions.WRITE, start=self.start, end=self.end)
         if self.prev:
-            return to_write + permissions.for_range(permissions.READ, start=self.start, end=self.end)
-        return to_write
+            return write_permissions + permissions.for_range(permissions.READ, start=self.start, end=self.end)
+        return write_permissions
 
 
 class GetStep(Operation[GetResult], name="get", kind=READ, needs_space=False):
@@ -408,11 +408,11 @@ def _collect_writes(name: str, branch: Branch) -> _WriteSet:
         raise DuplicateKey(f"{name} writes the same key twice")
     writes.check_not_deleted_by(name, writes)
     for txn in nested_txns:
-        sides = _collect_writes(name, txn.then), _collect_writes(name, txn.else_)
-        for side in sides:
-            writes.check_no_conflict(name, side)
-        for side in sides:
-            writes.update(side)
+        branch_writes = _collect_writes(name, txn.then), _collect_writes(name, txn.else_)
+        for nested_writes in branch_writes:
+            writes.check_no_conflict(name, nested_writes)
+        for nested_writes in branch_writes:
+            writes.update(nested_writes)
     return writes
 
 

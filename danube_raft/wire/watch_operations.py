@@ -29,8 +29,8 @@ PrefixesArg: TypeAlias = Annotated[Converted[str | bytes | tuple[str | bytes, ..
 
 
 def _read_prefixes(prefixes: Prefixes) -> RequiredPermissions:
-    listed = prefixes if isinstance(prefixes, tuple) else (prefixes,)
-    return tuple([RequiredPermission(permissions.READ, prefix, is_prefix=True) for prefix in listed])
+    prefix_list = prefixes if isinstance(prefixes, tuple) else (prefixes,)
+    return tuple([RequiredPermission(permissions.READ, prefix, is_prefix=True) for prefix in prefix_list])
 
 
 class WatchOp(Operation[EmptyResult], name="watch", kind=WATCH):

@@ -13,7 +13,7 @@ from danube_raft.kv.results import error_message
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import client, codec
 from danube_raft.wire.byte_key import to_key
-from danube_raft.wire.commands import command_of, command_of_key, pack_batch
+from danube_raft.wire.commands import pack_batch, to_command, to_keyed_command
 from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 
 NODE = 7
@@ -91,7 +91,7 @@ class Driver:
 
     def batch(self, requests, origin=None):
         """Apply one entry. Returns None if it was a duplicate."""
-        return self.apply([command_of(checked_request) for checked_request in requests], origin)
+        return self.apply([to_command(checked_request) for checked_request in requests], origin)
 
     def apply(self, commands, origin=None):
         """Like `batch`, but takes commands."""
@@ -133,7 +133,7 @@ class Driver:
 
     def result_for(self, key, op, *args, **header):
         """Like `result`, but sent with this access key."""
-        results = self.apply([command_of_key(request(op, *args, **header), key)])
+        results = self.apply([to_keyed_command(request(op, *args, **header), key)])
         return results[0]
 
     def execute(self, op, *args, **header):

@@ -2,11 +2,11 @@
 
 from danube_raft.storage.entry_format import chain_hash, encode
 from danube_raft.wire import client, codec
-from danube_raft.wire.commands import command_of, pack_batch
+from danube_raft.wire.commands import pack_batch, to_command
 
 
 def command(op, *args, **session):
-    return command_of(client.check(codec.unpack(client.pack_request(op, 1, *args, **session))))
+    return to_command(client.check(codec.unpack(client.pack_request(op, 1, *args, **session))))
 
 
 def payload(op, *args, **session):

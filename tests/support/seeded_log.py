@@ -13,7 +13,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import key_of_user
 from danube_raft.wire import client, codec
-from danube_raft.wire.commands import command_of, command_of_key, pack_batch
+from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import (
     KIND_BATCH,
     KIND_CONFIGURATION,
@@ -24,6 +24,12 @@ from danube_raft.wire.entry import (
     Member,
     pack_configuration,
 )
+
+try:
+    from danube_raft.wire.commands import to_command, to_keyed_command
+except ImportError:  # release 0.3.0
+    from danube_raft.wire.commands import command_of as to_command
+    from danube_raft.wire.commands import command_of_key as to_keyed_command
 
 USERS = ("ann", "bob")
 ENTRIES = 3_000
@@ -71,7 +77,7 @@ def _command(rng, level, serial, lease):
     request = client.check(codec.unpack(client.pack_request(op, 1, *arguments, client_id=1, serial=serial)))
     user = rng.choice(USERS)
     key = key_of_user(user) if level >= 2 and rng.random() < 0.5 else user.ljust(40, "x")
-    return command_of(request) if is_admin else command_of_key(request, key)
+    return to_command(request) if is_admin else to_keyed_command(request, key)
 
 
 def hash_log(level):

@@ -16,14 +16,14 @@ from danube_raft.wire.operations import OPERATIONS
 
 
 @pytest.mark.parametrize("op", REQUESTS)
-def test_arguments_that_are_left_out_get_their_defaults(op):
-    arguments, checked = REQUESTS[op]
+def test_omitted_arguments_get_defaults(op):
+    arguments, validated_arguments = REQUESTS[op]
     request = client.check(codec.unpack(client.pack_request(op, 5, *arguments)))
-    assert request == (1, op, 5, None, None, None, None, None, None, *checked)
+    assert request == (1, op, 5, None, None, None, None, None, None, *validated_arguments)
     assert client.check(request) == request
 
 
-def test_all_header_fields_have_their_place():
+def test_request_header_layout_is_stable():
     packed = client.pack_request(
         "get", 2**53, "/a", timeout_ms=5, consistency="stale", min_revision=(9, 8), client_id=7, serial=6, low_water=4
     )  # fmt: skip
@@ -32,13 +32,13 @@ def test_all_header_fields_have_their_place():
     assert request[client.TIMEOUT_MS : client.ARGS] == (5, "stale", (9, 8), 7, 6, 4)
 
 
-def test_a_bare_request_may_leave_out_all_but_version_op_and_id():
+def test_request_needs_only_version_op_and_id():
     assert client.check((1, "status", 3)) == (1, "status", 3, None, None, None, None, None, None)
     with pytest.raises(InvalidArgument):
         client.check((1, "get", 3))
 
 
-def test_the_fields_of_a_reply_keep_their_places():
+def test_reply_header_layout_is_stable():
     reply = (1, 5, 0, 11, 12, 13, 14, "result")
     assert list(client.unpack_replies(codec.pack(reply) * 2)) == [reply, reply]
     assert [
@@ -52,12 +52,12 @@ def test_the_fields_of_a_reply_keep_their_places():
     [b"\xc1", codec.pack(5), codec.pack((1, 2, 3)), codec.pack((2, 1, 1, 1, 1, 1, 1)),
      codec.pack((1, "1", 1, 1, 1, 1, 1)), codec.pack((1, True, 1, 1, 1, 1, 1)), codec.pack((1,) * 7)[:-1]],
 )  # fmt: skip
-def test_a_reply_of_another_shape_is_malformed(body):
+def test_reply_with_invalid_header_is_malformed(body):
     with pytest.raises(codec.Malformed):
         list(client.unpack_replies(body))
 
 
-def _request(op, *arguments):
+def _build_request(op, *arguments):
     return (1, op, 1, None, None, None, None, None, None, *arguments)
 
 
@@ -95,56 +95,56 @@ def _request(op, *arguments):
         (None, (), ProtocolVersion), ("x" * 10_000, (), ProtocolVersion),
     ],
 )  # fmt: skip
-def test_bad_arguments_are_refused_by_kind(op, arguments, error):
+def test_invalid_argument_raises_specific_error(op, arguments, error):
     with pytest.raises(error) as caught:
-        client.check(_request(op, *arguments))
+        client.check(_build_request(op, *arguments))
     assert type(caught.value) is error
     assert len(str(caught.value)) < 200
 
 
 @pytest.mark.parametrize(
-    ("place", "value"),
+    ("position", "value"),
     [
         (2, None), (2, -1), (2, True), (2, 2**53 + 1), (3, 0), (3, "5"), (4, "fresh"), (4, -1), (4, b"session"),
         (5, 7), (5, (1,)), (5, (1, -1)), (5, [1, 1]), (6, 5), (7, 5), (8, 5),
     ],
 )  # fmt: skip
-def test_bad_header_fields_are_refused(place, value):
-    fields = list(_request("get", "/a"))
-    fields[place] = value
+def test_invalid_header_field_is_rejected(position, value):
+    fields = list(_build_request("get", "/a"))
+    fields[position] = value
     with pytest.raises(InvalidArgument):
         client.check(tuple(fields))
 
 
 @pytest.mark.parametrize("version", [0, 2, None, "1", 1.0, True, (1,)])
-def test_another_version_is_refused(version):
+def test_unsupported_protocol_version_is_rejected(version):
     with pytest.raises(ProtocolVersion):
         client.check((version, "get", 1))
 
 
-@pytest.mark.parametrize("place", range(11))
-def test_deep_nesting_is_refused_like_any_other_wrong_type(place):
+@pytest.mark.parametrize("position", range(11))
+def test_deeply_nested_field_is_rejected_without_recursion_error(position):
     """A repr in the error message would raise RecursionError, which a client must not be able to cause."""
-    fields = [codec.pack(field) for field in _request("put", "/a", b"v")]
-    fields[place] = b"\x91" * 1_015 + b"\x01"
+    fields = [codec.pack(field) for field in _build_request("put", "/a", b"v")]
+    fields[position] = b"\x91" * 1_015 + b"\x01"
     with pytest.raises((InvalidArgument, ProtocolVersion)):
         client.check(codec.unpack(bytes([0x90 + len(fields)]) + b"".join(fields)))
 
 
-@pytest.mark.parametrize("raw", [None, 5, "x", b"x", (), (1,), (1, "get"), [1, "get", 1], {1: 2}])
-def test_what_is_no_request_at_all_is_refused(raw):
+@pytest.mark.parametrize("raw_request", [None, 5, "x", b"x", (), (1,), (1, "get"), [1, "get", 1], {1: 2}])
+def test_non_request_value_is_rejected(raw_request):
     with pytest.raises(InvalidArgument):
-        client.check(raw)
-    assert not client.is_request(raw)
+        client.check(raw_request)
+    assert not client.is_request(raw_request)
 
 
-def test_an_answer_to_a_broken_request_still_finds_its_id():
+def test_is_request_depends_only_on_valid_request_id():
     assert client.is_request((9, None, 77))
     assert not client.is_request((9, None, True))
     assert not client.is_request((9, None, -1))
 
 
-def test_kinds_say_which_way_a_request_goes():
+def test_operation_kind_classifies_operations():
     kinds = {op: client.operation_kind(op) for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
         "expire", "digest_report", "announce", "raise_feature_level", "confirm_feature_level",
@@ -163,44 +163,44 @@ def test_kinds_say_which_way_a_request_goes():
     assert client.operation_kind("nonsense") is client.operation_kind(5) is client.operation_kind(("put",)) is None
 
 
-def _value(rng, depth):
-    pick = rng.randrange(11 if depth else 9)
-    if pick < 9:
+def _random_value(rng, depth):
+    choice = rng.randrange(11 if depth else 9)
+    if choice < 9:
         return (
             None, True, rng.randrange(-3, 3), rng.randrange(2**60), 0.5, "/a", b"v", "", rng.choice(list(OPERATIONS)),
-        )[pick]  # fmt: skip
-    return tuple(_value(rng, depth - 1) for _ in range(rng.randrange(4)))
+        )[choice]  # fmt: skip
+    return tuple(_random_value(rng, depth - 1) for _ in range(rng.randrange(4)))
 
 
-def test_checks_answer_anything_with_a_request_or_one_of_four_errors():
+def test_random_requests_pass_validation_or_raise_known_errors():
     rng = random.Random(7)
-    good = 0
+    valid_count = 0
     for _ in range(20_000):
         op = rng.choice(list(OPERATIONS))
         arguments = list(REQUESTS[op][1])
-        fields = list(_request(op, *arguments))
+        fields = list(_build_request(op, *arguments))
         for _ in range(rng.randrange(3)):
-            fields[rng.randrange(len(fields))] = _value(rng, 2)
-        raw = tuple(fields[: rng.randrange(len(fields) + 1)] if rng.random() < 0.3 else fields)
+            fields[rng.randrange(len(fields))] = _random_value(rng, 2)
+        raw_request = tuple(fields[: rng.randrange(len(fields) + 1)] if rng.random() < 0.3 else fields)
         try:
-            request = client.check(raw)
+            request = client.check(raw_request)
         except (InvalidArgument, ProtocolVersion, KeyEmpty, RequestTooLarge):
             continue
-        good += 1
+        valid_count += 1
         assert len(request) == client.ARGS + len(OPERATIONS[request[1]].arguments)
         assert client.check(request) == request
-    assert 4_000 < good < 18_000
+    assert 4_000 < valid_count < 18_000
 
 
-def test_broken_bytes_are_malformed_and_nothing_else():
+def test_corrupt_request_bytes_raise_only_known_errors():
     rng = random.Random(8)
-    whole = b"".join(client.pack_request(op, 5, *arguments) for op, (arguments, _) in REQUESTS.items())
+    intact_body = b"".join(client.pack_request(op, 5, *arguments) for op, (arguments, _) in REQUESTS.items())
     for _ in range(5_000):
-        broken = bytearray(whole[: rng.randrange(1, len(whole))])
+        corrupt_body = bytearray(intact_body[: rng.randrange(1, len(intact_body))])
         for _ in range(rng.randrange(3)):
-            broken[rng.randrange(len(broken))] = rng.randrange(256)
+            corrupt_body[rng.randrange(len(corrupt_body))] = rng.randrange(256)
         try:
-            for raw in codec.unpack_stream(bytes(broken)):
-                client.check(raw)
+            for raw_request in codec.unpack_stream(bytes(corrupt_body)):
+                client.check(raw_request)
         except (codec.Malformed, InvalidArgument, ProtocolVersion, KeyEmpty, RequestTooLarge):
             continue

@@ -10,35 +10,35 @@ from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import FRAME_BYTES, MAX_PREFIXES
 
-NESTED = b"\xdd\x00\x1f\xff\xff" * 128
+NESTED_ARRAY_HEADERS = b"\xdd\x00\x1f\xff\xff" * 128
 """The headers of 128 arrays, each in the one before it, that claim two million items each."""
 
 
 def peak_bytes(body):
     """The peak memory needed to reject this body."""
-    bodies = BodySplitter(Config())
+    splitter = BodySplitter(Config())
     tracemalloc.start()
     try:
-        requests, trouble = bodies.split(body)
+        requests, framing_error = splitter.split(body)
         assert not requests
-        assert trouble
+        assert framing_error
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
 
 
-def test_an_array_that_claims_many_items_takes_no_memory():
+def test_huge_array_header_allocates_little_memory():
     """With msgpack 1.2.3 and without a limit, these 640 bytes took 2 GiB."""
-    assert peak_bytes(NESTED) < 4 << 20
+    assert peak_bytes(NESTED_ARRAY_HEADERS) < 4 << 20
 
 
-def test_empty_maps_take_no_memory():
+def test_body_of_empty_maps_allocates_little_memory():
     """Each is one byte in a message, and 64 in memory: a body of them took 140 MiB."""
-    part = b"\xdc\x03\xe8" + b"\x80" * 1_000
-    assert peak_bytes(b"\xdc\x03\xe8" + part * 1_000) < 4 << 20
+    array_of_maps = b"\xdc\x03\xe8" + b"\x80" * 1_000
+    assert peak_bytes(b"\xdc\x03\xe8" + array_of_maps * 1_000) < 4 << 20
 
 
-def test_the_longest_array_of_a_request_is_accepted():
+def test_request_array_is_accepted_up_to_item_limit():
     assert MAX_PREFIXES <= MAX_ARRAY_ITEMS
     body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * MAX_ARRAY_ITEMS))
     assert BodySplitter(Config()).split(body)[1] == ""
@@ -46,13 +46,13 @@ def test_the_longest_array_of_a_request_is_accepted():
     assert BodySplitter(Config()).split(body)[1]
 
 
-def test_a_continue_token_has_four_items():
+def test_unpack_enforces_max_items():
     assert codec.unpack(codec.pack((1, 2, "/a", False)), 4)
     with pytest.raises(codec.Malformed):
         codec.unpack(codec.pack((1, 2, "/a", False, None)), 4)
 
 
-def test_a_peer_message_may_have_as_many_entries_as_fit_it_but_no_maps():
+def test_peer_decoder_accepts_many_entries_but_rejects_maps():
     header = peer.Header(1, 2, 3, 4, 5)
     entries = tuple(Entry(index, 1, 0, 0, 0, (0, 0, 0), b"") for index in range(1, 50_001))
     frame = peer.pack(header, peer.AppendEntries(0, 0, 0, 0, entries))

@@ -16,7 +16,7 @@ from danube_raft.wire import level_1
         ("txn", (), (), (("range", "/a", None, False, "/a"),)),
     ],
 )  # fmt: skip
-def test_what_only_level_2_has_gets_one_clear_error(command):
+def test_level_1_rejects_level_2_features(command):
     with pytest.raises(ProtocolVersion, match="needs feature level 2"):
         level_1.check(request(*command))
 
@@ -28,7 +28,7 @@ def test_what_only_level_2_has_gets_one_clear_error(command):
         ("compare_and_swap", "/users/x", None, b""), ("lock", "/users", 1), ("txn", (), (), (("delete_prefix", "/users/"),)),
     ],
 )  # fmt: skip
-def test_reserved_keys_are_those_of_0_1_0(command):
+def test_level_1_rejects_writes_to_reserved_prefixes(command):
     with pytest.raises(ProtocolVersion, match=r"reserved for counters|reserved for users"):
         level_1.check(request(*command))
 
@@ -41,7 +41,7 @@ def test_reserved_keys_are_those_of_0_1_0(command):
         (("delete_prefix", "/a/"), ("delete_prefix", "/a/b")),
     ],
 )
-def test_no_key_is_deleted_twice(steps):
+def test_level_1_rejects_overlapping_deletes_in_txn(steps):
     with pytest.raises(ProtocolVersion, match="a transaction that deletes"):
         level_1.check(request("txn", (), (), steps))
 
@@ -53,5 +53,5 @@ def test_no_key_is_deleted_twice(steps):
         ("txn", (("value", "/a", b""), ("empty", "/b/", True)), (("put", "/a", b"", False, 5), ("delete_prefix", "/b/")), (("range", "/", 5, True),)),
     ],
 )  # fmt: skip
-def test_the_language_of_0_1_0_is_taken(command):
+def test_level_1_accepts_writes_of_release_0_1_0(command):
     level_1.check(request(*command))

@@ -28,7 +28,7 @@ CONFIGURATION = Configuration(
     (MemberChangeRecord(5, "removed", 4, "c:1", "why"),),
 )
 
-LOCAL = [
+LOCAL_MESSAGES = [
     local.Propose(1, b"x"),
     local.ReadIndex(4),
     local.Applied(9),
@@ -80,13 +80,13 @@ LOCAL = [
 ]  # fmt: skip
 
 
-def test_every_local_message_comes_back_as_it_was():
-    assert [type(message) for message in LOCAL] == list(local.KINDS)
-    assert local.unpack(local.pack(5, LOCAL)) == (5, LOCAL)
+def test_every_local_message_round_trips():
+    assert [type(message) for message in LOCAL_MESSAGES] == list(local.KINDS)
+    assert local.unpack(local.pack(5, LOCAL_MESSAGES)) == (5, LOCAL_MESSAGES)
 
 
 @pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)
-def test_fields_of_a_later_version_are_ignored(message):
+def test_peer_decoder_ignores_unknown_trailing_fields(message):
     """Otherwise all other nodes would reject the first node of a rolling upgrade."""
     frame = peer.pack(HEADER, message)
     assert peer.unpack(frame) == (HEADER, message)
@@ -94,26 +94,26 @@ def test_fields_of_a_later_version_are_ignored(message):
 
 
 @pytest.mark.parametrize("message", [peer.Heartbeat(5, 7, 1_000), peer.HeartbeatReply(5, 9, 4, True)])
-def test_fields_that_an_older_version_does_not_send_take_their_defaults(message):
+def test_omitted_peer_message_fields_get_defaults(message):
     """Otherwise all other nodes would reject the last node of a rolling upgrade. `low_space` acts as a new field."""
-    older = unpack(peer.pack(HEADER, message))[: -len(message._field_defaults)]
-    assert peer.unpack(pack(older)) == (HEADER, message)
+    older_fields = unpack(peer.pack(HEADER, message))[: -len(message._field_defaults)]
+    assert peer.unpack(pack(older_fields)) == (HEADER, message)
     with pytest.raises(Malformed):
-        peer.unpack(pack(older[:-1]))
+        peer.unpack(pack(older_fields[:-1]))
 
 
-def test_a_configuration_comes_back_as_it_was():
+def test_configuration_round_trips_and_rejects_invalid_payloads():
     packed = pack_configuration(CONFIGURATION)
     assert unpack_configuration(packed) == CONFIGURATION
     assert CONFIGURATION.voters == (1,)
-    later = [
+    extended_fields = [
         [[*member, "new"] for member in CONFIGURATION.members],
         CONFIGURATION.outgoing,
         [[*change, "new"] for change in CONFIGURATION.history],
         7,
     ]
-    assert unpack_configuration(pack(later)) == CONFIGURATION
-    for wrong in (
+    assert unpack_configuration(pack(extended_fields)) == CONFIGURATION
+    for invalid_payload in (
         b"",
         b"\x90",
         pack([[[1, "king", "a", "b"]], [], []]),
@@ -122,7 +122,7 @@ def test_a_configuration_comes_back_as_it_was():
         pack(7),
     ):
         with pytest.raises(Malformed):
-            unpack_configuration(wrong)
+            unpack_configuration(invalid_payload)
 
 
 @pytest.mark.parametrize(
@@ -152,14 +152,14 @@ def test_a_configuration_comes_back_as_it_was():
         7,
     ],
 )
-def test_peer_messages_of_another_shape_are_refused(fields):
+def test_invalid_peer_message_is_rejected(fields):
     with pytest.raises(Malformed):
         peer.unpack(pack(fields))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x01", b"\x01\x01", b"\xa2\xff\xff", b"\x91" * 3_000 + b"\x01",
                                   b"\xd4\x05\x00", b"\xd6\xff\x00\x00\x00\x00", b"\x81\x91\x01\x01"])  # fmt: skip
-def test_what_is_not_one_plain_object_is_malformed(data):
+def test_unpack_rejects_anything_but_one_plain_object(data):
     with pytest.raises(Malformed):
         unpack(data)
     if data not in (b"", b"\x01\x01"):
@@ -167,27 +167,27 @@ def test_what_is_not_one_plain_object_is_malformed(data):
             list(unpack_stream(data))
 
 
-def test_a_deep_array_instead_of_the_version_is_malformed():
+def test_deeply_nested_peer_version_is_malformed():
     """An error message that quoted the value would crash the process with a RecursionError."""
     with pytest.raises(Malformed):
         peer.unpack(b"\x97" + b"\x91" * 1_015 + b"\x01" * 7)
 
 
-def test_random_and_damaged_frames_never_do_anything_but_refuse():
+def test_random_and_corrupt_frames_raise_only_malformed():
     """10^5 inputs: pure noise, and well-formed frames with a few bytes changed or cut."""
-    chance = random.Random(20261123)
-    frames = [local.pack(5, [m]) for m in LOCAL] + [peer.pack(HEADER, m) for m in PEER]
-    refused = 0
-    for number in range(100_000):
-        if number % 4 == 0:
-            data = chance.randbytes(chance.randrange(40))
+    rng = random.Random(20261123)
+    frames = [local.pack(5, [message]) for message in LOCAL_MESSAGES] + [peer.pack(HEADER, message) for message in PEER]
+    rejected_count = 0
+    for iteration in range(100_000):
+        if iteration % 4 == 0:
+            data = rng.randbytes(rng.randrange(40))
         else:
-            damaged = bytearray(chance.choice(frames))
-            for _ in range(chance.randrange(1, 4)):
-                damaged[chance.randrange(len(damaged))] = chance.randrange(256)
-            data = bytes(damaged[: chance.randrange(1, len(damaged) + 1)])
+            corrupt_frame = bytearray(rng.choice(frames))
+            for _ in range(rng.randrange(1, 4)):
+                corrupt_frame[rng.randrange(len(corrupt_frame))] = rng.randrange(256)
+            data = bytes(corrupt_frame[: rng.randrange(1, len(corrupt_frame) + 1)])
         try:
             peer.unpack(data)
         except Malformed:
-            refused += 1
-    assert refused > 50_000
+            rejected_count += 1
+    assert rejected_count > 50_000

@@ -79,12 +79,12 @@ def required_permissions(name, *arguments):
 
 
 @pytest.mark.parametrize(("call", "expected"), REQUEST_CASES, ids=[call[0] for call, _ in REQUEST_CASES])
-def test_request_permissions_come_from_the_right_arguments(call, expected):
+def test_request_permissions_use_correct_arguments(call, expected):
     assert required_permissions(*call) == expected
 
 
 @pytest.mark.parametrize(("step", "expected"), STEP_CASES, ids=[step[0] for step, _ in STEP_CASES])
-def test_step_permissions_come_from_the_right_arguments(step, expected):
+def test_step_permissions_use_correct_arguments(step, expected):
     assert required_permissions("txn", (), (step,)) == [*expected, RequiredPermission(ANY_WRITE)]
 
 
@@ -110,5 +110,5 @@ def test_every_argument_dependent_permission_has_a_case(declarations, cases):
         ("/é", "/í", ByteKey(b"/\xc3")),
     ],
 )
-def test_the_prefix_covers_all_keys_of_the_range(start, end, prefix):
+def test_shared_prefix_covers_all_keys_of_range(start, end, prefix):
     assert shared_prefix(start, end) == prefix

@@ -32,7 +32,7 @@ from danube_raft.wire.operations import OPERATIONS
 
 every_recording = pytest.mark.parametrize("recording", fixture_dirs(), ids=lambda path: path.name)
 
-CALLS = (
+CLIENT_CALLS = (
     lambda store: store.put("/a", 1), lambda store: store.put_with_ttl("/a", 1, 5), lambda store: store.delete("/a"),
     lambda store: store.delete_prefix("/a"), lambda store: store.compare_and_swap("/a", 1, 2),
     lambda store: store.allocate_monotonic_id("t", 9), lambda store: store.compact(300), lambda store: store.get("/a"),
@@ -46,41 +46,41 @@ CALLS = (
 )  # fmt: skip
 
 
-class Unsent(Exception):
+class CallAborted(Exception):
     """Aborts a call before it is sent."""
 
 
-def readers():
+def collect_result_decoders():
     """How a client reads the result of each operation."""
-    found = {}
+    decoders = {}
 
     def call(request, *_, **__):
-        found[request.op] = request.decode
-        raise Unsent
+        decoders[request.op] = request.decode
+        raise CallAborted
 
     with MetadataStore("127.0.0.1:1") as store, patch.object(store, "_call", call):
-        for method in CALLS:
-            with pytest.raises(Unsent):
+        for method in CLIENT_CALLS:
+            with pytest.raises(CallAborted):
                 method(store)
-    return found
+    return decoders
 
 
-def test_the_recording_of_a_release_never_changes():
-    if said := find_modified_fixtures():
-        pytest.fail("\n".join(said), pytrace=False)
+def test_released_fixtures_are_unchanged():
+    if problems := find_modified_fixtures():
+        pytest.fail("\n".join(problems), pytrace=False)
 
 
-def test_each_change_to_the_recording_of_a_release_has_its_sentence(tmp_path):
+def test_fixture_check_reports_changed_missing_and_added_files(tmp_path):
     shutil.copy(FIXTURES_DIR / CHECKSUMS, tmp_path)
     folder = shutil.copytree(FIXTURES_DIR / "0.1.0", tmp_path / "0.1.0")
     (tmp_path / "9.0.0").mkdir()
     (tmp_path / "9.0.0" / "frames.txt").touch()
     assert released_versions(tmp_path) == released_versions()
-    assert [said for said in find_modified_fixtures(tmp_path) if "0.1.0" in said] == []
+    assert [problem for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == []
     (folder / "frames.txt").write_text("")
     (folder / "node" / "format.json").unlink()
     (folder / "node" / "new").touch()
-    assert [said.partition(":")[0] for said in find_modified_fixtures(tmp_path) if "0.1.0" in said] == [
+    assert [problem.partition(":")[0] for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == [
         "tests/data/0.1.0/frames.txt has changed, but 0.1.0 is released",
         "tests/data/0.1.0/node/format.json is gone, but 0.1.0 is released",
         "tests/data/0.1.0/node/new was added, but 0.1.0 is released",
@@ -88,19 +88,19 @@ def test_each_change_to_the_recording_of_a_release_has_its_sentence(tmp_path):
 
 
 @every_recording
-def test_a_node_starts_on_the_data_directory_and_serves_what_is_in_it(recording, tmp_path):
+def test_node_starts_on_released_data_directory_and_serves_it(recording, tmp_path):
     data_dir = shutil.copytree(recording / "node", tmp_path / "data")
     with embedded_node(data_dir) as node, MetadataStore(node.endpoint) as store:
         assert {record.key: record.value for record in store.get_prefix("/recorded/")} == VALUES
-        leased = store.get(LEASED_KEY)
-        assert leased.lease > 0
+        leased_record = store.get(LEASED_KEY)
+        assert leased_record.lease > 0
         assert store.allocate_monotonic_id("recorded") == IDS + 1
         assert store.status()["purged_index"] > 0, "it began with the snapshot"
 
 
 @every_recording
-def test_the_frames_are_understood(recording):
-    read_result = readers()
+def test_frames_of_every_release_are_decoded(recording):
+    result_decoders = collect_result_decoders()
     for (kind, name), frame in read_frames(recording).items():
         if kind == "peer":
             _, message = peer.unpack(frame)
@@ -112,30 +112,32 @@ def test_the_frames_are_understood(recording):
                 status, result = reply[client.R_STATUS], reply[client.R_RESULT :]
                 if status:
                     assert isinstance(from_wire(status, *result), DanubeRaftError)
-                elif name in read_result:
-                    read_result[name](result)
+                elif name in result_decoders:
+                    result_decoders[name](result)
 
 
 @every_recording
-def test_the_maps_of_a_node_keep_their_fields(recording, danube_store):
+def test_status_maps_keep_fields_of_earlier_releases(recording, danube_store):
     """Clients and monitoring systems look them up by name."""
     frames = read_frames(recording)
     (member, *_) = danube_store.members()
-    for op, now in (
+    for op, current_map in (
         ("status", danube_store.status()),
         ("whoami", danube_store.whoami()),
         ("members", member),
     ):
         (reply,) = client.unpack_replies(frames["reply", op])
-        was = reply[client.R_RESULT][0] if op == "members" else reply[client.R_RESULT]
-        assert was.keys() - now.keys() == set(), f"{op} had these fields in {recording.name}, and lacks them now"
+        recorded_map = reply[client.R_RESULT][0] if op == "members" else reply[client.R_RESULT]
+        assert recorded_map.keys() - current_map.keys() == set(), (
+            f"{op} had these fields in {recording.name}, and lacks them now"
+        )
 
 
-def test_no_message_changes_by_accident():
+def test_packed_messages_match_current_fixture():
     """Nodes and clients of other versions would misread it. After a change on purpose, run `scripts/record` with the number of the
     next release."""
-    recorded = {key: frame for key, frame in read_frames(CURRENT_FIXTURE).items() if key[0] != "reply"}
-    now = pack_samples()
-    assert [name for kind, name in now if kind == "peer"] == [message.__name__ for message in peer.KINDS]
-    assert {name for kind, name in now if kind == "request"} == set(OPERATIONS)
-    assert now == recorded
+    recorded_frames = {key: frame for key, frame in read_frames(CURRENT_FIXTURE).items() if key[0] != "reply"}
+    current_frames = pack_samples()
+    assert [name for kind, name in current_frames if kind == "peer"] == [message.__name__ for message in peer.KINDS]
+    assert {name for kind, name in current_frames if kind == "request"} == set(OPERATIONS)
+    assert current_frames == recorded_frames

@@ -155,12 +155,15 @@ class SnapshotCoordinator:
             return
         matching_point = next((point for point in local_snapshots.points if core.has_durable_entry(*point)), None)
         if matching_point is None and core.purged_index:
-            if local_snapshots.unreadable:
+            if local_snapshots.unreadable_name:
                 raise DiskFailed(
-                    UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable)
+                    
+                    UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable_name)
                 )
-            if local_snapshots.newer:
-                raise NewerFormat(NEWER_SNAPSHOT_MESSAGE.format(index=core.purged_index, newer=local_snapshots.newer))
+            if local_snapshots.newer_format_name:
+                raise NewerFormat(
+                    NEWER_SNAPSHOT_MESSAGE.format(index=core.purged_index, newer=local_snapshots.newer_format_name)
+                )
             if core.was_always_sole_voter:
                 raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.purged_index))
             log.warning(

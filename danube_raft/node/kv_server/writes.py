@@ -42,7 +42,7 @@ from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.codec import WireArray, read_as
-from danube_raft.wire.commands import NAME, Command, build_command, command_of, pack_batch
+from danube_raft.wire.commands import NAME, Command, build_command, pack_batch, to_command
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
@@ -382,7 +382,7 @@ class WriteService(Service):
 
     def build_command(self, request: ClientRequest) -> Command:
         """Build the log command for a request."""
-        return self._access.build_command(request) if request.key else command_of(request.fields)
+        return self._access.build_command(request) if request.key else to_command(request.fields)
 
     def write_with_reads(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may read as much as a range read, and may return far more data than it sends.

@@ -96,7 +96,7 @@ def test_purged_log_without_matching_snapshot_loads_nothing(points):
 @pytest.mark.parametrize("points", [(), ((8, 2),)])
 def test_newer_format_snapshot_is_not_treated_as_corrupt(points):
     """Advice to move the log away would lose data that the later version could still use."""
-    snapshots = local.SnapshotsFound(points, newer="newer.snap")
+    snapshots = local.SnapshotsFound(points, newer_format_name="newer.snap")
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     with pytest.raises(
         NewerFormat,
@@ -105,7 +105,7 @@ def test_newer_format_snapshot_is_not_treated_as_corrupt(points):
         node.receive(KV, snapshots)
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     with pytest.raises(DiskFailed, match=r"reading bad\.snap failed"):
-        node.receive(KV, snapshots._replace(unreadable="bad.snap"))  # The next start may read it.
+        node.receive(KV, snapshots._replace(unreadable_name="bad.snap"))  # The next start may read it.
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     node.sent.clear()
     node.receive(KV, snapshots._replace(points=((4, 1),)))

@@ -134,12 +134,12 @@ def test_one_that_the_disk_could_not_read_is_named_as_such():
     name = store.list_snapshots().candidates[0].name
     folder.fail_next(READ)
     node = SteppedKv(Path(), boot_epoch=2, store=store)
-    assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable=name)]
+    assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable_name=name)]
     node = SteppedKv(Path(), boot_epoch=3, store=store)
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1), (10, 1)))]
     folder.fail_next(READ)
     node.receive_from_consensus(local.LoadSnapshot(20, 1))
-    assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable=name)]
+    assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable_name=name)]
     assert node.counters["snapshots_damaged"] == 0
 
 
