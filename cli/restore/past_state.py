@@ -102,9 +102,9 @@ class Backup:
 
     def is_counter(self, key: str | bytes) -> bool:
         """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""
-        from danube_raft.kv.record import CREATE_REVISION
         from danube_raft.kv.reserved import reserved_keys_at
         from danube_raft.wire.arguments import COUNTERS_PREFIX
+        from danube_raft.wire.records import CREATE_REVISION
 
         history = self._machine.history
         return (

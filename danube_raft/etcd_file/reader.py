@@ -30,7 +30,7 @@ from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import LEASE, VALUE, next_version
+from danube_raft.kv.record import next_version
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.user_copies import keys_to_write
 from danube_raft.kv.users import User, Users
@@ -38,6 +38,7 @@ from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, US
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
 from danube_raft.wire.limits import MAX_INTEGER, REQUEST_BYTES
 from danube_raft.wire.passwords import COST_MAX, is_usable
+from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
 REWRITABLE_BYTES: Final = REQUEST_BYTES - 128

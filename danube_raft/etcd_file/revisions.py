@@ -23,10 +23,11 @@ from danube_raft.etcd_file import protobuf
 from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, quote_name
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
-from danube_raft.kv.record import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION, Record, tombstone
+from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
 from danube_raft.wire.byte_key import AnyKey, key_bytes, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
+from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
 MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
 """etcd can be configured to accept values above our request limit.

@@ -16,8 +16,8 @@ from __future__ import annotations
 from itertools import islice
 
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, VERSION
 from danube_raft.kv.spans import Span
+from danube_raft.wire.records import KEY, VERSION
 
 EVENTS_PER_KEY = 10
 """Checking this many events takes about as long as looking up one key at a past revision."""

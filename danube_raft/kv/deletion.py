@@ -10,12 +10,12 @@ as the chunk size allows:
 from __future__ import annotations
 
 from danube_raft.kv.history import History
-from danube_raft.kv.record import CREATE_REVISION
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
 from danube_raft.wire.declarations import WireStep
 from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
 from danube_raft.wire.limits import MAX_STEPS
+from danube_raft.wire.records import CREATE_REVISION
 from danube_raft.wire.transactions import (
     SINGLE_KEY_STEPS,
     STEP_NAME,

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import normalize_key
-from danube_raft.kv.record import KEY
 from danube_raft.kv.spans import Span
+from danube_raft.wire.records import KEY
 
 RUN_EVENTS = 2_048
 """Sorting a run takes about a millisecond.

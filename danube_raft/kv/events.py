@@ -18,13 +18,13 @@ from typing import NamedTuple, TypeAlias
 from danube_raft.errors import Compacted
 from danube_raft.kv.event_index import EventIndex
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, without_value
+from danube_raft.kv.record import Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, intersect
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
-from danube_raft.wire.records import EVENT_RECORD
+from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, VALUE
 
 MAX_SCANNED_EVENTS = 50_000
 """Maximum number of past events that one call visits. The next call resumes after them."""

@@ -29,8 +29,9 @@ from typing import Any
 from danube_raft.errors import Compacted, FutureRevision
 from danube_raft.kv.gc_tuning import GcTrackedDict
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, VERSION, Record, record_cost, tombstone
+from danube_raft.kv.record import OVERHEAD_BYTES, Record, record_cost, tombstone
 from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 
 _key = itemgetter(KEY)
 _mod_revision = itemgetter(MOD_REVISION)

@@ -19,10 +19,11 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
-from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, Record
+from danube_raft.kv.record import Record
 from danube_raft.kv.results import TOO_MANY_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
 from danube_raft.wire.lease_operations import LockRow
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
 
 MAX_LIST_WORK = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""

@@ -43,7 +43,7 @@ from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_queue_capacity, waiter_key
 from danube_raft.kv.quota import find_renewed_lease, steps_need_space
-from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, Record, next_version
+from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.results import (
     ALARM,
@@ -81,6 +81,7 @@ from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, En
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION
 from danube_raft.wire.transactions import TxnOp, TxnResult
 
 

@@ -12,11 +12,11 @@ from typing import Any
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import waiter_key
-from danube_raft.kv.record import LEASE, VALUE
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import PutWithTtlOp
 from danube_raft.wire.lease_operations import LockOp
+from danube_raft.wire.records import LEASE, VALUE
 from danube_raft.wire.transactions import STEP_NAME, STEPS, TXN, Branch, TxnOp, parse_nested_txn
 from danube_raft.wire.user_operations import UserCopiesOp
 

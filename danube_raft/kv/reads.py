@@ -23,7 +23,7 @@ from typing import NamedTuple
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, without_value
+from danube_raft.kv.record import Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadDraft
@@ -43,6 +43,7 @@ from danube_raft.wire.key_operations import (
     RangeOp,
     RangePageResult,
 )
+from danube_raft.wire.records import KEY, VALUE, VERSION
 from danube_raft.wire.transactions import ReadTxnOp, count_items
 
 

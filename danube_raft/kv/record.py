@@ -1,6 +1,6 @@
 """Records: one version of a key, as the state machine holds it.
 
-A record is a plain tuple with the fields of a record in `wire/client.py`, in that order. Inside `kv/` it is not a
+A record is a plain tuple with the fields of a record in `wire/records.py`, in that order. Inside `kv/` it is not a
 NamedTuple: plain tuples are faster to create, and the garbage collector ignores them (`gc_tuning.py`).
 
 An event is a record too. The event of a put is the new record. The event of a delete is a *tombstone*: the key, no
@@ -12,21 +12,13 @@ Sizes are estimates that are computed from lengths alone, because they must be t
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from danube_raft.wire.byte_key import AnyKey, key_size
-from danube_raft.wire.records import WireRecord
+from danube_raft.wire.records import CREATE_REVISION, KEY, VALUE, WireRecord
 
 Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 """(key, value, create_revision, mod_revision, version, lease, created_at_ms)"""
-
-KEY: Final = 0
-VALUE: Final = 1
-CREATE_REVISION: Final = 2
-MOD_REVISION: Final = 3
-VERSION: Final = 4
-LEASE: Final = 5
-CREATED_AT_MS: Final = 6
 
 OVERHEAD_BYTES = 320
 """Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""

@@ -20,7 +20,7 @@ from typing import Final
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
-from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, VALUE, Record, next_version
+from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import (
     COUNTER_MARKS_PREFIX,
@@ -31,6 +31,7 @@ from danube_raft.wire.arguments import (
     USERS_PREFIX,
 )
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, prefix_end, prefix_range, to_key
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, VALUE
 
 _CANDIDATE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
 """Only keys with one of these prefixes can be reserved."""

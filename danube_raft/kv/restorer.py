@@ -24,7 +24,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import KEY, VALUE, Record, tombstone
+from danube_raft.kv.record import Record, tombstone
 from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
@@ -41,6 +41,7 @@ from danube_raft.kv.users import Users
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, unpacked_key
 from danube_raft.wire.codec import Malformed, WireArray, expect
+from danube_raft.wire.records import KEY, VALUE
 
 _Block = WireArray
 """Up to `BLOCK_ITEMS` items of one section."""

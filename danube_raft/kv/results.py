@@ -15,11 +15,12 @@ from typing import Any, Final, TypeAlias
 
 from danube_raft import errors
 from danube_raft.kv import accounts, limits, users
-from danube_raft.kv.record import KEY, Record
+from danube_raft.kv.record import Record
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import ByteKey
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.limits import MAX_READ_BYTES, MAX_READ_RECORDS
+from danube_raft.wire.records import KEY
 
 Result: TypeAlias = tuple[int, int, WireArray]
 """(status, store revision after the command, result fields)

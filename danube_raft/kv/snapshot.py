@@ -42,9 +42,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record
+from danube_raft.kv.record import Record
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 
 FORMAT = 1
 

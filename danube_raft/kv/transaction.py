@@ -17,18 +17,7 @@ from danube_raft.errors import InvalidArgument, RequestTooLarge
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.record import (
-    CREATE_REVISION,
-    KEY,
-    LEASE,
-    MOD_REVISION,
-    VALUE,
-    VERSION,
-    Record,
-    next_version,
-    wire_bytes,
-    without_value,
-)
+from danube_raft.kv.record import Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_at
 from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
@@ -47,7 +36,7 @@ from danube_raft.wire.key_operations import (
     PutOpResult,
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
-from danube_raft.wire.records import RECORD_FIELDS
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, RECORD_FIELDS, VALUE, VERSION
 from danube_raft.wire.transactions import (
     EMPTY,
     EXISTS,

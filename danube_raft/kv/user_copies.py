@@ -13,9 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from danube_raft.kv.history import History
-from danube_raft.kv.record import LEASE, MOD_REVISION, VALUE, next_version
+from danube_raft.kv.record import next_version
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
 
 
 def keys_to_write(history: History, name: str) -> list[AnyKey]:

@@ -24,12 +24,12 @@ from danube_raft.kv import limits
 from danube_raft.kv.accounts import NO_USER, Account, Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.permissions import EffectivePermissions
-from danube_raft.kv.record import VALUE
 from danube_raft.wire import permissions
 from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import INTERNAL, Operation
 from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.records import VALUE
 from danube_raft.wire.user_operations import AccountOp
 
 OWNER_HAS_KEY = "holder has key"

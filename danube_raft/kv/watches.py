@@ -42,10 +42,9 @@ from danube_raft.kv.events import (
 )
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.prefixes import PrefixTable
-from danube_raft.kv.record import KEY, MOD_REVISION
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
-from danube_raft.wire.records import EVENT_RECORD
+from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
 MAX_DISTRIBUTED_EVENTS = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""

@@ -20,7 +20,7 @@ from danube_raft.errors import Corrupt
 from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import CREATED_AT_MS, VALUE, next_version
+from danube_raft.kv.record import next_version
 from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
@@ -43,6 +43,7 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardState, Member, pack_configuration
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
 _ALTERNATIVES = "Use the data directory of another node, or a snapshot (--from)"
 _ACCESS_WARNING = (

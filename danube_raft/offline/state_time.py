@@ -19,10 +19,10 @@ from itertools import chain
 from typing import NamedTuple
 
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import CREATED_AT_MS, KEY
 from danube_raft.wire.arguments import RESERVED_PREFIXES
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.entry import Configuration
+from danube_raft.wire.records import CREATED_AT_MS, KEY
 
 
 class StateTime(NamedTuple):

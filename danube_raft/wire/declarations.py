@@ -51,7 +51,7 @@ REQUIRED: Any = object()
 """The default of an argument that has none."""
 
 ResultT = TypeVar("ResultT", bound=WireArray)
-HandlerOwnerT = TypeVar("OwnerT")
+HandlerOwnerT = TypeVar("HandlerOwnerT")
 SentT = TypeVar("SentT")
 ReceivedT = TypeVar("ReceivedT")
 

@@ -15,7 +15,7 @@ from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, log
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
-from danube_raft.wire.permissions import READ, span
+from danube_raft.wire.permissions import READ, for_range
 
 HASH, SECRET = b"$2a$10$the-hash", b"s" * 32
 DENIED, UNKNOWN = errors.PermissionDenied.code, errors.Unauthenticated.code
@@ -173,7 +173,7 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
 
     for start in bounds:
         for end in (None, *bounds):
-            wanted = span(READ, to_key(start), end and to_key(end))
+            wanted = for_range(READ, start=to_key(start), end=end and to_key(end))
             inside = [key for key in keys if start <= key and (end is None or key < end)]
             assert (rights.find_missing(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
 

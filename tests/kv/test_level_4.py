@@ -15,12 +15,12 @@ from stepped_kv import batch, machine_after, members
 
 from danube_raft import errors
 from danube_raft.kv import limits
-from danube_raft.kv.record import LEASE, VALUE
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
 from danube_raft.wire import level_3
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
+from danube_raft.wire.records import LEASE, VALUE
 
 ACCESS_KEY = "k" * 40
 CERTIFICATE = key_of_user("app")

@@ -7,8 +7,8 @@ from danube_raft import errors
 from danube_raft.kv import limits, machine, transaction
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.locks import read_queue
-from danube_raft.kv.record import KEY
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.records import KEY
 
 
 @pytest.fixture

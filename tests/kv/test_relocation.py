@@ -9,7 +9,6 @@ from kv_replica import random_entries
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE, VERSION
 from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
@@ -17,6 +16,7 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE, VERSION
 
 NEW = b"the new configuration"
 

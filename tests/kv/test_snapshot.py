@@ -19,7 +19,6 @@ from danube_raft.errors import Rejected
 from danube_raft.kv import snapshot
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import KEY
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import (
     encode,
@@ -36,6 +35,7 @@ from danube_raft.wire.entry import (
     Member,
     pack_configuration,
 )  # fmt: skip
+from danube_raft.wire.records import KEY
 from tests.simulator.digest import digest
 
 ROOT = Path(__file__).parent.parent.parent

@@ -23,7 +23,7 @@ def test_key_file_encoding_is_stable():
 
 
 def test_key_derivation_is_stable():
-    """Nodes of two versions derive the same keys. A derived key is a key for ZeroMQ."""
+    """Nodes of two versions derive the same keys. ZeroMQ accepts each derived key."""
     assert [
         credentials.public_key(credentials.derive_secret(CLUSTER_KEY.secret, label))
         for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL, credentials.JOINING_LABEL)
@@ -60,7 +60,7 @@ def test_invalid_key_file_is_rejected_without_quoting_key(text, message):
 
 
 def test_world_readable_or_missing_key_file_is_rejected(tmp_path):
-    """The group may read it: mounted secrets need that."""
+    """Group access is allowed, because mounted secrets need it."""
     path = tmp_path / "broker.key"
     path.write_text(credentials.to_line(USER_KEY))
     path.chmod(0o640)

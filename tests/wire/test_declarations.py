@@ -4,16 +4,21 @@ import copy
 import pickle
 
 import pytest
-from stepped import SteppedNode
+from kv_driver import Driver
+from stepped_node import SteppedNode
 from wire_samples import REQUESTS
 
 from danube_raft.kv.machine import Machine
+from danube_raft.kv.restorer import restore
+from danube_raft.kv.snapshot import encode
 from danube_raft.kv.transaction import Draft
 from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operation
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
+
+CLIENT_WRITES = [name for name, declaration in OPERATIONS.items() if declaration.kind == WRITE]
 
 
 def iter_subclasses(base):
@@ -45,6 +50,22 @@ def test_every_operation_has_a_sample_and_describes_its_result():
     assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
     undescribed = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
     assert undescribed == [], 'end the docstring with "Result: …"'
+
+
+@pytest.mark.parametrize("name", CLIENT_WRITES)
+def test_state_changed_by_sample_write_survives_snapshot(name):
+    """Covers the plain attributes of `Machine`, so a new replicated setting needs no test of its own for this."""
+    driver = Driver()
+    driver.result(name, *REQUESTS[name][0])
+    restored = restore(encode(driver.machine))
+    lost_attributes = [
+        attribute
+        for attribute, value in vars(driver.machine).items()
+        if not attribute.startswith("_")
+        and isinstance(value, int | str | bytes | tuple | list | set | dict | None)
+        and getattr(restored, attribute) != value
+    ]
+    assert lost_attributes == [], "add it to ClusterSection in kv/snapshot.py, and restore it in kv/restorer.py"
 
 
 def test_operation_without_permissions_cannot_be_declared():

@@ -28,12 +28,12 @@ def peak_bytes(body):
 
 
 def test_huge_array_header_allocates_little_memory():
-    """With msgpack 1.2.3 and without a limit, these 640 bytes took 2 GiB."""
+    """Without a limit, msgpack 1.2.3 would allocate 2 GiB for these 640 bytes."""
     assert peak_bytes(NESTED_ARRAY_HEADERS) < 4 << 20
 
 
 def test_body_of_empty_maps_allocates_little_memory():
-    """Each is one byte in a message, and 64 in memory: a body of them took 140 MiB."""
+    """An empty map is one byte in a message and 64 in memory, so this body would take 140 MiB."""
     array_of_maps = b"\xdc\x03\xe8" + b"\x80" * 1_000
     assert peak_bytes(b"\xdc\x03\xe8" + array_of_maps * 1_000) < 4 << 20
 
@@ -57,6 +57,6 @@ def test_peer_decoder_accepts_many_entries_but_rejects_maps():
     entries = tuple(Entry(index, 1, 0, 0, 0, (0, 0, 0), b"") for index in range(1, 50_001))
     frame = peer.pack(header, peer.AppendEntries(0, 0, 0, 0, entries))
     assert len(frame) < FRAME_BYTES
-    assert peer.unpack(frame)[1].entries == entries  # it is an AppendEntries
+    assert peer.unpack(frame)[1].entries == entries
     with pytest.raises(codec.Malformed):
         peer.unpack(codec.pack((1, 6, *header, 1, 2, 3, False, {})))

@@ -10,9 +10,12 @@ from danube_raft.wire import level_1
 @pytest.mark.parametrize(
     "command",
     [
-        ("put", b"/a\xff", b""), ("delete", b"\xff"), ("lease_grant", 5, 7), ("lease_revoke", 2**60), ("lease_time_to_live", 7, True),
-        ("put", "/a", b"", False, 2**60), ("txn", (("version", "<", "/a", None, 1),), ()), ("txn", (("exists", b"\xff", True),), ()),
-        ("txn", (), (("delete_range", "/a"),)), ("txn", (), (("txn", (), ()),)), ("txn", (), (("put", "/a", b"", False, 0, True),)),
+        ("put", b"/a\xff", b""), ("delete", b"\xff"), ("lease_grant", 5, 7), ("lease_revoke", 2**60),
+        ("lease_time_to_live", 7, True),
+        ("put", "/a", b"", False, 2**60), ("txn", (("version", "<", "/a", None, 1),), ()),
+        ("txn", (("exists", b"\xff", True),), ()),
+        ("txn", (), (("delete_range", "/a"),)), ("txn", (), (("txn", (), ()),)),
+        ("txn", (), (("put", "/a", b"", False, 0, True),)),
         ("txn", (), (), (("range", "/a", None, False, "/a"),)),
     ],
 )  # fmt: skip
@@ -24,8 +27,10 @@ def test_level_1_rejects_level_2_features(command):
 @pytest.mark.parametrize(
     "command",
     [
-        ("put", "/users/x", b""), ("put_with_ttl", "/counters/x", b"", 5), ("delete", "/users/x"), ("delete_prefix", "/counters/"),
-        ("compare_and_swap", "/users/x", None, b""), ("lock", "/users", 1), ("txn", (), (), (("delete_prefix", "/users/"),)),
+        ("put", "/users/x", b""), ("put_with_ttl", "/counters/x", b"", 5), ("delete", "/users/x"),
+        ("delete_prefix", "/counters/"),
+        ("compare_and_swap", "/users/x", None, b""), ("lock", "/users", 1),
+        ("txn", (), (), (("delete_prefix", "/users/"),)),
     ],
 )  # fmt: skip
 def test_level_1_rejects_writes_to_reserved_prefixes(command):
@@ -49,8 +54,10 @@ def test_level_1_rejects_overlapping_deletes_in_txn(steps):
 @pytest.mark.parametrize(
     "command",
     [
-        ("put", "/a", b"", True, 5), ("lease_grant", 5), ("lease_time_to_live", 5), ("allocate_id", "users"), ("lock", "/a", 1),
-        ("txn", (("value", "/a", b""), ("empty", "/b/", True)), (("put", "/a", b"", False, 5), ("delete_prefix", "/b/")), (("range", "/", 5, True),)),
+        ("put", "/a", b"", True, 5), ("lease_grant", 5), ("lease_time_to_live", 5), ("allocate_id", "users"),
+        ("lock", "/a", 1),
+        ("txn", (("value", "/a", b""), ("empty", "/b/", True)),
+         (("put", "/a", b"", False, 5), ("delete_prefix", "/b/")), (("range", "/", 5, True),)),
     ],
 )  # fmt: skip
 def test_level_1_accepts_writes_of_release_0_1_0(command):

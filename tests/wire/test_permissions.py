@@ -1,4 +1,4 @@
-"""The permissions that requests need.
+"""The permissions that requests and transaction steps need.
 
 The cases are written as a client sends them, by position, and each key-like argument has a distinct value. A permission
 that is computed from the wrong argument, or a reordered declaration, therefore fails here.

@@ -51,7 +51,7 @@ class CallAborted(Exception):
 
 
 def collect_result_decoders():
-    """How a client reads the result of each operation."""
+    """Return the client's result decoder for each operation."""
     decoders = {}
 
     def call(request, *_, **__):
@@ -95,7 +95,7 @@ def test_node_starts_on_released_data_directory_and_serves_it(recording, tmp_pat
         leased_record = store.get(LEASED_KEY)
         assert leased_record.lease > 0
         assert store.allocate_monotonic_id("recorded") == IDS + 1
-        assert store.status()["purged_index"] > 0, "it began with the snapshot"
+        assert store.status()["purged_index"] > 0, "the node started from the snapshot"
 
 
 @every_recording
@@ -118,7 +118,7 @@ def test_frames_of_every_release_are_decoded(recording):
 
 @every_recording
 def test_status_maps_keep_fields_of_earlier_releases(recording, danube_store):
-    """Clients and monitoring systems look them up by name."""
+    """Clients and monitoring systems read the fields by name."""
     frames = read_frames(recording)
     (member, *_) = danube_store.members()
     for op, current_map in (
@@ -134,8 +134,7 @@ def test_status_maps_keep_fields_of_earlier_releases(recording, danube_store):
 
 
 def test_packed_messages_match_current_fixture():
-    """Nodes and clients of other versions would misread it. After a change on purpose, run `scripts/record` with the number of the
-    next release."""
+    """Other versions would misread a changed message. After an intended change, run `scripts/record NEXT_RELEASE`."""
     recorded_frames = {key: frame for key, frame in read_frames(CURRENT_FIXTURE).items() if key[0] != "reply"}
     current_frames = pack_samples()
     assert [name for kind, name in current_frames if kind == "peer"] == [message.__name__ for message in peer.KINDS]

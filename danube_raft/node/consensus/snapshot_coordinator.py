@@ -157,7 +157,6 @@ class SnapshotCoordinator:
         if matching_point is None and core.purged_index:
             if local_snapshots.unreadable_name:
                 raise DiskFailed(
-                    
                     UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable_name)
                 )
             if local_snapshots.newer_format_name:

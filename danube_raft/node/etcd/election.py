@@ -7,7 +7,6 @@ from typing import Any
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
-from danube_raft.kv.record import MOD_REVISION
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.locks import POLL_MS, Record, await_change, join_queue, read_waiters
 from danube_raft.node.etcd.records import (
@@ -22,6 +21,7 @@ from danube_raft.node.etcd.service import Client, NodeRequest, Procedure
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION
+from danube_raft.wire.records import MOD_REVISION
 
 RETRY_S = 0.2
 

@@ -12,10 +12,10 @@ from typing import TypeAlias, TypeVar
 
 from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import PrefixTable
-from danube_raft.kv.record import KEY
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import PendingRequests, Quota
 from danube_raft.wire.byte_key import AnyKey
+from danube_raft.wire.records import KEY
 
 K = TypeVar("K")
 Prefixes: TypeAlias = tuple[AnyKey, ...]

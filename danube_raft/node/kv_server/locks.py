@@ -15,7 +15,7 @@ from functools import partial
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
 from danube_raft.kv.locks import MAX_LIST_WORK, list_held_locks, queue_order, read_queue, waiter_key
-from danube_raft.kv.record import KEY, Record, wire_bytes
+from danube_raft.kv.record import Record, wire_bytes
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -25,6 +25,7 @@ from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_o
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.lease_operations import LockListOp, LockListResult, LockOp, LockResult
 from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.records import KEY
 
 
 class LockService(Service):

@@ -7,8 +7,8 @@ from bisect import bisect_left, bisect_right
 from operator import itemgetter
 
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
 from danube_raft.wire.byte_key import has_prefix, key_bytes
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 
 _mod_revision = itemgetter(MOD_REVISION)
 

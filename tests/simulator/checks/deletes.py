@@ -6,7 +6,7 @@ produce an event. Within a lifetime, `create_revision` is constant and `version`
 The check runs on the events that the committed log produces.
 """
 
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, VERSION
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 from tests.simulator.checks.facts import Violation
 
 _CREATE_REVISION = 2

@@ -10,7 +10,7 @@ different TTLs, the check uses the shortest, because a grant with an unknown out
 
 from bisect import bisect_left
 
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Delivered, Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS

@@ -15,8 +15,8 @@ Within one subscription:
 After a disconnect, the client starts a new subscription, in which the node may resend any requested event.
 """
 
-from danube_raft.kv.record import KEY, MOD_REVISION
 from danube_raft.wire.client import FRAME_EVENTS
+from danube_raft.wire.records import KEY, MOD_REVISION
 from tests.simulator.checks.facts import Framed, Subscribed, Violation
 
 

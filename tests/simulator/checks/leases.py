@@ -14,7 +14,7 @@ from collections import defaultdict
 from itertools import groupby
 from operator import itemgetter
 
-from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE
+from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE
 from tests.simulator.checks.expiries import ROUNDING_US
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED

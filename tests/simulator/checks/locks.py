@@ -14,8 +14,8 @@ fencing token.
 
 from collections import Counter, defaultdict
 
-from danube_raft.kv.record import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION
 from tests.simulator.brokers import FENCED, LOCKS
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from danube_raft import errors
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import MOD_REVISION
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION, unpack_batch
 from danube_raft.wire.entry import KIND_BATCH
+from danube_raft.wire.records import MOD_REVISION
 from tests.simulator.checks.facts import Violation
 from tests.simulator.logins import DENIED, KEYS
 

@@ -5,8 +5,8 @@ In addition, the fencing tokens written to a lock-protected key never decrease, 
 successor.
 """
 
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.keepers import FENCED
 

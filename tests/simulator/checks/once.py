@@ -16,9 +16,9 @@ removals.py checks deletes, and mirrors.py checks the keepers' writes.
 
 from collections import Counter
 
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
 from danube_raft.wire.arguments import COUNTERS_PREFIX, RESERVED_PREFIXES, USER_COPIES_PREFIX
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER

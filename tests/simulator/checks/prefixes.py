@@ -6,7 +6,7 @@
   the correct count.
 """
 
-from danube_raft.kv.record import KEY, VALUE
+from danube_raft.wire.records import KEY, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK
 

@@ -9,9 +9,9 @@
 - A key with a lease may also expire; expiries.py checks that it was due. The keepers check their own deletes.
 """
 
-from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, key_bytes
+from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER

@@ -8,9 +8,9 @@ addition to its change, a command may write the store's internal records.
 from itertools import groupby
 from operator import itemgetter
 
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
 from danube_raft.wire.arguments import RESERVED_PREFIXES, USER_COPIES_PREFIX
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Violation
 
 FIRST = 1

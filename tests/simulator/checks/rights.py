@@ -7,11 +7,11 @@ permission. All replicas equal the replay (replay.py), so the result holds for e
 
 import json
 
-from danube_raft.kv.record import KEY, VALUE
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.commands import ARGUMENTS, NAME, SESSION, unpack_batch
 from danube_raft.wire.entry import KIND_BATCH
+from danube_raft.wire.records import KEY, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.holders import HELD, USER
 

@@ -15,9 +15,10 @@ transaction, because watches deliver whole revisions (watches.py) and each read 
 import operator
 from collections import deque
 
-from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, without_value
+from danube_raft.kv.record import without_value
 from danube_raft.wire.arguments import COUNTERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import has_prefix, key_bytes
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 

@@ -14,8 +14,9 @@ watch fails with `Compacted` instead of going silent.
 """
 
 from danube_raft.client.record import DELETE, PUT
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, without_value
+from danube_raft.kv.record import without_value
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import HandedOut, Marked, Violation
 
 
