@@ -19,11 +19,11 @@ from danube_raft.node.etcd.gateway import PATHS
 from danube_raft.node.etcd.messages import METHODS
 
 ETCD_KINDS = ("calls", "frames", "gateway")
-OWN = b"/fuzz"
-OWN_LEASES = 1 << 50
+FUZZ_PREFIX = b"/fuzz"
+FIRST_FUZZ_LEASE = 1 << 50
 """The first of the leases that the fuzzer grants and revokes."""
-HARMFUL = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Alarm")
-READING = (
+DISRUPTIVE_METHODS = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Alarm")
+READ_ONLY_METHODS = (
     "Range",
     "RangeStream",
     "Hash",
@@ -36,31 +36,42 @@ READING = (
     "Observe",
     "Check",
 )
-_KEYS = (b"", b"\0", b"/", OWN, OWN + b"/a", OWN + b"/\xff", OWN.ljust(4_096, b"k"), OWN.ljust(4_097, b"k"))
-_NUMBERS = (0, 1, 2, 1_000, (1 << 31) - 1, OWN_LEASES, (1 << 63) - 1)
+_KEYS = (
+    b"",
+    b"\0",
+    b"/",
+    FUZZ_PREFIX,
+    FUZZ_PREFIX + b"/a",
+    FUZZ_PREFIX + b"/\xff",
+    FUZZ_PREFIX.ljust(4_096, b"k"),
+    FUZZ_PREFIX.ljust(4_097, b"k"),
+)
+_NUMBERS = (0, 1, 2, 1_000, (1 << 31) - 1, FIRST_FUZZ_LEASE, (1 << 63) - 1)
 _VALUES = (b"", b"v", bytes(200))
-REPEATED = (0, 1, 2, 130)
+LIST_LENGTHS = (0, 1, 2, 130)
 """How often a list has a value. Below the first level, only a few times."""
 
 
 class EtcdInputs:
     """Makes the inputs for that port."""
 
-    def __init__(self, large=True):
-        self._large = (bytes(70_000), *([bytes(1_400_000)] if large else []))
-        self._methods = [(path, method) for path, method in METHODS.items() if path.rpartition("/")[2] not in HARMFUL]
+    def __init__(self, allow_large=True):
+        self._large_values = (bytes(70_000), *([bytes(1_400_000)] if allow_large else []))
+        self._methods = [
+            (path, method) for path, method in METHODS.items() if path.rpartition("/")[2] not in DISRUPTIVE_METHODS
+        ]
 
     # ---------------------------------------------------------------- messages
 
-    def _fill(self, rng, message, reads, depth=0):
+    def _fill_fields(self, rng, message, is_read, depth=0):
         """Give some fields any value that their type may have."""
         for field in message.DESCRIPTOR.fields:
             if rng.random() < 0.5:
                 continue
             is_list = hasattr(getattr(message, field.name), "extend")
-            for _ in range(rng.choice(REPEATED[: 4 - depth]) if is_list else 1):
+            for _ in range(rng.choice(LIST_LENGTHS[: 4 - depth]) if is_list else 1):
                 if field.message_type is None:
-                    value = self._value(rng, field, reads)
+                    value = self._choose_value(rng, field, is_read)
                     if is_list:
                         getattr(message, field.name).append(value)
                     else:
@@ -69,39 +80,39 @@ class EtcdInputs:
                     child = getattr(message, field.name)
                     child = child.add() if is_list else child
                     child.SetInParent()
-                    self._fill(rng, child, reads, depth + 1)
+                    self._fill_fields(rng, child, is_read, depth + 1)
         return message
 
-    def _value(self, rng, field, reads):
+    def _choose_value(self, rng, field, is_read):
         if field.type == field.TYPE_BYTES:
             if field.name in ("key", "name"):
-                return rng.choice(_KEYS if reads else _KEYS[3:])
+                return rng.choice(_KEYS if is_read else _KEYS[3:])
             if field.name == "range_end":
-                return rng.choice((b"", b"\0", OWN + b"0") if reads else (b"", OWN + b"0"))
-            return rng.choice(self._large if rng.random() < 0.01 else _VALUES)
+                return rng.choice((b"", b"\0", FUZZ_PREFIX + b"0") if is_read else (b"", FUZZ_PREFIX + b"0"))
+            return rng.choice(self._large_values if rng.random() < 0.01 else _VALUES)
         if field.type == field.TYPE_STRING:
             return rng.choice(("", "a", "é" * 1_000))
         if field.type == field.TYPE_BOOL:
             return rng.random() < 0.5
         if field.type == field.TYPE_ENUM:
             return rng.choice((0, 1, 2, 3, 99))
-        if not reads and field.name in ("ID", "lease"):
-            return OWN_LEASES + rng.randrange(100)
-        low = -1 if field.type in (field.TYPE_INT64, field.TYPE_INT32) else 0
+        if not is_read and field.name in ("ID", "lease"):
+            return FIRST_FUZZ_LEASE + rng.randrange(100)
+        lowest = -1 if field.type in (field.TYPE_INT64, field.TYPE_INT32) else 0
         highest = (1 << 31) - 1 if field.type in (field.TYPE_INT32, field.TYPE_UINT32) else (1 << 63) - 1
-        return min(rng.choice((*_NUMBERS, low)), highest)
+        return min(rng.choice((*_NUMBERS, lowest)), highest)
 
-    def _request(self, rng, only_reads=False):
+    def _choose_request(self, rng, only_reads=False):
         """The path of a method, and a message for it."""
         while True:
             path, method = rng.choice(self._methods)
-            reads = path.rpartition("/")[2] in READING
-            if reads or not only_reads:
-                return path, self._fill(rng, method.request(), reads)
+            is_read = path.rpartition("/")[2] in READ_ONLY_METHODS
+            if is_read or not only_reads:
+                return path, self._fill_fields(rng, method.request(), is_read)
 
     # ---------------------------------------------------------------- HTTP/2
 
-    def _stream(self, rng, encoder, number, path, data):
+    def _request_frames(self, rng, encoder, stream_id, path, data):
         """The frames of one request."""
         headers = [
             (":method", "POST"),
@@ -114,21 +125,21 @@ class EtcdInputs:
             ("content-type", "application/grpc"),
             ("grpc-timeout", rng.choice(("1S", "100m", "99999999H"))),
         ]
-        yield pack_frame(FrameType.HEADERS, 4, number, encoder.encode(headers))
-        chunks = [data[place : place + 16_384] for place in range(0, len(data), 16_384)] or [b""]
-        ends = rng.random() < 0.8
-        for place, chunk in enumerate(chunks, 1):
-            yield pack_frame(FrameType.DATA, int(ends and place == len(chunks)), number, chunk)
+        yield pack_frame(FrameType.HEADERS, 4, stream_id, encoder.encode(headers))
+        chunks = [data[position : position + 16_384] for position in range(0, len(data), 16_384)] or [b""]
+        ends_stream = rng.random() < 0.8
+        for position, chunk in enumerate(chunks, 1):
+            yield pack_frame(FrameType.DATA, int(ends_stream and position == len(chunks)), stream_id, chunk)
 
     def calls(self, rng, only_reads=False):
         encoder = Encoder()
         encoder.header_table_size = 0
         parts = [PREFACE, pack_frame(FrameType.SETTINGS, 0, 0, b"")]
-        for number in range(1, 2 * rng.choice((1, 3, 20)), 2):
-            path, message = self._request(rng, only_reads)
+        for stream_id in range(1, 2 * rng.choice((1, 3, 20)), 2):
+            path, message = self._choose_request(rng, only_reads)
             packed = message.SerializeToString()
             size = len(packed) if rng.random() < 0.9 else rng.choice((0, len(packed) + 1, (1 << 32) - 1))
-            parts += self._stream(rng, encoder, number, path, struct.pack(">BL", 0, size) + packed)
+            parts += self._request_frames(rng, encoder, stream_id, path, struct.pack(">BL", 0, size) + packed)
         return b"".join(parts)
 
     def frames(self, rng):
@@ -148,11 +159,11 @@ class EtcdInputs:
     def gateway(self, rng):
         parts = []
         for _ in range(rng.choice((1, 5))):
-            is_damaged = rng.random() < 0.5
-            method, message = self._request(rng, only_reads=is_damaged)
+            is_corrupted = rng.random() < 0.5
+            method, message = self._choose_request(rng, only_reads=is_corrupted)
             paths = [path for path, name in PATHS.items() if name == method] or ["/health"]
-            body = bytearray(json.dumps(_plain(message)).encode())
-            for _ in range(3 * is_damaged):
+            body = bytearray(json.dumps(_to_gateway_json(message)).encode())
+            for _ in range(3 * is_corrupted):
                 body[rng.randrange(len(body))] = rng.randrange(256)
             length = len(body) if rng.random() < 0.9 else rng.choice((0, -1, 1 << 62))
             parts.append(b"POST %b HTTP/1.1\r\nhost: fuzz\r\ncontent-length: %d\r\n\r\n" % (paths[0].encode(), length))
@@ -160,14 +171,14 @@ class EtcdInputs:
         return b"".join(parts)
 
 
-def _plain(message):
+def _to_gateway_json(message):
     """A message as the gateway takes it; lists are left out."""
-    found = {}
+    fields = {}
     for field, value in message.ListFields():
         if hasattr(value, "extend"):
             continue
         if field.message_type is not None:
-            found[field.name] = _plain(value)
+            fields[field.name] = _to_gateway_json(value)
         else:
-            found[field.name] = base64.b64encode(value).decode() if isinstance(value, bytes) else value
-    return found
+            fields[field.name] = base64.b64encode(value).decode() if isinstance(value, bytes) else value
+    return fields

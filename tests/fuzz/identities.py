@@ -23,7 +23,7 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import credentials
 from danube_raft.wire.client import R_STATUS, pack_request, unpack_replies
 
-ANSWER_MS = 60_000
+RESPONSE_TIMEOUT_MS = 60_000
 
 
 class Identity(NamedTuple):
@@ -34,32 +34,32 @@ class Identity(NamedTuple):
 
     name: str
     secret: bytes = b""
-    ports: tuple[str, ...] = ()
+    server_keys: tuple[str, ...] = ()
 
     def connect(self, socket, address, peer_port=False):
         if self.secret:
             socket.curve_secretkey = z85.encode(self.secret)
             socket.curve_publickey = credentials.public_key(self.secret).encode()
-            socket.curve_serverkey = self.ports[peer_port].encode()
+            socket.curve_serverkey = self.server_keys[peer_port].encode()
         socket.connect(f"tcp://{address}")
 
-    def ask(self, address, requests, together=1_000):
+    def send_requests(self, address, requests, batch_size=1_000):
         """Send requests, so many at a time: (operation, arguments…). All must succeed."""
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
             dealer.linger = 0
-            dealer.rcvtimeo = ANSWER_MS
+            dealer.rcvtimeo = RESPONSE_TIMEOUT_MS
             self.connect(dealer, address)
-            for first in range(0, len(requests), together):
-                packed = [pack_request(op, 1, *rest) for op, *rest in requests[first : first + together]]
+            for start in range(0, len(requests), batch_size):
+                packed = [pack_request(op, 1, *arguments) for op, *arguments in requests[start : start + batch_size]]
                 dealer.send_multipart([b"", b"".join(packed)])
-                left = len(packed)
-                while left:
+                pending_count = len(packed)
+                while pending_count:
                     replies = list(unpack_replies(dealer.recv_multipart()[-1]))
                     assert not any(reply[R_STATUS] for reply in replies), replies[0]
-                    left -= len(replies)
+                    pending_count -= len(replies)
 
 
-NOBODY = Identity("nobody")
+ANONYMOUS = Identity("nobody")
 
 
 def make_keys(directory):
@@ -67,29 +67,31 @@ def make_keys(directory):
     command = [sys.executable, "-m", "danube_raft_cli", "key", "new"]
     subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL, timeout=60)
     ((secret, _),) = credentials.read_file(directory / "cluster.key", credentials.ClusterKey)
-    ((_, own),) = credentials.read_file(directory / "admin.key", credentials.UserKey)
+    ((_, admin_secret),) = credentials.read_file(directory / "admin.key", credentials.UserKey)
     client_port, peer_port = (
         credentials.derive_secret(secret, label)
         for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL)
     )
-    ports = (credentials.public_key(client_port), credentials.public_key(peer_port))
-    return Identity("admin", own, ports), Identity(
-        "joining node", credentials.derive_secret(secret, credentials.JOINING_LABEL), ports
+    server_keys = (credentials.public_key(client_port), credentials.public_key(peer_port))
+    return Identity("admin", admin_secret, server_keys), Identity(
+        "joining node", credentials.derive_secret(secret, credentials.JOINING_LABEL), server_keys
     )
 
 
-def attackers(cluster, admin):
+def create_unprivileged_identities(cluster, admin):
     """Those who attack a cluster with keys, but the joining node. Removes the last node of the cluster."""
-    stranger, user = (Identity(name, secrets.token_bytes(32), admin.ports) for name in ("stranger", "user"))
-    public = credentials.public_key(user.secret)
-    admin.ask(cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public)])
-    removed = cluster.nodes.pop()
-    cluster.endpoints.remove(removed.endpoint)
+    unknown_client, user = (Identity(name, secrets.token_bytes(32), admin.server_keys) for name in ("stranger", "user"))
+    public_key = credentials.public_key(user.secret)
+    admin.send_requests(
+        cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public_key)]
+    )
+    removed_node = cluster.nodes.pop()
+    cluster.endpoints.remove(removed_node.endpoint)
     with MetadataStore(cluster.endpoints) as store:
-        store.remove_member(removed.raft_endpoint)
-    removed.__exit__(None, None, None)
-    data_dir = DataDir(removed.data_dir)
-    data_dir.acquire(wait_ms=ANSWER_MS)
+        store.remove_member(removed_node.raft_endpoint)
+    removed_node.__exit__(None, None, None)
+    data_dir = DataDir(removed_node.data_dir)
+    data_dir.acquire(wait_ms=RESPONSE_TIMEOUT_MS)
     secret = data_dir.read_secret_key()
     data_dir.release()
-    return NOBODY, stranger, user, Identity("removed node", secret, admin.ports)
+    return ANONYMOUS, unknown_client, user, Identity("removed node", secret, admin.server_keys)

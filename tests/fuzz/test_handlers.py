@@ -16,21 +16,21 @@ from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.local import Committed
 from tests.fuzz.etcd_inputs import ETCD_KINDS
-from tests.fuzz.inputs import KINDS, PEER_PORT, Inputs, Learnt
+from tests.fuzz.inputs import KINDS, PEER_PORT, ClusterInfo, InputGenerator
 
-INPUTS = 25_000
-TOGETHER = 20
+INPUT_COUNT = 25_000
+INPUTS_PER_ITERATION = 20
 """Inputs that arrive in one turn."""
-TURNS = 50
+ITERATIONS_PER_CONNECTION = 50
 """After so many, the connection closes and an honest client looks."""
-BODIES = 50
-SERVED = 20
+FLOOD_BODY_COUNT = 50
+MAX_ITERATIONS_TO_RESPOND = 20
 """Turns of each process after which an honest write is answered."""
-TURN_S = 1.0
+MAX_ITERATION_CPU_S = 1.0
 """Processor time that a process may take for one turn."""
 
 
-class Node(SteppedNode):
+class RecordingNode(SteppedNode):
     """One that remembers what was committed, and the processor time of its longest turn."""
 
     def __init__(self):
@@ -39,9 +39,9 @@ class Node(SteppedNode):
         super().__init__()
 
     def step(self, name):
-        begun = time.thread_time()
+        started_at = time.thread_time()
         busy = super().step(name)
-        self.slowest_s = max(self.slowest_s, time.thread_time() - begun)
+        self.slowest_s = max(self.slowest_s, time.thread_time() - started_at)
         return busy
 
     def _route(self, sender, edge, message):
@@ -50,46 +50,46 @@ class Node(SteppedNode):
         super()._route(sender, edge, message)
 
 
-class Attacked:
+class FuzzTarget:
     """A node, and what arrives at it."""
 
     def __init__(self, seed, kinds):
-        self.node = Node()
+        self.node = RecordingNode()
         self.node.advance(3_000)
-        self.before = self._leads()
-        learnt = Learnt(CLUSTER_ID, NODE_ID, (NODE_ID,), self.before[1], 5, 9)
-        self._inputs = Inputs(seed, learnt, kinds, large=False)
+        self.initial_leadership = self._leadership()
+        cluster_info = ClusterInfo(CLUSTER_ID, NODE_ID, (NODE_ID,), self.initial_leadership[1], 5, 9)
+        self._inputs = InputGenerator(seed, cluster_info, kinds, allow_large=False)
 
-    def _leads(self):
+    def _leadership(self):
         status = self.node.status()
         return status["role"], status["term"], [row["node_id"] for row in status["members"]]
 
-    def receive(self, first, count):
-        node, connection = self.node, b"%d" % (first // (count * TURNS))
-        for number in range(first, first + count):
-            _give(node, self._inputs.make(number), connection)
+    def send_inputs(self, first_input, count):
+        node, connection = self.node, b"%d" % (first_input // (count * ITERATIONS_PER_CONNECTION))
+        for number in range(first_input, first_input + count):
+            _deliver_input(node, self._inputs.generate(number), connection)
         node.settle()
         node.advance(1)
         node.replies.clear()
-        if first % (count * TURNS) == 0:
+        if first_input % (count * ITERATIONS_PER_CONNECTION) == 0:
             node.kv.receive(CLIENTS, ClientDisconnected(connection), node.now)
-            self.look(first)
+            self.check_still_serving(first_input)
 
     def flood(self, number):
         """This input and an honest write arrive together. The write is answered, however long the rest takes."""
         node = self.node
-        _give(node, self._inputs.make(number), b"%d" % (number // TURNS))
-        honest = node.send("put", "/honest", b"%d" % number)
-        for _ in range(SERVED):
+        _deliver_input(node, self._inputs.generate(number), b"%d" % (number // ITERATIONS_PER_CONNECTION))
+        request_id = node.send("put", "/honest", b"%d" % number)
+        for _ in range(MAX_ITERATIONS_TO_RESPOND):
             for name in node.handlers:
                 node.step(name)
-            if replies := node.pop_replies(honest):
+            if replies := node.pop_replies(request_id):
                 assert replies[0][2] == 0
                 node.replies.clear()
                 return
         raise AssertionError(f"input {number} keeps an honest client from being served")
 
-    def look(self, number):
+    def check_still_serving(self, number):
         """An honest client writes and reads; the node is as it was."""
         # Blocking writes is the purpose of an alarm, which any admin may activate.
         for alarm in self.node.machine.alarms.active:
@@ -97,7 +97,7 @@ class Attacked:
         value = b"%d" % number
         assert self.node.call("put", "/honest", value)[0] == 0
         assert self.node.call("get", "/honest")[2][1] == value
-        assert self._leads() == self.before
+        assert self._leadership() == self.initial_leadership
 
     def check_replica(self):
         replica = Machine()
@@ -106,29 +106,29 @@ class Attacked:
         assert dump(replica) == dump(self.node.machine)
 
 
-def _give(node, made, connection):
+def _deliver_input(node, fuzz_input, connection):
     """Pass an input to the handler as its port does."""
-    if made.port != PEER_PORT:
-        node._queues[KV].append((CLIENTS, FromClient((connection, b""), made.data)))
+    if fuzz_input.port != PEER_PORT:
+        node._queues[KV].append((CLIENTS, FromClient((connection, b""), fuzz_input.data)))
         return
     try:
-        header, message = peer.unpack(made.data)
+        header, message = peer.unpack(fuzz_input.data)
     except Malformed:
         return
     node.queue_peer_message(FromPeer((connection,), header, message))
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_input_harms_a_node(seed):
-    attacked = Attacked(seed, set(KINDS) - {"many", "posing", "handshake", *ETCD_KINDS})
-    for number in range(0, INPUTS, TOGETHER):
-        attacked.receive(number, TOGETHER)
-    attacked.check_replica()
+def test_fuzzed_node_keeps_serving_and_stays_deterministic(seed):
+    target = FuzzTarget(seed, set(KINDS) - {"many", "posing", "handshake", *ETCD_KINDS})
+    for number in range(0, INPUT_COUNT, INPUTS_PER_ITERATION):
+        target.send_inputs(number, INPUTS_PER_ITERATION)
+    target.check_replica()
 
 
-def test_an_honest_client_is_served_beside_bodies_of_many_requests():
+def test_request_flood_does_not_starve_an_ordinary_client():
     """One turn does a limited amount of work, and connections take turns."""
-    attacked = Attacked(1, {"many"})
-    for number in range(BODIES):
-        attacked.flood(number)
-    assert attacked.node.slowest_s < TURN_S
+    target = FuzzTarget(1, {"many"})
+    for number in range(FLOOD_BODY_COUNT):
+        target.flood(number)
+    assert target.node.slowest_s < MAX_ITERATION_CPU_S

@@ -4,18 +4,21 @@ import pytest
 
 from danube_raft.client.core.keyring import KEY_FILE_ENV_VAR
 from tests.fuzz.__main__ import main
-from tests.fuzz.inputs import Inputs, Learnt
+from tests.fuzz.inputs import ClusterInfo, InputGenerator
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("keys", [(), ("--keys",)], ids=["open", "keys"])
-def test_a_node_stands_a_short_attack(keys, monkeypatch):
+def test_real_node_survives_a_short_fuzz_run(keys, monkeypatch):
     # The command sets it for its own process.
     monkeypatch.setenv(KEY_FILE_ENV_VAR, "")
     kinds = [f"--only={kind}" for kind in ("request", "extreme", "claimed", "nested", "message", "handshake")]
     assert main(["--nodes=1", "--minutes=0.05", "--seed=1", *keys, *kinds]) == 0
 
 
-@pytest.mark.parametrize(("prefix", "is_spared"), [("/", False), ("/b", False), ("/r", False), ("/fuzz", True)])
-def test_the_fuzzer_does_not_delete_the_keys_of_ordinary_clients(prefix, is_spared):
-    assert Inputs(1, Learnt(), tame=True)._spares("delete_prefix", (prefix,)) == is_spared
+@pytest.mark.parametrize(("prefix", "is_allowed"), [("/", False), ("/b", False), ("/r", False), ("/fuzz", True)])
+def test_fuzzer_avoids_the_keys_of_ordinary_clients(prefix, is_allowed):
+    assert (
+        InputGenerator(1, ClusterInfo(), is_nondisruptive=True)._avoids_protected_keys("delete_prefix", (prefix,))
+        == is_allowed
+    )

@@ -36,7 +36,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )  # fmt: skip
 from danube_raft.wire.records import KEY
-from tests.simulator.digest import digest
+from tests.simulator.digest import state_digest
 
 ROOT = Path(__file__).parent.parent.parent
 SEEDS = range(20, 32)
@@ -56,7 +56,7 @@ def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_neve
             data = encode_snapshot(machine)
             assert encode_snapshot(other) == data
             other = restore([data])
-            assert digest(other) == digest(machine)
+            assert state_digest(other) == state_digest(machine)
             assert dump(other) == dump(machine)
             assert other.state_bytes == machine.state_bytes
     assert encode_snapshot(other) == encode_snapshot(machine)
@@ -91,7 +91,7 @@ def test_orders_that_decide_nothing_are_not_in_the_bytes():
         for serial in sorted(results, reverse=True):
             results[serial] = results.pop(serial)
     assert encode_snapshot(other) == encode_snapshot(machine)
-    assert digest(other) == digest(machine)
+    assert state_digest(other) == state_digest(machine)
 
 
 def test_a_restore_reports_its_progress_with_each_block_that_it_builds(monkeypatch):
@@ -265,7 +265,7 @@ def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere()
             pieces = [data[start : start + size] for start in range(0, 170_000, size)] + [data[170_000:]]
         else:
             pieces = [data[start : start + size] for start in range(0, len(data), size)]
-        assert digest(restore(pieces)) == digest(driver.machine)
+        assert state_digest(restore(pieces)) == state_digest(driver.machine)
 
 
 def test_watches_go_on_over_a_restored_history():

@@ -4,7 +4,7 @@
 
 Prints a line before each seed. If a simulation raises or runs for more than LIMIT_S seconds, prints the traceback, then
 the JSON object {"seed": …, "error": …} as the last line, and exits with code 1. Any exception counts: a product
-assertion, a simulator check, or `Idle` for a run with too little activity.
+assertion, a simulator check, or `InsufficientCoverage` for a run with too little activity.
 """
 
 import json

@@ -79,7 +79,7 @@ def test_caught_by_names_an_existing_test_or_a_seed():
         if file not in defined_tests:
             statements = ast.parse((ROOT / file).read_text()).body if (ROOT / file).is_file() else []
             defined_tests[file] = {getattr(statement, "name", None) for statement in statements}
-        if test.partition("[")[0] not in defined_tests[file]:
+        if re.match(r"\w*", test)[0] not in defined_tests[file]:
             dangling.append(f"{path.stem}: {caught_by}")
     assert dangling == []
 

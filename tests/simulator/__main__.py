@@ -11,88 +11,104 @@ import logging
 import sys
 import time
 
-from tests.simulator.run import Report, attempt
+from tests.simulator.run import Report, run_seed
 from tests.simulator.settings import NODES_MAX, Options
-from tests.simulator.shrink import tell
-from tests.simulator.workers import Campaign, lead, say, work
+from tests.simulator.shrink import format_failure
+from tests.simulator.workers import Campaign, print_line, run_campaign, run_worker
 
-SEEDS = 100
+DEFAULT_SEED_COUNT = 100
 """The number of seeds if neither a count nor a duration is given."""
 UNLIMITED = 1 << 40
 
 
 def main(arguments=None):
-    given = _parse(arguments)
+    parsed_args = _parse_arguments(arguments)
     # Corrupt snapshots and failing disks are expected here, so suppress the nodes' log lines about them.
     logging.getLogger("danube_raft").setLevel(logging.CRITICAL)
-    campaign = Campaign(given.seed, given.seeds, given.minutes * 60, given.nodes, given.seconds, given.keep_going)
-    if given.worker_of:
-        return work(campaign, given.worker_of)
-    if given.seeds == 1:
-        return _one(Options(given.seed, given.nodes, given.seconds, given.faults), given.trace)
-    return lead(campaign)
+    campaign = Campaign(
+        parsed_args.seed,
+        parsed_args.seeds,
+        parsed_args.minutes * 60,
+        parsed_args.nodes,
+        parsed_args.seconds,
+        parsed_args.keep_going,
+    )
+    if parsed_args.worker_of:
+        return run_worker(campaign, parsed_args.worker_of)
+    if parsed_args.seeds == 1:
+        return _run_single_seed(
+            Options(parsed_args.seed, parsed_args.nodes, parsed_args.seconds, parsed_args.faults), parsed_args.trace
+        )
+    return run_campaign(campaign)
 
 
-def _one(options, trace):
-    result = attempt(options, say if trace else None)
+def _run_single_seed(options, trace):
+    result = run_seed(options, print_line if trace else None)
     if isinstance(result, Report):
-        say(_line(result))
+        print_line(_format_report(result))
         return 0
-    say(tell(result))
+    print_line(format_failure(result))
     return 1
 
 
-def _line(report):
+def _format_report(report):
     return (
         f"seed {report.seed}: {report.nodes} nodes, {report.virtual_s:.1f} virtual s, {report.succeeded} of "
-        f"{report.operations} operations succeeded, {report.elections} elections, trace {report.trace}"
+        f"{report.operations} operations succeeded, {report.elections} elections, trace {report.trace_digest}"
     )
 
 
-def _parse(arguments):
+def _parse_arguments(arguments):
     parser = argparse.ArgumentParser(
         prog="scripts/simulate",
         description="Run deterministic cluster simulations with injected faults, one per seed.",
     )
-    add = parser.add_argument
-    add("--seed", type=int, help="first seed (default: the current time)")
-    add("--seeds", type=int, metavar="COUNT", help=f"number of seeds (default: 1 with --seed, else {SEEDS})")
-    add("--minutes", type=float, default=0.0, metavar="M", help="run seeds for this many minutes")
-    add(
+    add_argument = parser.add_argument
+    add_argument("--seed", type=int, help="first seed (default: the current time)")
+    add_argument(
+        "--seeds",
+        type=int,
+        metavar="COUNT",
+        help=f"number of seeds (default: 1 with --seed, else {DEFAULT_SEED_COUNT})",
+    )
+    add_argument("--minutes", type=float, default=0.0, metavar="M", help="run seeds for this many minutes")
+    add_argument(
         "--nodes",
         type=int,
         default=0,
         choices=range(NODES_MAX + 1),
         help="cluster size (default: 0, chosen by the seed)",
     )
-    add(
+    add_argument(
         "--seconds",
         type=float,
         default=Options(0).seconds,
         help="virtual seconds of fault injection per seed",
     )
-    add(
+    add_argument(
         "--faults",
-        type=_numbers,
+        type=_parse_fault_numbers,
         metavar="N,N…",
         help="inject only the planned faults with these numbers, or 'none'",
     )
-    add("--trace", action="store_true", help="print every event (one seed only)")
-    add("--keep-going", action="store_true", help="continue after a failure")
-    add("--worker-of", type=int, default=0, metavar="PID", help=argparse.SUPPRESS)
-    given = parser.parse_args(arguments)
-    if (given.seeds is not None and given.seeds < 1) or given.seconds <= 0 or given.minutes < 0:
+    add_argument("--trace", action="store_true", help="print every event (one seed only)")
+    add_argument("--keep-going", action="store_true", help="continue after a failure")
+    add_argument("--worker-of", type=int, default=0, metavar="PID", help=argparse.SUPPRESS)
+    parsed_args = parser.parse_args(arguments)
+    if (parsed_args.seeds is not None and parsed_args.seeds < 1) or parsed_args.seconds <= 0 or parsed_args.minutes < 0:
         parser.error("--seeds, --seconds and --minutes must be positive")
-    if given.seeds is None:
-        given.seeds = UNLIMITED if given.minutes else 1 if given.seed is not None else SEEDS
-    if (given.trace or given.faults is not None) and given.seeds != 1:
+    if parsed_args.seeds is None:
+        parsed_args.seeds = (
+            UNLIMITED if parsed_args.minutes else 1 if parsed_args.seed is not None else DEFAULT_SEED_COUNT
+        )
+    if (parsed_args.trace or parsed_args.faults is not None) and parsed_args.seeds != 1:
         parser.error("--trace and --faults require a single --seed")
-    if given.seed is None:
-        given.seed = int(time.time())
-    return given
+    if parsed_args.seed is None:
+        parsed_args.seed = int(time.time())
+    return parsed_args
 
 
-def _numbers(text):
+def _parse_fault_numbers(text):
     return () if text == "none" else tuple(sorted(int(word) for word in text.split(",")))
 
 

@@ -3,7 +3,7 @@
 They model TCP and ZeroMQ, with `client/core/link.py` at one end and `ClientPort` in `node/transport/` at the other:
 
 - Each direction is ordered and lossless while the connection lives. During a partition, messages are queued and
-  delivered later. After `patience_us`, the connection is dropped, and only the node is notified.
+  delivered later. After `timeout_us`, the connection is dropped, and only the node is notified.
 - Occasionally a connection becomes *dead*, as if a firewall had dropped its state. Nothing passes, and the client can
   detect this only by a timeout.
 - A node that stops closes its connections. The client is notified a little later, once it is reachable. Messages in
@@ -20,78 +20,78 @@ from danube_raft.node.handler import ClientDisconnected, ClientQueueFull
 from tests.simulator.schedule import MS, SECOND
 
 LATENCY_US = 200
-TRY_AGAIN_US = 20 * MS
+RECONNECT_US = 20 * MS
 """Between two attempts to connect to a port that is not open."""
-REPEAT_US = 200 * MS
+RETRANSMIT_US = 200 * MS
 """Between two attempts to get through where the network is cut."""
-HEAR_MAX_US = 300 * MS
+CLOSE_NOTICE_MAX_US = 300 * MS
 """How long a client may need to hear that its node has stopped."""
 
 
-class Way:
+class Route:
     """Between the machine of a client and a node. `cuts` has the pairs that are cut at the moment."""
 
-    __slots__ = ("_cuts", "_ends", "dead")
+    __slots__ = ("_cuts", "_host_and_node", "is_black_hole")
 
-    def __init__(self, machine, node_id, cuts):
-        self._ends = (machine, node_id)
+    def __init__(self, client_host, node_id, cuts):
+        self._host_and_node = (client_host, node_id)
         self._cuts = cuts
-        self.dead = False
+        self.is_black_hole = False
 
-    def lead_to(self, node_id):
-        self._ends = (self._ends[0], node_id)
+    def set_node(self, node_id):
+        self._host_and_node = (self._host_and_node[0], node_id)
 
     @property
-    def cut(self):
-        return self.dead or self._ends in self._cuts
+    def is_cut(self):
+        return self.is_black_hole or self._host_and_node in self._cuts
 
 
-class _Lane:
-    """One direction. `broken` is called when it was cut for longer than `patience_us` with something to carry."""
+class _Direction:
+    """One direction. `on_timeout` is called when it was cut for longer than `timeout_us` with something to carry."""
 
-    def __init__(self, connections, way, deliver, broken):
-        self.waiting = deque()
+    def __init__(self, connections, route, deliver, on_timeout):
+        self.in_flight = deque()
         self._connections = connections
-        self._way = way
+        self._route = route
         self._deliver = deliver
-        self._broken = broken
-        self._last_at = 0
+        self._on_timeout = on_timeout
+        self._last_arrival_at = 0
         self._blocked_at = None
-        self._moving = False
+        self._is_delivery_scheduled = False
 
     def send(self, body):
         """Behind all that was sent before."""
         connections = self._connections
-        self._last_at = max(self._last_at, connections.schedule.now + connections.latency())
-        self.waiting.append((self._last_at, body))
-        if not self._moving:
-            self._moving = True
-            connections.schedule.at(self._last_at, self._move)
+        self._last_arrival_at = max(self._last_arrival_at, connections.schedule.now + connections.draw_latency_us())
+        self.in_flight.append((self._last_arrival_at, body))
+        if not self._is_delivery_scheduled:
+            self._is_delivery_scheduled = True
+            connections.schedule.at(self._last_arrival_at, self._deliver_due)
 
-    def _move(self):
+    def _deliver_due(self):
         schedule = self._connections.schedule
-        if self._way.cut and self.waiting:
-            self._connections.counts["watch_frames_held_up"] += 1
+        if self._route.is_cut and self.in_flight:
+            self._connections.counts["watch_frames_delayed"] += 1
             if self._blocked_at is None:
                 self._blocked_at = schedule.now
-            if schedule.now - self._blocked_at > self._connections.patience_us:
-                self._moving = False
-                self._broken()
+            if schedule.now - self._blocked_at > self._connections.timeout_us:
+                self._is_delivery_scheduled = False
+                self._on_timeout()
             else:
-                schedule.after(REPEAT_US, self._move)
+                schedule.after(RETRANSMIT_US, self._deliver_due)
             return
         self._blocked_at = None
-        while self.waiting and self.waiting[0][0] <= schedule.now:
-            self._deliver(self.waiting.popleft()[1])
-        self._moving = bool(self.waiting)
-        if self.waiting:
-            schedule.at(self.waiting[0][0], self._move)
+        while self.in_flight and self.in_flight[0][0] <= schedule.now:
+            self._deliver(self.in_flight.popleft()[1])
+        self._is_delivery_scheduled = bool(self.in_flight)
+        if self.in_flight:
+            schedule.at(self.in_flight[0][0], self._deliver_due)
 
 
 class Connection:
     """One connection, as its client sees it. `wake` is called when anything has changed here."""
 
-    def __init__(self, connections, identity, machine, endpoint, wake):
+    def __init__(self, connections, identity, client_host, endpoint, wake):
         self.connected = False
         """Whether there is, or was, a node at the other end."""
         self.lost = False
@@ -102,24 +102,24 @@ class Connection:
         self._connections = connections
         self._endpoint = endpoint
         self._node = connections.nodes[endpoint]
-        self._way = way = Way(machine, self._node.node_id, connections.cuts)
+        self._route = route = Route(client_host, self._node.node_id, connections.cuts)
         self._wake = wake
         self._closed = False
-        self._gone = False
+        self._is_client_gone = False
         """Whether the node would find nobody."""
-        self._told = False
+        self._is_node_notified = False
         """Whether it has been told so."""
-        self._to_node = _Lane(connections, way, self._arrive_at_node, self._break)
-        self._to_client = _Lane(connections, way, self._arrive_at_client, self._break)
-        connections.schedule.after(2 * connections.latency(), self._shake_hands)
+        self._to_node = _Direction(connections, route, self._arrive_at_node, self._time_out)
+        self._to_client = _Direction(connections, route, self._arrive_at_client, self._time_out)
+        connections.schedule.after(2 * connections.draw_latency_us(), self._try_handshake)
 
     @property
     def node_id(self):
         return self._node.node_id
 
     @property
-    def cut(self):
-        return self._way.cut
+    def is_cut(self):
+        return self._route.is_cut
 
     # ---------------------------------------------------------------- the client's end
 
@@ -135,87 +135,87 @@ class Connection:
         self._closed = True
         self.inbox.clear()
         if self.connected:
-            self._connections.schedule.after(2 * self._connections.latency(), self._say_goodbye)
+            self._connections.schedule.after(2 * self._connections.draw_latency_us(), self._send_fin)
 
-    def _say_goodbye(self):
-        if self._gone or self._way.dead:
+    def _send_fin(self):
+        if self._is_client_gone or self._route.is_black_hole:
             return
-        if self._way.cut or self._to_node.waiting:
+        if self._route.is_cut or self._to_node.in_flight:
             # Not heard yet: if it never is, the node's own attempts to send end it.
-            self._connections.schedule.after(REPEAT_US, self._say_goodbye)
+            self._connections.schedule.after(RETRANSMIT_US, self._send_fin)
         else:
-            self._give_up()
+            self._close_node_end()
 
-    def _shake_hands(self):
+    def _try_handshake(self):
         if self._closed:
             return
         self._node = self._connections.nodes[self._endpoint]
-        self._way.lead_to(self.node_id)
-        if self._node.open and not self._way.cut:
+        self._route.set_node(self.node_id)
+        if self._node.is_serving and not self._route.is_cut:
             self.connected = True
-            dies_after = self._connections.life()
-            if dies_after is not None:
-                self._connections.schedule.after(dies_after, self._die)
+            lifetime_us = self._connections.draw_lifetime_us()
+            if lifetime_us is not None:
+                self._connections.schedule.after(lifetime_us, self._become_black_hole)
             self._wake()
         else:
-            self._connections.schedule.after(TRY_AGAIN_US, self._shake_hands)
+            self._connections.schedule.after(RECONNECT_US, self._try_handshake)
 
-    def _die(self):
-        self._connections.counts["watch_connections_dead"] += not self._closed
-        self._way.dead = True
+    def _become_black_hole(self):
+        self._connections.counts["watch_connections_black_holed"] += not self._closed
+        self._route.is_black_hole = True
 
     # ---------------------------------------------------------------- the node's end
 
     @property
-    def known(self):
+    def is_open_on_node(self):
         """Whether the node has reason to believe that somebody is there."""
-        return self.connected and not self._told
+        return self.connected and not self._is_node_notified
 
-    def answer(self, body):
+    def send_to_client(self, body):
         """The node sends; what it hears of that."""
-        if self._gone:
-            self._told = True
-            self._connections.counts["watchers_told_gone"] += 1
+        if self._is_client_gone:
+            self._is_node_notified = True
+            self._connections.counts["watchers_disconnected"] += 1
             return ClientDisconnected(self.envelope[0])
-        if len(self._to_client.waiting) + len(self.inbox) >= self._connections.queue_messages:
-            self._connections.counts["watchers_told_slow"] += 1
+        if len(self._to_client.in_flight) + len(self.inbox) >= self._connections.queue_messages:
+            self._connections.counts["watcher_queues_full"] += 1
             return ClientQueueFull(self.envelope[0])
         self._to_client.send(body)
         return None
 
-    def _give_up(self):
+    def _close_node_end(self):
         """From now on the node finds nobody here."""
-        self._gone = True
-        self._to_node.waiting.clear()
+        self._is_client_gone = True
+        self._to_node.in_flight.clear()
 
-    def _break(self):
+    def _time_out(self):
         """Nothing got through for too long."""
-        self._connections.counts["watch_connections_broken"] += 1
-        self._give_up()
-        self._to_client.waiting.clear()
+        self._connections.counts["watch_connections_timed_out"] += 1
+        self._close_node_end()
+        self._to_client.in_flight.clear()
 
-    def node_stopped(self, keep):
-        """The node is gone; `keep`: what it has sent still arrives."""
-        self._give_up()
-        if not keep:
-            self._to_client.waiting.clear()
-        self._connections.schedule.after(self._connections.hearing(), self._hear_end)
+    def on_node_stopped(self, deliver_in_flight):
+        """The node is gone; `deliver_in_flight`: what it has sent still arrives."""
+        self._close_node_end()
+        if not deliver_in_flight:
+            self._to_client.in_flight.clear()
+        self._connections.schedule.after(self._connections.draw_close_notice_us(), self._notify_client_of_close)
 
-    def _hear_end(self):
-        if self._closed or self._way.dead:
+    def _notify_client_of_close(self):
+        if self._closed or self._route.is_black_hole:
             return
-        if self._way.cut or self._to_client.waiting:
-            self._connections.schedule.after(REPEAT_US, self._hear_end)
+        if self._route.is_cut or self._to_client.in_flight:
+            self._connections.schedule.after(RETRANSMIT_US, self._notify_client_of_close)
         else:
             self.lost = True
             self._wake()
 
     def _arrive_at_node(self, body):
-        if self._gone:
+        if self._is_client_gone:
             # Nobody is there any more: that is what a client hears that sends again after a long cut.
-            self._hear_end()
+            self._notify_client_of_close()
         else:
-            self._node.from_client(self.envelope, body)
+            self._node.receive_from_client(self.envelope, body)
 
     def _arrive_at_client(self, body):
         if not self._closed:
@@ -226,56 +226,58 @@ class Connection:
 class Connections:
     """All of a world. `counts` says what happened to them."""
 
-    def __init__(self, schedule, source, nodes, cuts, queue_messages):
+    def __init__(self, schedule, rng, nodes, cuts, queue_messages):
         self.schedule = schedule
-        self.patience_us = source.choice((500, 3_000, 20_000)) * MS
+        self.timeout_us = rng.choice((500, 3_000, 20_000)) * MS
         self.queue_messages = queue_messages
-        self._dead_chance = source.choice((0.0, 0.0, 0.1))
+        self._black_hole_chance = rng.choice((0.0, 0.0, 0.1))
         self.counts = Counter()
         self.nodes = nodes
         """By client address: who listens there now."""
         self.cuts = cuts
-        self._random = source
+        self._rng = rng
         self._by_identity = {}
-        self._made = 0
+        self._connection_count = 0
 
     def heal(self):
         """None dies silently any more; those that are dead stay so."""
-        self._dead_chance = 0.0
+        self._black_hole_chance = 0.0
 
-    def latency(self):
+    def draw_latency_us(self):
         """Of one message, in microseconds."""
-        return LATENCY_US // 2 + int(self._random.expovariate(1 / LATENCY_US))
+        return LATENCY_US // 2 + int(self._rng.expovariate(1 / LATENCY_US))
 
-    def hearing(self):
+    def draw_close_notice_us(self):
         """How long it takes to hear of an end, in microseconds."""
-        return self._random.randrange(100, self._random.choice((1 * MS, HEAR_MAX_US)))
+        return self._rng.randrange(100, self._rng.choice((1 * MS, CLOSE_NOTICE_MAX_US)))
 
-    def life(self):
+    def draw_lifetime_us(self):
         """After how long a new connection dies, in microseconds; None: never by itself."""
-        if self._random.random() >= self._dead_chance:
+        if self._rng.random() >= self._black_hole_chance:
             return None
-        return self._random.randrange(5 * SECOND)
+        return self._rng.randrange(5 * SECOND)
 
-    def known(self, node_id):
+    def count_open_on_node(self, node_id):
         """How many connections the node has reason to believe in."""
-        return sum(each.node_id == node_id and each.known for each in self._by_identity.values())
+        return sum(
+            connection.node_id == node_id and connection.is_open_on_node for connection in self._by_identity.values()
+        )
 
-    def open(self, machine, endpoint, wake):
+    def open(self, client_host, endpoint, wake):
         """Begin to connect; `connected` says when it is done."""
-        self._made += 1
-        identity = b"connection-%d" % self._made
-        connection = Connection(self, identity, machine, endpoint, wake)
+        self._connection_count += 1
+        identity = b"connection-%d" % self._connection_count
+        connection = Connection(self, identity, client_host, endpoint, wake)
         self._by_identity[identity] = connection
         return connection
 
-    def answer(self, envelope, body):
+    def send_to_client(self, envelope, body):
         """A node sends over one of them; what it hears of that."""
-        return self._by_identity[envelope[0]].answer(body)
+        return self._by_identity[envelope[0]].send_to_client(body)
 
-    def node_stopped(self, node_id):
+    def on_node_stopped(self, node_id):
         for identity, connection in list(self._by_identity.items()):
             if connection.node_id == node_id and connection.connected:
-                connection.node_stopped(keep=self._random.random() < 0.5)
+                connection.on_node_stopped(deliver_in_flight=self._rng.random() < 0.5)
                 # A node that starts again knows nothing of it.
                 del self._by_identity[identity]

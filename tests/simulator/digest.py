@@ -3,7 +3,7 @@
 from hashlib import blake2b
 
 
-def digest(machine):
+def state_digest(machine):
     """Of everything that entries decide, with every order that could matter.
 
     Orders that decide nothing are sorted away: a replica that began with a snapshot has others (see
@@ -23,7 +23,10 @@ def digest(machine):
         sorted(history.records.items()),
         sorted(history.chains.items()),
         history.events,
-        [(x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, sorted(x.keys)) for x in leases.all()],
+        [
+            (lease.id, lease.ttl_ms, lease.deadline_ms, lease.generation, lease.private, sorted(lease.keys))
+            for lease in leases.all()
+        ],
         leases.next_id,
         [
             (client_id, used_ms, floor, sorted(results.items()))

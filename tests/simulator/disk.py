@@ -2,16 +2,16 @@
 unsynced writes.
 
 The real log-writer's `write` returns when the data is durable. Here it returns immediately, with the change visible but
-not durable. The caller withholds the log-writer's output until `finish` makes the change durable, `sync_us` later. A
+not durable. The caller withholds the log-writer's output until `finish` makes the change durable, `start_sync` later. A
 crash in between keeps an arbitrary prefix of the unacknowledged writes. (The real log stores writes that are synced
 together as one record, so it keeps all or none of them.) Each write is atomic, because a torn record fails its checksum
 and is dropped when the log is opened; tests/storage tears real files. Purges and snapshot installation points are
 ordinary changes, except that nothing waits for the fsync of a purge.
 
-`synced` is called for each change when it becomes durable, including changes that survive a crash.
+`on_durable` is called for each change when it becomes durable, including changes that survive a crash.
 
 The durable mark is on the same disk. Its writes and the log's writes share one order, and a crash keeps a prefix of
-that order. `forget` and `damage_mark` model worse failures, which the node must detect.
+that order. `roll_back_log` and `corrupt_mark` model worse failures, which the node must detect.
 
 A snapshot is durable once it has its final name. A crash keeps, truncates or loses an unfinished snapshot. The newest
 snapshot may be corrupted while the node is down, provided that an intact snapshot remains.
@@ -32,12 +32,12 @@ from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryFolder, Memo
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER, MemoryLog
 from tests.simulator.schedule import MS, SECOND
 
-FORGET_TRIES = 8
-FORGET_ALL_SHARE = 0.2  # how often all of the log is lost
-FORGET_TOO_SHARE = 0.4  # how often it comes back older where the mark is damaged
+ROLLBACK_ATTEMPTS = 8
+TOTAL_LOSS_CHANCE = 0.2  # how often all of the log is lost
+ROLLBACK_WITH_CORRUPT_MARK_CHANCE = 0.4  # how often it comes back older where the mark is damaged
 
 
-class Begun(NamedTuple):
+class LogStartChange(NamedTuple):
     """The log begins behind `index`: a snapshot that ends with (index, term) was `installed`, or it was purged up to there
     (then `term` is 0)."""
 
@@ -46,397 +46,415 @@ class Begun(NamedTuple):
     installed: bool
 
 
-class Mark(MemoryMark):
-    """The mark on a disk: safe only after its `finish`. `marking` is around every write."""
+class SimulatedMarkFile(MemoryMark):
+    """The mark on a disk: safe only after its `finish`. `track_write` is around every write."""
 
-    def __init__(self, marking):
+    def __init__(self, track_write):
         super().__init__()
         self.folder.syncs_take_time = True
-        self._marking = marking
+        self._track_write = track_write
 
     def create(self, slots):
-        with self._marking():
+        with self._track_write():
             super().create(slots)
 
-    def write(self, place, slot):
-        with self._marking():
-            super().write(place, slot)
+    def write(self, slot_index, slot):
+        with self._track_write():
+            super().write(slot_index, slot)
 
 
-ROOM_BYTES = 1 << 50
-FULL_BYTES = 1 << 20
+AMPLE_FREE_BYTES = 1 << 50
+LOW_FREE_BYTES = 1 << 20
 
 
 class Disk(MemoryLog):
     """The log and its `mark`, whose syncs take virtual time, and the `folder` of snapshots. It outlives the boots of
     its node."""
 
-    def __init__(self, source, synced):
+    def __init__(self, rng, on_durable):
         super().__init__()
-        self._look()
+        self._refresh_bounds()
         self.database.syncs_take_time = True
-        self.mark = Mark(self._marking)
+        self.mark = SimulatedMarkFile(self._track_mark_write)
         self.folder = MemoryFolder()
-        self.folder.opened = self._spare_the_last
-        self._random = source
-        self.synced = synced
-        self._under_way = []
+        self.folder.on_open = self._protect_last_usable_snapshot
+        self._rng = rng
+        self.on_durable = on_durable
+        self._pending_changes = []
         """What is not synced; None: a write of the mark."""
-        self._rotten = set()
+        self._silently_corrupted = set()
         """Names of the snapshots that were damaged while the node runs, which cannot know it."""
-        self._kept = HardState()
-        self.promised = HardState()
+        self._durable_hard_state = HardState()
+        self.acknowledged_hard_state = HardState()
         """The newest term and vote that anybody may have been told of."""
-        self._usual_us = source.choice((100, 300, 1_000, 5 * MS))
-        self.slow_us = 0
+        self._mean_sync_us = rng.choice((100, 300, 1_000, 5 * MS))
+        self.max_extra_sync_us = 0
         """Time that every sync takes in addition, while the disk is slow."""
         self.hangs_until = 0
-        self.full_until = 0
+        self.low_space_until = 0
         """Until when there is hardly any room."""
-        self.no_room = 0
+        self.fill_generation = 0
         """How often it ran full since there was room the last time; 0: there is."""
         self.busy_until = 0
         """When the last sync that has begun will be over."""
         self.slow_syncs = 0
         self.counts = Counter()
         """Crashes by what became of writes whose sync was not over, and what other faults did."""
-        self._hung = False
-        self._told_to_fail = self._refused = False
-        self._failures = 0
+        self._is_sync_hung = False
+        self._is_failure_armed = self._has_injected_failure = False
+        self._folder_failures_at_boot = 0
 
     # ---------------------------------------------------------------- what the world does to it
 
-    def sync_us(self, now):
-        took = round(self._random.expovariate(1 / self._usual_us)) + 20
-        if self.slow_us:
-            more_us = self._random.randrange(self.slow_us)
-            self.counts["syncs_slowed"] += more_us > MS
-            took += more_us
-        took += max(0, self.hangs_until - now)
-        self._hung = self.hangs_until > now
-        self.slow_syncs += took > 20 * MS
-        self.busy_until = now + took
-        return took
+    def start_sync(self, now):
+        duration_us = round(self._rng.expovariate(1 / self._mean_sync_us)) + 20
+        if self.max_extra_sync_us:
+            extra_us = self._rng.randrange(self.max_extra_sync_us)
+            self.counts["syncs_slowed"] += extra_us > MS
+            duration_us += extra_us
+        duration_us += max(0, self.hangs_until - now)
+        self._is_sync_hung = self.hangs_until > now
+        self.slow_syncs += duration_us > 20 * MS
+        self.busy_until = now + duration_us
+        return duration_us
 
-    def finish(self):
-        self.counts["syncs_hung"] += self._hung
+    def finish_sync(self):
+        self.counts["syncs_hung"] += self._is_sync_hung
         self.database.sync()
-        self.mark.folder.finish()
-        self._survived(len(self._under_way))
-        self.promised = self._kept
+        self.mark.folder.finish_sync()
+        self._report_durable(len(self._pending_changes))
+        self.acknowledged_hard_state = self._durable_hard_state
 
     def crash(self):
         """The node is gone, and with it some of what was not synced: a power failure, or merely killed processes."""
-        under_way, unsynced = len(self._under_way), self.database.unsynced
+        pending_count, unsynced = len(self._pending_changes), self.database.unsynced
         assert unsynced == self.unsynced, "every change is known"
-        kept = under_way if self._random.random() < 0.3 else self._random.randint(0, under_way)
-        surviving = sum(each is not None for each in self._under_way[:kept])
-        torn = self._under_way[kept : kept + 1] == [None] and self._random.random() < 0.9
-        self.database.crash(surviving)
-        self._look()
-        self.mark.folder.take_back(kept - surviving, torn=torn)
+        surviving_count = pending_count if self._rng.random() < 0.3 else self._rng.randint(0, pending_count)
+        surviving_log_changes = sum(change is not None for change in self._pending_changes[:surviving_count])
+        torn = self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
+        self.database.crash(surviving_log_changes)
+        self._refresh_bounds()
+        self.mark.folder.discard_unsynced(surviving_count - surviving_log_changes, torn=torn)
         self.mark.close()
-        self.counts["unsynced_kept"] += surviving > 0
-        self.counts["unsynced_lost"] += surviving < unsynced
-        self.counts["unsynced_torn"] += 0 < surviving < unsynced
+        self.counts["unsynced_kept"] += surviving_log_changes > 0
+        self.counts["unsynced_lost"] += surviving_log_changes < unsynced
+        self.counts["unsynced_torn"] += 0 < surviving_log_changes < unsynced
         self.counts["mark_torn"] += torn
-        self._survived(kept)
-        self._under_way.clear()
-        self.folder.crash(self._random)
-        self._rotten.clear()
+        self._report_durable(surviving_count)
+        self._pending_changes.clear()
+        self.folder.crash(self._rng)
+        self._silently_corrupted.clear()
         self.busy_until = 0
 
     @property
     def unsynced(self):
         """How many changes of the log are under way."""
-        return sum(each is not None for each in self._under_way)
+        return sum(change is not None for change in self._pending_changes)
 
     @property
     def is_busy(self):
-        return bool(self._under_way)
+        return bool(self._pending_changes)
 
     @property
-    def bounds(self):
+    def log_bounds(self):
         """(purged, last) index of the log, whether they are safe or not."""
         return self._purged.index, self._last.index
 
-    def _look(self):
+    def _refresh_bounds(self):
         """Learn the bounds of the log while the node is down. The first time, this gives the log its format."""
         super().open()
         self.close()
 
-    def good(self):
+    def readable_snapshots(self):
         """(index, term) of the snapshots that can be read, the newest last."""
-        return tuple(map(_point, self.folder.good()))
+        return tuple(map(_parse_snapshot_name, self.folder.readable_snapshots()))
 
-    def trusted(self):
+    def presumed_intact_snapshots(self):
         """As `good`, and those that the running node takes for good."""
-        good = self.folder.good()
-        return tuple(_point(name) for name in self.folder.whole if name in good or name in self._rotten)
+        readable = self.folder.readable_snapshots()
+        return tuple(
+            _parse_snapshot_name(name)
+            for name in self.folder.snapshot_names
+            if name in readable or name in self._silently_corrupted
+        )
 
-    def has_bad_after(self, index):
+    def has_corrupt_snapshot_after(self, index):
         """Whether there is a snapshot of a later index that cannot be read."""
-        good = self.folder.good()
-        return any(_point(name)[0] > index for name in self.folder.whole if name not in good)
+        readable = self.folder.readable_snapshots()
+        return any(_parse_snapshot_name(name)[0] > index for name in self.folder.snapshot_names if name not in readable)
 
-    def rot(self):
-        """As `damage_newest`, while the node runs."""
-        newest = self.folder.whole[-1:]
-        if self.damage_newest():
-            self._rotten.update(newest)
-            self.counts["rotten"] += 1
+    def corrupt_newest_silently(self):
+        """As `corrupt_newest_snapshot`, while the node runs."""
+        newest = self.folder.snapshot_names[-1:]
+        if self.corrupt_newest_snapshot():
+            self._silently_corrupted.update(newest)
+            self.counts["snapshots_silently_corrupted"] += 1
 
-    def damage_newest(self):
+    def corrupt_newest_snapshot(self):
         """A bit of the newest snapshot flips, or its end is gone; not if it is the last good one from which the log goes on.
         Whether it was done."""
-        good = [name for name in self.folder.good() if _point(name)[0] >= self.bounds[0]]
-        if len(good) < 2:
+        readable = [
+            name for name in self.folder.readable_snapshots() if _parse_snapshot_name(name)[0] >= self.log_bounds[0]
+        ]
+        if len(readable) < 2:
             return False
-        name = good[-1]
+        name = readable[-1]
         size = len(self.folder.files[name])
-        if self._random.random() < 0.3:
-            self.folder.cut(name, self._random.randrange(size))
+        if self._rng.random() < 0.3:
+            self.folder.truncate(name, self._rng.randrange(size))
         else:
-            self.folder.flip(name, self._random.randrange(size), self._random.randrange(8))
+            self.folder.flip_bit(name, self._rng.randrange(size), self._rng.randrange(8))
         return True
 
     @property
     def has_state(self):
         """Whether a node can begin with what is here: the whole log, or a snapshot from which it goes on."""
-        purged, last = self.bounds
-        return purged == 0 or any(purged <= index <= last for index, _ in self.good())
+        purged, last = self.log_bounds
+        return purged == 0 or any(purged <= index <= last for index, _ in self.readable_snapshots())
 
-    def lose_snapshots(self, *, damaged):
-        """While the node is down: all snapshots are gone, or `damaged`."""
-        for name in self.folder.whole:
-            if damaged:
-                self.folder.flip(name, self._random.randrange(len(self.folder.files[name])))
+    def lose_snapshots(self, *, corrupt):
+        """While the node is down: all snapshots are gone, or `corrupt`."""
+        for name in self.folder.snapshot_names:
+            if corrupt:
+                self.folder.flip_bit(name, self._rng.randrange(len(self.folder.files[name])))
             else:
                 del self.folder.files[name]
         self.counts["snapshots_lost"] += 1
 
-    def fail_next_write(self, mark=NEVER):
+    def fail_next_write(self, mark_failure=NEVER):
         """An I/O error at the next write, before or after it took effect; or, where `mark` says when, at the next write of
         the mark."""
-        if self._told_to_fail:
+        if self._is_failure_armed:
             return
-        self._told_to_fail = True
-        if mark != NEVER:
-            self.mark.fail_next_write(mark)
+        self._is_failure_armed = True
+        if mark_failure != NEVER:
+            self.mark.fail_next_write(mark_failure)
         else:
-            self.database.fail_next_write(self._random.choice((BEFORE, AFTER)))
+            self.database.fail_next_write(self._rng.choice((BEFORE, AFTER)))
 
     def fail_next_snapshot(self):
         """An I/O error at the next writing of a snapshot, or when it gets its name."""
-        doing, when = self._random.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
-        self.folder.fail_next(doing, when)
+        operation, when = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
+        self.folder.fail_next(operation, when)
 
-    def fail_reading(self, before):
-        """An I/O error at a reading of a snapshot, after as many `before` it that go well."""
-        self.folder.fail_next(READ, before=before)
+    def fail_snapshot_read(self, successes_first):
+        """An I/O error at a reading of a snapshot, after as many `successes_first` it that go well."""
+        self.folder.fail_next(READ, successes_first=successes_first)
 
-    def _spare_the_last(self):
+    def _protect_last_usable_snapshot(self):
         """A node that can begin with one snapshot only, and cannot read it, rightly refuses to start."""
-        if READ not in self.folder.failing:
+        if READ not in self.folder.armed_operations:
             return
-        now = self._older(self.database.age)
-        found = now.open()
-        if found.purged.index and sum(self._fit(found, now)) < 2:
-            self.folder.spare(READ)
-        now.close()
+        current_log = self._log_at(self.database.durable_batch_count)
+        recovered = current_log.open()
+        if recovered.purged.index and sum(self._match_snapshots_to_log(recovered, current_log)) < 2:
+            self.folder.disarm(READ)
+        current_log.close()
 
     def has_failed(self):
         """Whether something was refused since the last boot because it was told to be."""
-        return self._refused or self.folder.failures > self._failures
+        return self._has_injected_failure or self.folder.failure_count > self._folder_failures_at_boot
 
     def heal(self):
         """Quick and sound from now on. A sync that hangs goes on hanging: nobody knows how to end it."""
-        self.slow_us = 0
+        self.max_extra_sync_us = 0
         self.hangs_until = 0
-        self.full_until = 0
+        self.low_space_until = 0
         self.folder.heal()
-        if self._told_to_fail:
-            self._told_to_fail = False
+        if self._is_failure_armed:
+            self._is_failure_armed = False
             self.database.fail_next_write(NEVER)
             self.mark.fail_next_write(NEVER)
 
     def slow_down(self):
-        self.slow_us = self._random.choice((20 * MS, 100 * MS, 400 * MS))
+        self.max_extra_sync_us = self._rng.choice((20 * MS, 100 * MS, 400 * MS))
 
     def hang(self, now):
         """Syncs that begin from now on do not end for some seconds."""
-        self.hangs_until = now + self._random.randrange(SECOND, 8 * SECOND)
+        self.hangs_until = now + self._rng.randrange(SECOND, 8 * SECOND)
 
     def free_bytes(self, now):
         """How much room there is: plenty, or next to none. Writes take effect all the same."""
-        return FULL_BYTES if now < self.full_until else ROOM_BYTES
+        return LOW_FREE_BYTES if now < self.low_space_until else AMPLE_FREE_BYTES
 
-    def _survived(self, count):
-        survived, self._under_way = self._under_way[:count], self._under_way[count:]
-        for change in survived:
+    def _report_durable(self, count):
+        durable_changes, self._pending_changes = self._pending_changes[:count], self._pending_changes[count:]
+        for change in durable_changes:
             if isinstance(change, local.Write):
-                self._kept = change.hard_state or self._kept
+                self._durable_hard_state = change.hard_state or self._durable_hard_state
             if change is not None:
-                self.synced(change)
+                self.on_durable(change)
 
     # ---------------------------------------------------------------- what a disk must not do, and the node must notice
 
-    def forget(self):
+    def roll_back_log(self):
         """While the node is down: the log comes back older than what the mark vouches for, which stays. What it holds now;
         None if there is no such state of it."""
-        assert not self._under_way, "the node is down"
-        for _ in range(FORGET_TRIES):
-            lost = self._random.randint(1, self._random.choice((2, 20, 200)))
-            age = 0 if self._random.random() < FORGET_ALL_SHARE else max(0, self.database.age - lost)
-            older = self._older(age)
-            found = older.open()
-            wanted = age < self.database.age and self._is_noticeable(found, older) and self._has_snapshots(found, older)
-            older.close()
-            if wanted:
-                self.database, self._kept = older.database, found.hard_state
+        assert not self._pending_changes, "the node is down"
+        for _ in range(ROLLBACK_ATTEMPTS):
+            lost_batches = self._rng.randint(1, self._rng.choice((2, 20, 200)))
+            batch_count = (
+                0
+                if self._rng.random() < TOTAL_LOSS_CHANCE
+                else max(0, self.database.durable_batch_count - lost_batches)
+            )
+            older_log = self._log_at(batch_count)
+            recovered = older_log.open()
+            is_suitable = (
+                batch_count < self.database.durable_batch_count
+                and self._is_loss_detectable(recovered, older_log)
+                and self._has_usable_snapshots(recovered, older_log)
+            )
+            older_log.close()
+            if is_suitable:
+                self.database, self._durable_hard_state = older_log.database, recovered.hard_state
                 self.database.syncs_take_time = True
-                self._look()
-                return found
+                self._refresh_bounds()
+                return recovered
         return None
 
-    def copy(self):
+    def copy_image(self):
         """Return a copy of the whole disk of a stopped node, for `revert`."""
         return (
-            self.database.older(self.database.age),
+            self.database.copy_at(self.database.durable_batch_count),
             deepcopy(self.mark.folder.files),
             deepcopy(self.folder.files),
         )
 
-    def revert(self, copy):
+    def revert(self, image):
         """Replace the whole disk of a stopped node with a copy. Nothing on the disk reveals that."""
-        self.database, self.mark.folder.files, self.folder.files = copy
+        self.database, self.mark.folder.files, self.folder.files = image
         self.database.syncs_take_time = True
-        self._look()
+        self._refresh_bounds()
 
-    def renew(self, old, cluster_id):
-        """While the node is down: as `DataDir.assign_new_id`, make sure that the mark names the old node. Returns what the log is
+    def prepare_for_new_id(self, old_node_id, cluster_id):
+        """While the node is down: as `DataDir.prepare_for_new_id`, make sure that the mark names the old node. Returns what the log is
         purged up to, and the terms of its entries."""
         if self.mark.read_mark() is None:
             # If the disk is full, the ballast file makes room for this.
-            full, self.no_room = self.no_room, 0
+            fill_generation, self.fill_generation = self.fill_generation, 0
             self.mark.folder.syncs_take_time = False
-            self.mark.create(durable_mark.initial_slots(durable_mark.DurableMark(node_id=old, cluster_id=cluster_id)))
+            self.mark.create(
+                durable_mark.initial_slots(durable_mark.DurableMark(node_id=old_node_id, cluster_id=cluster_id))
+            )
             self.mark.folder.syncs_take_time = True
-            self.no_room = full
-            self._under_way.clear()
-        found = self._older(self.database.age).open()
-        ends = [first for first, _ in found.runs[1:]] + [found.last.index + 1]
-        runs = zip(found.runs, ends, strict=False)
-        return found.purged.index, tuple(term for (first, term), end in runs for _ in range(first, end))
+            self.fill_generation = fill_generation
+            self._pending_changes.clear()
+        recovered = self._log_at(self.database.durable_batch_count).open()
+        run_ends = [first for first, _ in recovered.runs[1:]] + [recovered.last.index + 1]
+        runs = zip(recovered.runs, run_ends, strict=False)
+        return recovered.purged.index, tuple(term for (first, term), end in runs for _ in range(first, end))
 
-    def _older(self, age):
-        return MemoryLog(self.database.older(age))
+    def _log_at(self, batch_count):
+        return MemoryLog(self.database.copy_at(batch_count))
 
-    def _is_noticeable(self, found, older):
+    def _is_loss_detectable(self, recovered, older_log):
         """A promised term or vote is gone, or an entry that the mark names. (What is younger than the mark is no loss that
         anybody could notice.)"""
-        known = self.mark.read_mark()
-        if known is None:
+        known_mark = self.mark.read_mark()
+        if known_mark is None:
             return False
-        point = known.position
-        if is_hard_state_older(found.hard_state, self.promised):
+        point = known_mark.position
+        if is_hard_state_older(recovered.hard_state, self.acknowledged_hard_state):
             return True
-        if point.index > found.last.index:
+        if point.index > recovered.last.index:
             return True
-        return point.index >= found.purged.index and older.position_at(point.index) != point
+        return point.index >= recovered.purged.index and older_log.position_at(point.index) != point
 
-    def _has_snapshots(self, found, older):
+    def _has_usable_snapshots(self, recovered, older_log):
         """The log can be gone on with: its beginning is in a snapshot, and no snapshot is of what it has lost."""
-        fits = self._fit(found, older)
-        return all(fits) and (found.purged.index == 0 or bool(fits))
+        matches = self._match_snapshots_to_log(recovered, older_log)
+        return all(matches) and (recovered.purged.index == 0 or bool(matches))
 
-    def _fit(self, found, log):
+    def _match_snapshots_to_log(self, recovered, log):
         """Of each good snapshot, whether this log goes on behind it."""
-        purged, last = found.purged.index, found.last.index
-        return [purged <= index <= last and log.position_at(index).term == term for index, term in self.good()]
+        purged, last = recovered.purged.index, recovered.last.index
+        return [
+            purged <= index <= last and log.position_at(index).term == term for index, term in self.readable_snapshots()
+        ]
 
-    def damage_mark(self):
+    def corrupt_mark(self):
         """While the node is down: the mark cannot be read any more, or is gone; perhaps the log comes back older, too. What it
         holds; None if that is nothing, so that there is nothing to notice."""
         if self.mark.read_slots() is None:
             return None
-        lost = self.forget() if self._random.random() < FORGET_TOO_SHARE else None
-        found = lost or self._older(self.database.age).open()
-        if lost is None and found.last == LogPosition() and found.hard_state == HardState():
+        rolled_back = self.roll_back_log() if self._rng.random() < ROLLBACK_WITH_CORRUPT_MARK_CHANCE else None
+        recovered = rolled_back or self._log_at(self.database.durable_batch_count).open()
+        if rolled_back is None and recovered.last == LogPosition() and recovered.hard_state == HardState():
             return None
-        how = self._random.randrange(3)
-        if how == 0:
-            self.mark.lose()
-        elif how == 1:
-            self.mark.folder.cut(durable_mark.FILE_NAME, 0)
+        corruption_kind = self._rng.randrange(3)
+        if corruption_kind == 0:
+            self.mark.delete_file()
+        elif corruption_kind == 1:
+            self.mark.folder.truncate(durable_mark.FILE_NAME, 0)
         else:
-            for place in (0, 1):
-                self.mark.damage(place)
-        return found
+            for slot_index in (0, 1):
+                self.mark.corrupt_slot(slot_index)
+        return recovered
 
     # ---------------------------------------------------------------- LogStore
 
     def open(self):
-        self._refused = False
-        self._failures = self.folder.failures
+        self._has_injected_failure = False
+        self._folder_failures_at_boot = self.folder.failure_count
         return super().open()
 
     def write(self, writes):
         """See LogStore; safe only after `finish`."""
         for write in writes:
-            with self._changing(write):
+            with self._track_log_change(write):
                 super().write((write,))
 
     def _discard_suffix(self, first, hard_state):
-        with self._changing(local.Write(0, first, (), hard_state)):
+        with self._track_log_change(local.Write(0, first, (), hard_state)):
             super()._discard_suffix(first, hard_state)
 
     @contextmanager
-    def _changing(self, change):
-        before = self.database.unsynced
-        with self._refusing():
+    def _track_log_change(self, change):
+        unsynced_before = self.database.unsynced
+        with self._track_injected_failure():
             try:
                 yield
             finally:
                 # What failed may have taken effect all the same.
-                if self.database.unsynced > before:
-                    self._under_way.append(change)
+                if self.database.unsynced > unsynced_before:
+                    self._pending_changes.append(change)
 
     @contextmanager
-    def _marking(self):
-        before = self.mark.folder.unsynced
-        with self._refusing():
+    def _track_mark_write(self):
+        unsynced_before = self.mark.folder.unsynced
+        with self._track_injected_failure():
             try:
                 yield
             finally:
                 # As above.
-                if self.mark.folder.unsynced > before:
-                    self._under_way.append(None)
+                if self.mark.folder.unsynced > unsynced_before:
+                    self._pending_changes.append(None)
 
     @contextmanager
-    def _refusing(self):
-        if self.no_room:
-            self._refused = True
-            self.counts["refused_for_room"] += 1
+    def _track_injected_failure(self):
+        if self.fill_generation:
+            self._has_injected_failure = True
+            self.counts["writes_failed_disk_full"] += 1
             raise DiskFull("there is no room")
         try:
             yield
         except DiskFailed:
-            self._refused, self._told_to_fail = self._told_to_fail, False
-            self.counts["writes_failed"] += self._refused
+            self._has_injected_failure, self._is_failure_armed = self._is_failure_armed, False
+            self.counts["writes_failed"] += self._has_injected_failure
             raise
 
     def purge(self, index, beginning):
-        with self._changing(Begun(index, 0, installed=False)):
+        with self._track_log_change(LogStartChange(index, 0, installed=False)):
             super().purge(index, beginning)
 
     def install_snapshot(self, index, term, chain, beginning, term_starts=()):
         """See LogStore; safe only after `finish`."""
-        with self._changing(Begun(index, term, installed=True)):
+        with self._track_log_change(LogStartChange(index, term, installed=True)):
             super().install_snapshot(index, term, chain, beginning, term_starts)
 
 
-def _point(name):
+def _parse_snapshot_name(name):
     """(index, term) of a snapshot, by its name."""
     term, index = name.removesuffix(SUFFIX).split("-")
     return int(index), int(term)

@@ -9,35 +9,44 @@ from typing import NamedTuple
 
 from tests.simulator.schedule import SECOND
 
-CALM_SHARE = 0.15
+QUIET_FRACTION = 0.15
 """How much of a world without faults comes in its middle."""
-MEND = "mend"
-NO_ROOM = "no_room"
-FAIL_READ = "fail_read"
-CHANGE = "change_members"
+HEAL = "heal"
+DISK_FULL = "disk_full"
+FAIL_SNAPSHOT_READ = "fail_snapshot_read"
+CHANGE_MEMBERS = "change_members"
 REVOKE = "revoke"
-UPDATE = "update"
+UPGRADE = "upgrade"
 
-ANYWHERE = (
-    "crash", "blackout", "kill", "kill", "pause", "pause", "freeze", "slow_disk", "hang_disk", "fail_disk", "fill_disk", "tear", "wall_clock",
-    "cut_client",
+SINGLE_NODE_FAULTS = (
+    "crash", "crash_all", "kill", "kill", "pause", "pause", "pause_all", "slow_disk", "hang_disk", "fail_disk", "low_space", "torn_write", "clock_skew",
+    "partition_client",
 )  # fmt: skip
-AMONG_SEVERAL = ("hand_over", "depose", "isolate", "divide", "disturb", "clog", "one_way", "flap")
+MULTI_NODE_FAULTS = (
+    "transfer_leadership",
+    "isolate_leader",
+    "isolate",
+    "partition",
+    "degrade_network",
+    "clog",
+    "one_way_partition",
+    "flap",
+)
 """For two nodes and more; offered twice, since consensus is about them."""
-WITH_SNAPSHOTS = ("stop_at_step", "spoil", "fail_snapshot")
+SNAPSHOT_FAULTS = ("crash_at_step", "corrupt_snapshot", "fail_snapshot")
 """For worlds in which snapshots are made."""
-LEFT_BEHIND = "leave_behind"
-LEFT_BEHIND_NODES = 3
+FORCE_SNAPSHOT = "force_snapshot"
+FORCE_SNAPSHOT_MIN_NODES = 3
 """With fewer, nobody goes on without the one that is left behind."""
-BRIDGE_NODES = 3
-RING_NODES = 4
+BRIDGE_MIN_NODES = 3
+RING_MIN_NODES = 4
 """With fewer, a ring leaves nobody out of touch."""
-BESIDE = {
-    NO_ROOM: (0.2, 3.0),
-    FAIL_READ: (0.5, 1.5),
-    CHANGE: (1.0, 1.5),
+INDEPENDENT_FAULTS = {
+    DISK_FULL: (0.2, 3.0),
+    FAIL_SNAPSHOT_READ: (0.5, 1.5),
+    CHANGE_MEMBERS: (1.0, 1.5),
     REVOKE: (1.0, 0.7),
-    UPDATE: (1.0, 1.5),
+    UPGRADE: (1.0, 1.5),
 }
 """Kinds that are planned apart from the others: the share of the worlds that have them, and the mean pause in seconds."""
 
@@ -50,60 +59,60 @@ class Fault(NamedTuple):
     kind: str
 
 
-class Told(NamedTuple):
+class InjectedFault(NamedTuple):
     """A fault that was begun, and what it was in this world."""
 
     fault: Fault
-    what: str
+    description: str
 
     def __str__(self):
-        return f"{self.fault.number:4} {self.fault.at / SECOND:10.6f} s  {self.fault.kind}: {self.what}"
+        return f"{self.fault.number:4} {self.fault.at / SECOND:10.6f} s  {self.fault.kind}: {self.description}"
 
 
-def kinds_for(nodes):
+def fault_kinds_for(node_count):
     """What may be chosen for a cluster of this size."""
-    several = AMONG_SEVERAL if nodes > 1 else ()
-    bridge = ("bridge",) if nodes >= BRIDGE_NODES else ()
-    ring = ("ring",) if nodes >= RING_NODES else ()
-    return ANYWHERE + 2 * (several + bridge + ring)
+    multi_node = MULTI_NODE_FAULTS if node_count > 1 else ()
+    bridge = ("bridge",) if node_count >= BRIDGE_MIN_NODES else ()
+    ring = ("ring",) if node_count >= RING_MIN_NODES else ()
+    return SINGLE_NODE_FAULTS + 2 * (multi_node + bridge + ring)
 
 
-def plan(source, nodes, length, earliest=0, snapshots=False):
-    """The faults of a world of `length` virtual microseconds. They begin after a moment in which the cluster comes
-    up, and not before `earliest`; in the middle all is mended and well for a while, so that every world gets something
-    done."""
-    kinds = [*source.sample(kinds_for(nodes), source.randint(2, 6)), MEND]
-    if snapshots:
+def plan_faults(rng, node_count, duration_us, earliest_us=0, has_snapshots=False):
+    """The faults of a world of `duration_us` virtual microseconds. They begin after a moment in which the cluster comes
+    up, and not before `earliest_us`; in the middle all is mended and well for a while, so that every world gets
+    something done."""
+    kinds = [*rng.sample(fault_kinds_for(node_count), rng.randint(2, 6)), HEAL]
+    if has_snapshots:
         # They meet what chance hardly does.
-        behind = [LEFT_BEHIND] if nodes >= LEFT_BEHIND_NODES else []
-        kinds = [WITH_SNAPSHOTS[0], *source.sample(WITH_SNAPSHOTS, 2), *behind, *kinds]
-    pause_s = source.choice((0.4, 1.0, 2.5))
-    calm_at = length // 2
-    at = max(round(source.uniform(0.3, 1.5) * SECOND), earliest)
+        force_snapshot = [FORCE_SNAPSHOT] if node_count >= FORCE_SNAPSHOT_MIN_NODES else []
+        kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot, *kinds]
+    mean_pause_s = rng.choice((0.4, 1.0, 2.5))
+    quiet_at = duration_us // 2
+    fault_at = max(round(rng.uniform(0.3, 1.5) * SECOND), earliest_us)
     faults = []
-    while at < length:
-        if calm_at is not None and at >= calm_at:
-            calm_at = None
-            faults.append(Fault(len(faults), at, MEND))
-            at += round(CALM_SHARE * length)
+    while fault_at < duration_us:
+        if quiet_at is not None and fault_at >= quiet_at:
+            quiet_at = None
+            faults.append(Fault(len(faults), fault_at, HEAL))
+            fault_at += round(QUIET_FRACTION * duration_us)
             continue
         # The first is a fault: a world without any would show nothing.
-        faults.append(Fault(len(faults), at, source.choice(kinds if faults else kinds[:-1])))
-        at += round(source.expovariate(1 / pause_s) * SECOND)
+        faults.append(Fault(len(faults), fault_at, rng.choice(kinds if faults else kinds[:-1])))
+        fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)
 
 
-def plan_beside(kind, source, length, earliest, first_number):
-    """The faults of this kind in a world of `length` virtual microseconds, if it has any.
+def plan_independent_faults(kind, rng, duration_us, earliest_us, first_number):
+    """The faults of this kind in a world of `duration_us` virtual microseconds, if it has any.
 
     Numbers from `first_number` on.
     """
-    worlds_share, pause_s = BESIDE[kind]
+    enable_chance, mean_pause_s = INDEPENDENT_FAULTS[kind]
     faults = []
-    if source.random() >= worlds_share:
+    if rng.random() >= enable_chance:
         return ()
-    at = max(round(source.uniform(0.3, 3.0) * SECOND), earliest)
-    while at < length:
-        faults.append(Fault(first_number + len(faults), at, kind))
-        at += round(source.expovariate(1 / pause_s) * SECOND)
+    fault_at = max(round(rng.uniform(0.3, 3.0) * SECOND), earliest_us)
+    while fault_at < duration_us:
+        faults.append(Fault(first_number + len(faults), fault_at, kind))
+        fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)

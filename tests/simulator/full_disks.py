@@ -16,27 +16,29 @@ class FullDisks:
         self._schedule = schedule
         self._nodes = nodes
 
-    def fill(self, source, victim):
+    def fill(self, rng, victim):
         """One node has no room for a while, or now and then all: also those that are down, and start on a full disk."""
-        nodes = self._nodes if source.random() < 0.1 else (victim,)
-        lasts_us = source.randrange(200 * MS, 6 * SECOND)
+        nodes = self._nodes if rng.random() < 0.1 else (victim,)
+        duration_us = rng.randrange(200 * MS, 6 * SECOND)
         for node in nodes:
-            node.disk.no_room += 1
-            node.disk.folder.no_room = True
-            self._schedule.after(lasts_us, self._room_again, node, node.disk.no_room, source.randrange(RESTART_MAX_US))
-        return f"{[node.node_id for node in nodes]} for {lasts_us / SECOND:.3f} s"
+            node.disk.fill_generation += 1
+            node.disk.folder.is_full = True
+            self._schedule.after(
+                duration_us, self._free_space, node, node.disk.fill_generation, rng.randrange(RESTART_MAX_US)
+            )
+        return f"{[node.node_id for node in nodes]} for {duration_us / SECOND:.3f} s"
 
-    def empty(self):
+    def free_all(self):
         for node in self._nodes:
-            self._room_again(node, node.disk.no_room, 0)
+            self._free_space(node, node.disk.fill_generation, 0)
 
-    def _room_again(self, node, until, down_us):
-        """If there is none since it was filled for the `until`-th time."""
-        if node.disk.no_room != until:
+    def _free_space(self, node, fill_generation, down_us):
+        """If there is none since it was filled for the `fill_generation`-th time."""
+        if node.disk.fill_generation != fill_generation:
             return
-        node.disk.no_room = 0
-        node.disk.folder.no_room = False
-        if node.up and node.read_only:
+        node.disk.fill_generation = 0
+        node.disk.folder.is_full = False
+        if node.is_up and node.read_only:
             node.crash()
-            node.counts["room_again"] += 1
-            self._schedule.after(down_us, node.boot_again, node.boots)
+            node.counts["restarts_with_free_space"] += 1
+            self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)

@@ -6,7 +6,7 @@ its invocation, or never. A `rejected` operation has definitely not taken effect
 A watch's record covers its whole lifetime, across all nodes that served it.
 """
 
-from tests.simulator.describe import describe
+from tests.simulator.trace_format import describe
 
 OK = "ok"
 REJECTED = "rejected"
@@ -16,18 +16,31 @@ PENDING = "pending"
 
 class Operation:
     __slots__ = (
-        "answered", "args", "attempts", "client", "error", "invoked", "kind", "level", "node", "outcome", "result", "returned", "revision",
-        "seen_before", "serial",
+        "args",
+        "attempts",
+        "client",
+        "consistency",
+        "error",
+        "invoked_at",
+        "kind",
+        "node_id",
+        "outcome",
+        "responded_at",
+        "result",
+        "returned_at",
+        "revision",
+        "seen_revision",
+        "serial",
     )  # fmt: skip
 
-    def __init__(self, client, kind, args, level=None, invoked=0):
+    def __init__(self, client, kind, args, consistency=None, invoked_at=0):
         self.client = client
         self.kind = kind
         self.args = args
-        self.level = level
-        self.invoked = invoked
-        self.returned = 0
-        self.node = self.answered = 0
+        self.consistency = consistency
+        self.invoked_at = invoked_at
+        self.returned_at = 0
+        self.node_id = self.responded_at = 0
         """Which node gave the answer, and when."""
         self.attempts = 0
         """How often it was sent."""
@@ -35,7 +48,7 @@ class Operation:
         self.result = ()
         self.revision = 0
         """The store revision in the reply."""
-        self.seen_before = 0
+        self.seen_revision = 0
         """The highest revision that its client's program had been shown when it began."""
         self.serial = 0
         """The write's serial in its client's session."""
@@ -58,65 +71,65 @@ class Operation:
     @property
     def ttl_ms(self):
         """The TTL that it grants, if it is a write that grants one."""
-        place = {"put_with_ttl": 2, "compare_and_swap": 3}.get(self.kind, len(self.args))
-        return self.args[place] if place < len(self.args) else None
+        argument_index = {"put_with_ttl": 2, "compare_and_swap": 3}.get(self.kind, len(self.args))
+        return self.args[argument_index] if argument_index < len(self.args) else None
 
     @property
-    def past(self):
+    def requested_revision(self):
         """The revision that a read asks for by number."""
-        place = {"get": 1, "range": 3}.get(self.kind, len(self.args))
-        return self.args[place] if place < len(self.args) else None
+        argument_index = {"get": 1, "range": 3}.get(self.kind, len(self.args))
+        return self.args[argument_index] if argument_index < len(self.args) else None
 
-    def end(self, outcome, returned, result=(), revision=0):
+    def complete(self, outcome, returned_at, result=(), revision=0):
         assert self.outcome == PENDING, "an operation ends once"
-        self.outcome, self.returned, self.result, self.revision = outcome, returned, result, revision
+        self.outcome, self.returned_at, self.result, self.revision = outcome, returned_at, result, revision
         return self
 
     def __repr__(self):
-        level = "" if self.level is None else f" {self.level}"
-        ended = f"…{self.returned / 1e6:.6f}" if self.returned else "…"
+        consistency = "" if self.consistency is None else f" {self.consistency}"
+        end_text = f"…{self.returned_at / 1e6:.6f}" if self.returned_at else "…"
         return (
-            f"client {self.client} {self.invoked / 1e6:.6f}{ended} {self.kind}{level} {describe(self.args)} -> "
+            f"client {self.client} {self.invoked_at / 1e6:.6f}{end_text} {self.kind}{consistency} {describe(self.args)} -> "
             f"{self.outcome} {describe(self.result)} {self.error}@{self.revision}"
         )
 
 
-class WatchLog:
+class WatchHistory:
     __slots__ = (
         "changes",
         "closed",
-        "compacted",
+        "compaction_revision",
         "error",
-        "marks",
         "options",
+        "progress_marks",
         "revision",
-        "start",
-        "watcher",
+        "start_revision",
+        "watcher_id",
     )
 
-    def __init__(self, watcher, options, start):
-        self.watcher = watcher
+    def __init__(self, watcher_id, options, start_revision):
+        self.watcher_id = watcher_id
         self.options = options
-        self.start = start
+        self.start_revision = start_revision
         """The first revision that it asked for."""
-        self.revision = start - 1
+        self.revision = start_revision - 1
         """What it says of itself: all events up to here were handed out."""
         self.changes = []
         """(revision, its events)"""
-        self.marks = []
+        self.progress_marks = []
         """(number of changes handed out before, revision): each progress that was told."""
         self.closed = False
         self.error = ""
-        self.compacted = 0
+        self.compaction_revision = 0
         """The revision that it ended with as compacted."""
 
     @property
-    def open(self):
+    def is_open(self):
         return not self.closed and not self.error
 
     def __repr__(self):
-        ended = self.error or ("closed" if self.closed else "open")
+        end_text = self.error or ("closed" if self.closed else "open")
         return (
-            f"watch of client {self.watcher} {self.options} from {self.start}: {len(self.changes)} revisions handed "
-            f"out, told up to {self.revision}, {ended}"
+            f"watch of client {self.watcher_id} {self.options} from {self.start_revision}: {len(self.changes)} revisions handed "
+            f"out, told up to {self.revision}, {end_text}"
         )

@@ -13,63 +13,65 @@ from collections import Counter
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, FoundingRecord, pack_configuration
 from tests.simulator.schedule import SECOND
 from tests.simulator.settings import NODES_MAX
-from tests.simulator.snapshot_faults import NOTHING
+from tests.simulator.snapshot_faults import NO_TARGET
 
-PREFIX = "members: "
+EFFECT_PREFIX = "members: "
 """Of what is counted here."""
-LOSSES = ("lose_disks", "lose_promises", "put_back")
-KINDS = ("add", "add", "add", "remove", "remove", "promote", "demote", "transfer", "move", *2 * LOSSES)
-SETS = (KINDS, LOSSES, (*LOSSES, "add", "move"))
+LOSS_KINDS = ("lose_disks", "lose_data", "restore_old_disk")
+CHANGE_KINDS = ("add", "add", "add", "remove", "remove", "promote", "demote", "transfer", "move", *2 * LOSS_KINDS)
+KIND_SETS = (CHANGE_KINDS, LOSS_KINDS, (*LOSS_KINDS, "add", "move"))
 """A world has one of these. Disks are lost only in quiet moments, which few have that do everything."""
 DISK_LOST = "its disk is lost"
 VOTERS_MIN = 3
 """With fewer, none can be spared."""
-AT_ONCE = (1, 1, 2, 3)
-LEARNERS_SHARE = 0.3
+CONCURRENT_CHANGE_COUNTS = (1, 1, 2, 3)
+LEARNER_CHANCE = 0.3
 DOWN_MAX_US = 2 * SECOND
 
 
 class MemberChanges:
-    """Makes them. `operate` takes an action and a node, and has an operator request that."""
+    """Makes them. `start_operator` takes an action and a node, and has an operator request that."""
 
-    def __init__(self, fleet, schedule, view, cluster_id, source, operate):
+    def __init__(self, fleet, schedule, view, cluster_id, rng, start_operator):
         self.counts = Counter()
         self._fleet = fleet
         self._schedule = schedule
         self._view = view
         self._cluster_id = cluster_id
-        self._kinds = source.choice(SETS)
-        self._operate = operate
+        self._kinds = rng.choice(KIND_SETS)
+        self._start_operator = start_operator
         self._operators = []
 
-    def begin(self, source):
+    def inject_changes(self, rng):
         """One change, or a few at once."""
         if not self._view.configuration.members:
-            return NOTHING
-        made = []
-        for _ in range(source.choice(AT_ONCE)):
-            kind = source.choice(self._kinds)
-            what = getattr(self, f"_{kind}")(source)
-            if what:
-                self.counts[PREFIX + kind] += 1
-                made.append(what)
-        return ", ".join(made) or NOTHING
+            return NO_TARGET
+        descriptions = []
+        for _ in range(rng.choice(CONCURRENT_CHANGE_COUNTS)):
+            kind = rng.choice(self._kinds)
+            description = getattr(self, f"_{kind}")(rng)
+            if description:
+                self.counts[EFFECT_PREFIX + kind] += 1
+                descriptions.append(description)
+        return ", ".join(descriptions) or NO_TARGET
 
-    def may_lose_state(self):
+    def can_lose_state(self):
         """Whether the other voters can do without the state of any one node, which cannot lead then."""
-        return len(self._view.configuration.voters) >= VOTERS_MIN and self._is_calm()
+        return len(self._view.configuration.voters) >= VOTERS_MIN and self._is_stable()
 
     def stop(self):
         for operator in self._operators:
             operator.stop()
 
-    def is_over(self):
+    def is_settled(self):
         """Whether those that run are the members, each where it is, and no change is under way."""
         configuration = self._view.configuration
-        found = {(member.node_id, member.raft_addr) for member in configuration.members}
-        running = {(node.node_id, node.address) for node in self._fleet.running}
+        members = {(member.node_id, member.raft_addr) for member in configuration.members}
+        running = {(node.node_id, node.address) for node in self._fleet.active_nodes}
         return (
-            not configuration.outgoing and found == running and not any(operator.busy for operator in self._operators)
+            not configuration.outgoing
+            and members == running
+            and not any(operator.is_busy for operator in self._operators)
         )
 
     # ---------------------------------------------------------------- who is there
@@ -77,105 +79,109 @@ class MemberChanges:
     def _members(self):
         return list(self._view.configuration.members)
 
-    def _node(self, member):
-        return next(node for node in self._fleet.playing if node.node_id == member.node_id)
+    def _node_for(self, member):
+        return next(node for node in self._fleet.participants if node.node_id == member.node_id)
 
-    def _has_lost(self):
-        nodes = [self._node(member) for member in self._members()]
-        return any(node.gone or node.may_be_lost or not node.disk.has_state for node in nodes)
+    def _has_lost_member(self):
+        nodes = [self._node_for(member) for member in self._members()]
+        return any(node.removal_reason or node.may_have_lost_data or not node.disk.has_state for node in nodes)
 
-    def _is_calm(self):
-        settled = all(operator.settled_at <= self._schedule.now for operator in self._operators)
-        return settled and self.is_over() and not self._has_lost()
+    def _is_stable(self):
+        are_operators_settled = all(operator.settled_at <= self._schedule.now for operator in self._operators)
+        return are_operators_settled and self.is_settled() and not self._has_lost_member()
 
     # ---------------------------------------------------------------- nodes
 
-    def _start(self, host, source, *, learner=False):
+    def _start_empty_node(self, host, rng, *, learner=False):
         """A node begins on an empty disk, and has learnt of its cluster from one of the members."""
-        node = self._fleet.start_on(host)
-        present = self._members()
-        knows = pack_configuration(Configuration(tuple(present)))
-        node.founding = FoundingRecord(self._cluster_id, present[0].node_id, knows, 1, learner)
-        self._schedule.after(source.randrange(DOWN_MAX_US), node.boot_again, 0)
+        node = self._fleet.add_empty_node_on(host)
+        members = self._members()
+        configuration = pack_configuration(Configuration(tuple(members)))
+        node.founding = FoundingRecord(self._cluster_id, members[0].node_id, configuration, 1, learner)
+        self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, 0)
         return node
 
-    def _add(self, source):
-        free = self._fleet.free
-        if not free or len(self._fleet.running) >= NODES_MAX:
+    def _add(self, rng):
+        free_hosts = self._fleet.free_hosts
+        if not free_hosts or len(self._fleet.active_nodes) >= NODES_MAX:
             return ""
-        learner = source.random() < LEARNERS_SHARE
-        node = self._start(source.choice(free), source, learner=learner)
+        learner = rng.random() < LEARNER_CHANCE
+        node = self._start_empty_node(rng.choice(free_hosts), rng, learner=learner)
         return f"node {node.node_id} joins{' as a learner' if learner else ''} at {node.address}"
 
-    def _expendable(self, source):
+    def _choose_expendable_voters(self, rng):
         """Voters without which the others still are a majority, if nothing else is under way."""
-        voters = [self._node(member) for member in self._members() if member.kind == VOTER]
-        most = (len(voters) - 1) // 2
-        return source.sample(voters, source.randint(1, most)) if most and self._is_calm() else []
+        voters = [self._node_for(member) for member in self._members() if member.kind == VOTER]
+        max_count = (len(voters) - 1) // 2
+        return rng.sample(voters, rng.randint(1, max_count)) if max_count and self._is_stable() else []
 
-    def _lose_disks(self, source):
-        lost = self._expendable(source)
-        for node in lost:
-            node.leave(DISK_LOST)
-        heirs = [self._start(node, source).node_id for node in lost]
-        return f"nodes {_ids(lost)} lose their disks, nodes {heirs} start there" if lost else ""
+    def _lose_disks(self, rng):
+        victims = self._choose_expendable_voters(rng)
+        for node in victims:
+            node.stop_permanently(DISK_LOST)
+        successor_ids = [self._start_empty_node(node, rng).node_id for node in victims]
+        return f"nodes {_node_ids(victims)} lose their disks, nodes {successor_ids} start there" if victims else ""
 
-    def _lose_promises(self, source):
+    def _lose_data(self, rng):
         """A log comes back older than it was, or the durable mark is damaged."""
-        lost = []
-        for node in self._expendable(source):
+        victims = []
+        for node in self._choose_expendable_voters(rng):
             node.crash()
-            if (source.choice((node.disk.forget, node.disk.damage_mark))()) is not None:
-                node.may_be_lost = True
-                lost.append(node)
-            self._schedule.after(source.randrange(DOWN_MAX_US), node.boot_again, node.boots)
-        return f"the disks of nodes {_ids(lost)} have lost promises" if lost else ""
+            if (rng.choice((node.disk.roll_back_log, node.disk.corrupt_mark))()) is not None:
+                node.may_have_lost_data = True
+                victims.append(node)
+            self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
+        return f"the disks of nodes {_node_ids(victims)} have lost promises" if victims else ""
 
-    def _put_back(self, source):
+    def _restore_old_disk(self, rng):
         """An old volume is mounted again, after an empty directory had taken its place."""
-        present = {node.address: node for node in self._expendable(source)}
-        old = [each for each in self._fleet.playing if each.gone == DISK_LOST and each.address in present]
-        if not old:
+        nodes_by_address = {node.address: node for node in self._choose_expendable_voters(rng)}
+        lost_nodes = [
+            candidate
+            for candidate in self._fleet.participants
+            if candidate.removal_reason == DISK_LOST and candidate.address in nodes_by_address
+        ]
+        if not lost_nodes:
             return ""
-        node = source.choice(old)
-        self._fleet.put_back(node)
-        node.may_be_lost = True
-        self._schedule.after(source.randrange(DOWN_MAX_US), node.boot_again, node.boots)
-        return f"the old disk of node {node.node_id} is back, in place of that of node {present[node.address].node_id}"
+        node = rng.choice(lost_nodes)
+        self._fleet.restore_old_disk(node)
+        node.may_have_lost_data = True
+        self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
+        return f"the old disk of node {node.node_id} is back, in place of that of node {nodes_by_address[node.address].node_id}"
 
-    def _move(self, source):
-        free = self._fleet.free
-        if not free or self._has_lost():
+    def _move(self, rng):
+        free_hosts = self._fleet.free_hosts
+        if not free_hosts or self._has_lost_member():
             return ""
-        node, host = source.choice(self._fleet.running), source.choice(free)
+        node, host = rng.choice(self._fleet.active_nodes), rng.choice(free_hosts)
         node.crash()
-        self._fleet.swap(node, host)
-        self._schedule.after(source.randrange(DOWN_MAX_US), node.boot_again, node.boots)
+        self._fleet.swap_hosts(node, host)
+        self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
         return f"node {node.node_id} has moved to {node.address}"
 
     # ---------------------------------------------------------------- requests
 
-    def _request(self, action, members, source):
-        if not members or (action in ("remove", "demote") and self._has_lost()):
+    def _request(self, action, members, rng):
+        if not members or (action in ("remove", "demote") and self._has_lost_member()):
             return ""
-        member = source.choice(members)
-        self._operators.append(self._operate(action, source.choice((member.raft_addr, str(member.node_id)))))
+        member = rng.choice(members)
+        self._operators.append(self._start_operator(action, rng.choice((member.raft_addr, str(member.node_id)))))
         return f"{action} node {member.node_id}"
 
-    def _remove(self, source):
-        return self._request("remove", self._members(), source)
+    def _remove(self, rng):
+        return self._request("remove", self._members(), rng)
 
-    def _promote(self, source):
+    def _promote(self, rng):
         learners = [member for member in self._members() if member.kind == LEARNER]
-        return self._request("promote", learners, source)
+        return self._request("promote", learners, rng)
 
-    def _demote(self, source):
+    def _demote(self, rng):
         voters = [member for member in self._members() if member.kind == VOTER]
-        return self._request("demote", voters, source)
+        return self._request("demote", voters, rng)
 
-    def _transfer(self, source):
-        return self._request("transfer", self._members(), source)
+    def _transfer(self, rng):
+        return self._request("transfer", self._members(), rng)
 
 
-def _ids(nodes):
+def _node_ids(nodes):
     return [node.node_id for node in nodes]

@@ -30,15 +30,15 @@ SYNC = "sync"
 """What can be made to fail: writing, giving a file its name (before or after it has it), reading, and syncing."""
 
 
-def _nobody():
+def _do_nothing():
     """Hears of nothing."""
 
 
 class _Change(NamedTuple):
-    """A finished file has had `before` as its content (None: there was none), and got `data` at `offset`."""
+    """A finished file has had `previous_content` as its content (None: there was none), and got `data` at `offset`."""
 
     name: str
-    before: bytes | None
+    previous_content: bytes | None
     data: bytes = b""
     offset: int = 0
 
@@ -49,121 +49,121 @@ class MemoryFolder(FileSystem):
     def __init__(self):
         self.files = {}
         self.syncs_take_time = False
-        """Whether a sync returns before its end, and what was changed is safe only after `finish`."""
+        """Whether a sync returns before its end, and what was changed is safe only after `finish_sync`."""
         self._unsynced = []
         self.dirty = set()
         """Files with content that was never synced."""
-        self._failing = {}
-        self._before = Counter()
+        self._armed_failures = {}
+        self._successes_left = Counter()
         """How many of what is to fail go well before that."""
-        self.opened = _nobody
+        self.on_open = _do_nothing
         """Hears of a node that starts, before it looks what is there."""
-        self.failures = 0
+        self.failure_count = 0
         """How often something was refused."""
-        self.broken = Counter()
+        self.injected_failures = Counter()
         """How often of these because it was told to, and not for want of room; by what was being done."""
-        self.no_room = False
+        self.is_full = False
         """Nothing can be written for want of it."""
 
     # What a test or a simulator does to the disk.
 
-    def fail_next(self, doing, when=BEFORE, before=0):
-        """The next `WRITE`, `COMMIT`, `READ` or `SYNC` is refused, after as many `before` it that are not. `AFTER`: a commit has
+    def fail_next(self, operation, when=BEFORE, successes_first=0):
+        """The next `WRITE`, `COMMIT`, `READ` or `SYNC` is refused, after as many `successes_first` it that are not. `AFTER`: a commit has
         taken effect all the same."""
-        assert doing in (WRITE, COMMIT, READ, SYNC)
-        assert when == BEFORE or (doing, when) == (COMMIT, AFTER)
-        self._failing[doing] = when
-        self._before[doing] = before
+        assert operation in (WRITE, COMMIT, READ, SYNC)
+        assert when == BEFORE or (operation, when) == (COMMIT, AFTER)
+        self._armed_failures[operation] = when
+        self._successes_left[operation] = successes_first
 
     def heal(self):
-        self._failing.clear()
+        self._armed_failures.clear()
 
-    def spare(self, doing):
-        self._failing.pop(doing, None)
+    def disarm(self, operation):
+        self._armed_failures.pop(operation, None)
 
     @property
-    def failing(self):
-        return frozenset(self._failing)
+    def armed_operations(self):
+        return frozenset(self._armed_failures)
 
-    def crash(self, source):
+    def crash(self, rng):
         """Lose power: whole files stay, unfinished and unsynced ones are kept, cut or lost."""
-        self.finish()
+        self.finish_sync()
         for name in sorted({*self.unfinished, *self.dirty.intersection(self.files)}):
-            fate = source.random()
-            if fate < 1 / 3:
+            roll = rng.random()
+            if roll < 1 / 3:
                 del self.files[name]
-            elif fate < 2 / 3:
+            elif roll < 2 / 3:
                 # A new file: whoever had it open before the crash is gone.
-                self.files[name] = self.files[name][: source.randint(0, len(self.files[name]))]
+                self.files[name] = self.files[name][: rng.randint(0, len(self.files[name]))]
 
     @property
     def unsynced(self):
         """Number of changes of finished files that a crash may lose."""
         return len(self._unsynced)
 
-    def finish(self):
+    def finish_sync(self):
         self._unsynced.clear()
 
-    def take_back(self, surviving=0, *, torn=False):
+    def discard_unsynced(self, surviving=0, *, torn=False):
         """Lose power: of the unsynced changes only the first `surviving` remain, and of the next one a part."""
-        lost = self._unsynced[surviving:]
-        for name, before, _, _ in reversed(lost):
-            if before is None:
+        lost_changes = self._unsynced[surviving:]
+        for name, previous_content, _, _ in reversed(lost_changes):
+            if previous_content is None:
                 del self.files[name]
             else:
-                self.files[name] = bytearray(before)
-        if torn and lost[0].data:
-            name, _, data, offset = lost[0]
-            _put(self.files[name], data[: len(data) // 2], offset)
+                self.files[name] = bytearray(previous_content)
+        if torn and lost_changes[0].data:
+            name, _, data, offset = lost_changes[0]
+            _write_at(self.files[name], data[: len(data) // 2], offset)
         self._unsynced.clear()
 
     @property
-    def whole(self):
+    def snapshot_names(self):
         """Names of finished files, sorted by age."""
         return sorted(name for name in self.files if NAME_PATTERN.fullmatch(name))
 
-    def good(self):
-        """Those of `whole` that can be read to their end; what is to fail does not fail here."""
-        return [name for name in self.whole if self._can_be_read(name)]
+    def readable_snapshots(self):
+        """Those of `snapshot_names` that can be read to their end; what is to fail does not fail here."""
+        return [name for name in self.snapshot_names if self._is_readable(name)]
 
-    def _can_be_read(self, name):
-        held, self._failing = self._failing, {}
+    def _is_readable(self, name):
+        armed_failures, self._armed_failures = self._armed_failures, {}
         try:
-            verify(_Source(self, name))
+            verify(_MemoryPath(self, name))
         except (Corrupt, NewerFormat):
             return False
         finally:
-            self._failing = held
+            self._armed_failures = armed_failures
         return True
 
     @property
     def unfinished(self):
         return sorted(name for name in self.files if name.endswith(TEMP_SUFFIX))
 
-    def flip(self, name, place, bit=0):
+    def flip_bit(self, name, offset, bit=0):
         data = bytearray(self.files[name])
-        data[place] ^= 1 << bit
+        data[offset] ^= 1 << bit
         self.files[name] = data
 
-    def cut(self, name, length):
+    def truncate(self, name, length):
         self.files[name] = self.files[name][:length]
 
     # What happens to it in use. All raise OSError.
 
-    def fails(self, doing, when=BEFORE):
-        if self.no_room and doing in (WRITE, COMMIT) and when == BEFORE:
-            self.failures += 1
+    def raise_if_armed(self, operation, when=BEFORE):
+        if self.is_full and operation in (WRITE, COMMIT) and when == BEFORE:
+            self.failure_count += 1
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if self._failing.get(doing) == when:
-            self._before[doing] -= 1
-            if self._before[doing] >= 0:
+        if self._armed_failures.get(operation) == when:
+            self._successes_left[operation] -= 1
+            if self._successes_left[operation] >= 0:
                 return
-            del self._failing[doing]
-            self.failures += 1
-            self.broken[doing] += 1
+            del self._armed_failures[operation]
+            self.failure_count += 1
+            self.injected_failures[operation] += 1
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    def will_change(self, name, data, offset):
+    def record_change(self, name, data, offset):
         """Remember what a finished file is like before `data` is put into it."""
         if not name.endswith(TEMP_SUFFIX):
             self._unsynced.append(_Change(name, bytes(self.files[name]), data, offset))
@@ -174,41 +174,41 @@ class MemoryFolder(FileSystem):
         if create:
             self.files.setdefault(path.name, bytearray())
         elif path.name not in self.files:
-            raise _missing()
-        return _Opened(self, path.name)
+            raise _not_found_error()
+        return _MemoryFile(self, path.name)
 
     def source(self, path):
-        return _Source(self, path.name)
+        return _MemoryPath(self, path.name)
 
     def list_names(self, _directory):
         return list(self.files)
 
     def make_directory(self, _path):
-        self.opened()
+        self.on_open()
 
     def rename(self, old, new):
-        self.fails(COMMIT, BEFORE)
+        self.raise_if_armed(COMMIT, BEFORE)
         if old.name not in self.files:
-            raise _missing()
-        before = self.files.get(new.name)
-        self._unsynced.append(_Change(new.name, None if before is None else bytes(before)))
+            raise _not_found_error()
+        previous_content = self.files.get(new.name)
+        self._unsynced.append(_Change(new.name, None if previous_content is None else bytes(previous_content)))
         self.files[new.name] = self.files.pop(old.name)
         if old.name in self.dirty:
             self.dirty.add(new.name)
-        self.fails(COMMIT, AFTER)
+        self.raise_if_armed(COMMIT, AFTER)
         self.sync_directory(new)
 
     def unlink(self, path):
         if path.name not in self.files:
-            raise _missing()
+            raise _not_found_error()
         del self.files[path.name]
 
     def sync_directory(self, _path):
         if not self.syncs_take_time:
-            self.finish()
+            self.finish_sync()
 
 
-class _Opened(WritableFile):
+class _MemoryFile(WritableFile):
     """A file that is open for writing."""
 
     def __init__(self, folder, name):
@@ -219,15 +219,15 @@ class _Opened(WritableFile):
 
     def write(self, data, offset):
         try:
-            self._folder.fails(WRITE)
+            self._folder.raise_if_armed(WRITE)
         except OSError:
             if offset == self.size:
                 # The disk took a part of what was to be appended.
-                _put(self._content, data[: len(data) // 2], offset)
+                _write_at(self._content, data[: len(data) // 2], offset)
             raise
-        self._folder.will_change(self._name, data, offset)
+        self._folder.record_change(self._name, data, offset)
         self._folder.dirty.add(self._name)
-        _put(self._content, data, offset)
+        _write_at(self._content, data, offset)
         self.size = len(self._content)
 
     def clear(self):
@@ -235,7 +235,7 @@ class _Opened(WritableFile):
         self.size = 0
 
     def sync(self):
-        self._folder.fails(SYNC)
+        self._folder.raise_if_armed(SYNC)
         self._folder.dirty.discard(self._name)
         self._folder.sync_directory(Path())
 
@@ -243,7 +243,7 @@ class _Opened(WritableFile):
         """See File: nothing is held."""
 
 
-class _Source:
+class _MemoryPath:
     """A file as a Path would have it."""
 
     def __init__(self, folder, name):
@@ -251,9 +251,9 @@ class _Source:
         self.name = name
 
     def open(self, _mode, /):
-        self._folder.fails(READ)
+        self._folder.raise_if_armed(READ)
         if self.name not in self._folder.files:
-            raise _missing()
+            raise _not_found_error()
         return io.BytesIO(bytes(self._folder.files[self.name]))
 
     def __str__(self):
@@ -287,18 +287,18 @@ class MemoryMark(MarkFile):
         else:
             self.folder.fail_next(WRITE if when == BEFORE else SYNC)
 
-    def damage(self, place):
-        offset = SLOT_OFFSETS[place]
+    def corrupt_slot(self, slot_index):
+        offset = SLOT_OFFSETS[slot_index]
         self.folder.files[durable_mark.FILE_NAME][offset : offset + SLOT_BYTES] = bytes(SLOT_BYTES)
 
-    def lose(self):
+    def delete_file(self):
         del self.folder.files[durable_mark.FILE_NAME]
 
 
-def _put(content, data, offset):
+def _write_at(content, data, offset):
     content.extend(bytes(max(0, offset - len(content))))
     content[offset : offset + len(data)] = data
 
 
-def _missing():
+def _not_found_error():
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))

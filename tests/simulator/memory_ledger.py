@@ -1,7 +1,7 @@
 """The durable bootstrap state in memory: a replacement for `DataDir` in tests and in the simulator.
 
-It has the same rules and assertions as `DataDir`. Like a disk, it outlives the node that uses it. `at` is called with
-the name of each change, before and after the change is durable, and may raise to crash the node at that point.
+It has the same rules and assertions as `DataDir`. Like a disk, it outlives the node that uses it. `on_step` is called
+with the name of each change, before and after the change is durable, and may raise to crash the node at that point.
 """
 
 from danube_raft.storage.data_dir import SavedIdentity
@@ -10,10 +10,10 @@ from danube_raft.storage.data_dir import SavedIdentity
 class MemoryLedger:
     """The ledger of one node with a node id of its own."""
 
-    def __init__(self, node_id, at=lambda _change: None):
+    def __init__(self, node_id, on_step=lambda _step: None):
         self._identity = SavedIdentity(node_id)
         self._founding = None
-        self._at = at
+        self._on_step = on_step
 
     def read_identity(self):
         return self._identity
@@ -24,15 +24,15 @@ class MemoryLedger:
     def save_founding(self, founding):
         """Be bound to `founding` instead of any earlier promise."""
         assert self._identity.cluster_id == 0, "a node that belongs to a cluster promises nothing"
-        self._at("before promise")
+        self._on_step("before promise")
         self._founding = founding
-        self._at("after promise")
+        self._on_step("after promise")
 
     def join_cluster(self, cluster_id):
         promise = self._founding
         assert promise is None or promise.cluster_id == cluster_id, "a node joins the cluster that it promised to"
         assert self._identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
-        self._at("before join")
+        self._on_step("before join")
         self._identity = self._identity._replace(cluster_id=cluster_id)
-        self._at("after join")
+        self._on_step("after join")
         return self._identity

@@ -52,10 +52,10 @@ class _Image(dict[str, dict[bytes, bytes]]):
         super().__init__({LOG: {}, META: {}})
 
     def copy(self):
-        other = _Image()
+        clone = _Image()
         for family, values in self.items():
-            other[family] = values.copy()
-        return other
+            clone[family] = values.copy()
+        return clone
 
     def apply(self, batch):
         for family, key, value, end in batch:
@@ -65,8 +65,8 @@ class _Image(dict[str, dict[bytes, bytes]]):
             elif end is None:
                 values.pop(key, None)
             else:
-                for each in [each for each in values if key <= each < end]:
-                    del values[each]
+                for stored_key in [stored_key for stored_key in values if key <= stored_key < end]:
+                    del values[stored_key]
 
 
 class MemoryDatabase:
@@ -78,10 +78,10 @@ class MemoryDatabase:
     def __init__(self):
         self.syncs_take_time = False
         """Whether a synced write returns before its end, and is safe only after `sync`."""
-        self._shown = _Image()
+        self._visible = _Image()
         self._durable = _Image()
         self._unsynced = []
-        self._history = []
+        self._durable_batches = []
         """All that ever became durable."""
         self._open = False
         self._fail_next = NEVER
@@ -99,8 +99,8 @@ class MemoryDatabase:
     def crash(self, surviving=0):
         """Lose power: of the unsynced batches only the first `surviving` remain. The database is closed then."""
         for batch in self._unsynced[:surviving]:
-            self._keep(batch)
-        self._shown = self._durable.copy()
+            self._make_durable(batch)
+        self._visible = self._durable.copy()
         self._unsynced.clear()
         self.close()
 
@@ -111,34 +111,34 @@ class MemoryDatabase:
 
     def sync(self):
         for batch in self._unsynced:
-            self._keep(batch)
+            self._make_durable(batch)
         self._unsynced.clear()
 
     @property
-    def age(self):
+    def durable_batch_count(self):
         """Number of batches that became durable so far."""
-        return len(self._history)
+        return len(self._durable_batches)
 
-    def older(self, age):
-        """The disk as it was when `age` batches had become durable; this one stays as it is."""
-        other = MemoryDatabase()
-        for batch in self._history[:age]:
-            other._keep(batch)
-        other._shown = other._durable.copy()
-        return other
+    def copy_at(self, batch_count):
+        """The disk as it was when `batch_count` batches had become durable; this one stays as it is."""
+        clone = MemoryDatabase()
+        for batch in self._durable_batches[:batch_count]:
+            clone._make_durable(batch)
+        clone._visible = clone._durable.copy()
+        return clone
 
     @property
     def entries(self):
         """What is stored in the log, as the operating system would show it."""
-        return self._shown[LOG]
+        return self._visible[LOG]
 
-    def damage(self, key, data):
+    def corrupt_entry(self, key, data):
         """Put `data` in the place of what the log holds under `key`."""
-        for image in (self._shown, self._durable):
+        for image in (self._visible, self._durable):
             image[LOG][key] = data
 
-    def lose_meta(self, key):
-        for image in (self._shown, self._durable):
+    def delete_meta(self, key):
+        for image in (self._visible, self._durable):
             del image[META][key]
 
     # The methods of `RocksDatabase`.
@@ -152,22 +152,22 @@ class MemoryDatabase:
 
     def write(self, batch, *, synced):
         assert self._open, "the database is not open"
-        fails, self._fail_next = self._fail_next, NEVER
-        if fails != BEFORE:
-            self._shown.apply(batch)
+        failure, self._fail_next = self._fail_next, NEVER
+        if failure != BEFORE:
+            self._visible.apply(batch)
             self._unsynced.append(batch)
-        if fails:
+        if failure:
             raise DiskFailed("the disk was told to fail")
         if synced and not self.syncs_take_time:
             self.sync()
 
     def get(self, key):
         assert self._open, "the database is not open"
-        return self._shown[self.log_family].get(key)
+        return self._visible[self.log_family].get(key)
 
     def get_meta(self, key):
         assert self._open, "the database is not open"
-        return self._shown[self.meta_family].get(key)
+        return self._visible[self.meta_family].get(key)
 
     def scan(self, first):
         yield from sorted(item for item in self.entries.items() if item[0] >= first)
@@ -179,7 +179,7 @@ class MemoryDatabase:
         batch = self.batch()
         for family in (LOG, META):
             batch.delete_range(b"", b"\xff" * 9, family)
-        self._shown.apply(batch)
+        self._visible.apply(batch)
         self._unsynced.append(batch)
         self.sync()
 
@@ -187,9 +187,9 @@ class MemoryDatabase:
         """What is unsynced stays: a process that ends loses nothing that it wrote."""
         self._open = False
 
-    def _keep(self, batch):
+    def _make_durable(self, batch):
         self._durable.apply(batch)
-        self._history.append(batch)
+        self._durable_batches.append(batch)
 
 
 class MemoryLog(LogStore):

@@ -23,7 +23,7 @@ QUEUE_FRAMES = 96
 
 RECONNECT_US = 20 * MS
 RECONNECT_MAX_US = 500 * MS
-VANISHED_SHARE = 0.2
+HOST_VANISH_CHANCE = 0.2
 """Of the nodes that stop: their host is gone as well."""
 
 
@@ -31,52 +31,52 @@ class Link:
     """One direction between two nodes."""
 
     __slots__ = (
-        "arrives_at",
-        "clogged",
-        "cut",
-        "down",
-        "extra_us",
-        "held",
-        "loss",
-        "losses",
-        "repeats",
-        "swaps",
-        "under_way",
+        "clogged_frames",
+        "disconnect_count",
+        "drop_chance",
+        "duplicate_chance",
+        "in_flight",
+        "is_clogged",
+        "is_cut",
+        "is_down",
+        "last_arrival_at",
+        "max_extra_delay_us",
+        "reorder_chance",
     )
 
     def __init__(self):
-        self.arrives_at = [0, 0]
-        self.under_way = [0, 0]
-        self.losses = 0
+        self.last_arrival_at = [0, 0]
+        self.in_flight = [0, 0]
+        self.disconnect_count = 0
         """How often its connection was lost."""
-        self.held = []
+        self.clogged_frames = []
         """What waits for the link to be free again: frames with their lanes."""
         self.heal()
 
     def heal(self):
-        self.cut = self.down = False
-        self.loss = self.repeats = self.swaps = 0.0
-        self.extra_us = 0
-        self.clogged = False
+        self.is_cut = self.is_down = False
+        self.drop_chance = self.duplicate_chance = self.reorder_chance = 0.0
+        self.max_extra_delay_us = 0
+        self.is_clogged = False
 
 
 class Network:
-    """All links between `ids`. `counts` says what really happened to frames. `deliver` takes the receiver and a frame; `closed`
+    """All links between `ids`. `counts` says what really happened to frames. `deliver` takes the receiver and a frame; `on_closed`
     the sender and the receiver whose connection has closed, or could not be made."""
 
-    def __init__(self, schedule, source, ids, deliver, closed=lambda _sender, _receiver: None):
+    def __init__(self, schedule, rng, ids, deliver, on_closed=lambda _sender, _receiver: None):
         self._schedule = schedule
-        self._random = source
+        self._rng = rng
         self._deliver = deliver
-        self._closed = closed
-        self._latency_us = source.choice((100, 300, 1 * MS, 10 * MS))
+        self._on_closed = on_closed
+        self._latency_us = rng.choice((100, 300, 1 * MS, 10 * MS))
         self.links = {(a, b): Link() for a in ids for b in ids if a != b}
         self._ids = list(ids)
         self._stopped = set()
         """Nodes that are not running: links to them are down."""
         self.counts = Counter()
 
-    def add(self, node_id):
+    def add_node(self, node_id):
         for other in self._ids:
             self.links[node_id, other], self.links[other, node_id] = Link(), Link()
         self._ids.append(node_id)
@@ -85,53 +85,53 @@ class Network:
     def send(self, sender, receiver, frame, lane=0):
         """Send a frame on a lane (0 or 1); False if the link does not take it."""
         link = self.links[sender, receiver]
-        if self._is_down((sender, receiver)) or link.under_way[lane] >= QUEUE_FRAMES:
-            self.counts["refused"] += 1
+        if self._is_down((sender, receiver)) or link.in_flight[lane] >= QUEUE_FRAMES:
+            self.counts["frames_rejected"] += 1
             return False
         self.counts["sent"] += 1
-        dropped = not link.cut and link.loss > 0 and self._random.random() < link.loss
-        if link.cut or dropped:
+        dropped = not link.is_cut and link.drop_chance > 0 and self._rng.random() < link.drop_chance
+        if link.is_cut or dropped:
             self.counts["lost"] += 1
             self.counts["dropped"] += dropped
             return True
-        if link.clogged:
+        if link.is_clogged:
             self.counts["clogged"] += 1
-            link.under_way[lane] += 1
-            link.held.append((frame, lane))
+            link.in_flight[lane] += 1
+            link.clogged_frames.append((frame, lane))
             return True
-        self._fly(link, receiver, frame, lane)
-        if link.repeats and self._random.random() < link.repeats:
-            self.counts["repeated"] += 1
-            self._fly(link, receiver, frame, lane)
+        self._transmit(link, receiver, frame, lane)
+        if link.duplicate_chance and self._rng.random() < link.duplicate_chance:
+            self.counts["duplicated"] += 1
+            self._transmit(link, receiver, frame, lane)
         return True
 
-    def _fly(self, link, receiver, frame, lane):
-        latency = self._latency_us + self._random.expovariate(1 / self._latency_us) / 2
-        if link.extra_us:
-            latency += self._random.randrange(link.extra_us)
+    def _transmit(self, link, receiver, frame, lane):
+        latency = self._latency_us + self._rng.expovariate(1 / self._latency_us) / 2
+        if link.max_extra_delay_us:
+            latency += self._rng.randrange(link.max_extra_delay_us)
             self.counts["delayed"] += 1
         arrives_at = self._schedule.now + round(latency)
-        if link.swaps and self._random.random() < link.swaps:
-            self.counts["overtaken"] += 1
-            arrives_at += self._random.randrange(50 * MS)
+        if link.reorder_chance and self._rng.random() < link.reorder_chance:
+            self.counts["reordered"] += 1
+            arrives_at += self._rng.randrange(50 * MS)
         else:
-            arrives_at = link.arrives_at[lane] = max(arrives_at, link.arrives_at[lane])
-        link.under_way[lane] += 1
+            arrives_at = link.last_arrival_at[lane] = max(arrives_at, link.last_arrival_at[lane])
+        link.in_flight[lane] += 1
         self._schedule.at(arrives_at, self._arrive, link, receiver, frame, lane)
 
     def _arrive(self, link, receiver, frame, lane):
-        link.under_way[lane] -= 1
-        if link.cut:
+        link.in_flight[lane] -= 1
+        if link.is_cut:
             self.counts["lost"] += 1
         else:
             self._deliver(receiver, frame)
 
-    def _release(self, ends):
-        link = self.links[ends]
-        held, link.held, link.clogged = link.held, [], False
-        for frame, lane in held:
-            link.under_way[lane] -= 1
-            self._fly(link, ends[1], frame, lane)
+    def _unclog(self, pair):
+        link = self.links[pair]
+        frames, link.clogged_frames, link.is_clogged = link.clogged_frames, [], False
+        for frame, lane in frames:
+            link.in_flight[lane] -= 1
+            self._transmit(link, pair[1], frame, lane)
 
     # ---------------------------------------------------------------- connections
 
@@ -141,78 +141,85 @@ class Network:
     def stop(self, node_id):
         """The node has stopped. Its connections close, unless its host has vanished with it."""
         self._stopped.add(node_id)
-        if self._random.random() >= VANISHED_SHARE:
-            for ends in self.links:
-                if ends[1] == node_id:
-                    self._lose(ends)
+        if self._rng.random() >= HOST_VANISH_CHANCE:
+            for pair in self.links:
+                if pair[1] == node_id:
+                    self._disconnect(pair)
 
-    def _is_down(self, ends):
-        return self.links[ends].down or ends[1] in self._stopped
+    def _is_down(self, pair):
+        return self.links[pair].is_down or pair[1] in self._stopped
 
-    def _lose(self, ends):
-        link = self.links[ends]
-        link.losses += 1
-        noticed_us = round(self._random.expovariate(1 / self._latency_us))
-        self._schedule.after(noticed_us, self._connect, ends, link.losses, RECONNECT_US)
+    def _disconnect(self, pair):
+        link = self.links[pair]
+        link.disconnect_count += 1
+        noticed_us = round(self._rng.expovariate(1 / self._latency_us))
+        self._schedule.after(noticed_us, self._retry_connect, pair, link.disconnect_count, RECONNECT_US)
 
-    def _connect(self, ends, loss, pause_us):
-        if loss == self.links[ends].losses and self._is_down(ends):
-            self._closed(*ends)
-            self._schedule.after(pause_us, self._connect, ends, loss, min(2 * pause_us, RECONNECT_MAX_US))
+    def _retry_connect(self, pair, disconnect_count, pause_us):
+        if disconnect_count == self.links[pair].disconnect_count and self._is_down(pair):
+            self._on_closed(*pair)
+            self._schedule.after(
+                pause_us, self._retry_connect, pair, disconnect_count, min(2 * pause_us, RECONNECT_MAX_US)
+            )
 
-    def _part(self, ends, down):
-        link = self.links[ends]
-        link.cut, link.down = not down, down
-        if down:
-            self._lose(ends)
+    def _sever(self, pair, reset):
+        link = self.links[pair]
+        link.is_cut, link.is_down = not reset, reset
+        if reset:
+            self._disconnect(pair)
 
     # ---------------------------------------------------------------- faults
 
     def heal(self):
-        for ends in self.links:
-            self._heal(ends)
+        for pair in self.links:
+            self._heal_link(pair)
 
-    def _heal(self, ends):
-        self.links[ends].heal()
-        self._release(ends)
+    def _heal_link(self, pair):
+        self.links[pair].heal()
+        self._unclog(pair)
 
-    def isolate(self, node_id, inward, outward, down):
+    def isolate(self, node_id, inward, outward, reset):
         """Nothing reaches the node (`inward`) or leaves it (`outward`) any more."""
         for sender, receiver in self.links:
             if (inward and receiver == node_id) or (outward and sender == node_id):
-                self._part((sender, receiver), down)
+                self._sever((sender, receiver), reset)
 
     def rejoin(self, node_id):
-        for ends in self.links:
-            if node_id in ends:
-                self._heal(ends)
+        for pair in self.links:
+            if node_id in pair:
+                self._heal_link(pair)
 
-    def cut(self, sender, receiver, down):
-        self._part((sender, receiver), down)
+    def cut(self, sender, receiver, reset):
+        self._sever((sender, receiver), reset)
 
-    def interrupt(self, pairs, lasts_us):
+    def interrupt(self, pairs, duration_us):
         """These connections break, and can be made again after so long."""
-        for ends in pairs:
-            self._part(ends, down=True)
-            self._schedule.after(lasts_us, self._heal, ends)
+        for pair in pairs:
+            self._sever(pair, reset=True)
+            self._schedule.after(duration_us, self._heal_link, pair)
 
-    def leave_only(self, pairs, down):
+    def keep_only_links(self, pairs, reset):
         """Only the nodes of a pair hear each other any more."""
-        for ends in self.links:
-            if frozenset(ends) not in pairs:
-                self._part(ends, down)
+        for pair in self.links:
+            if frozenset(pair) not in pairs:
+                self._sever(pair, reset)
 
-    def clog(self, pairs, lasts_us):
-        for ends in pairs:
-            self.links[ends].clogged = True
-            self._schedule.after(lasts_us, self._release, ends)
+    def clog(self, pairs, duration_us):
+        for pair in pairs:
+            self.links[pair].is_clogged = True
+            self._schedule.after(duration_us, self._unclog, pair)
 
-    def divide(self, side, down):
+    def partition(self, side, reset):
         """Nothing passes between `side` and the others any more."""
         for sender, receiver in self.links:
             if (sender in side) != (receiver in side):
-                self._part((sender, receiver), down)
+                self._sever((sender, receiver), reset)
 
-    def disturb(self, loss, repeats, swaps, extra_us):
+    def degrade(self, drop_chance, duplicate_chance, reorder_chance, max_extra_delay_us):
         for link in self.links.values():
-            link.loss, link.repeats, link.swaps, link.extra_us = loss, repeats, swaps, extra_us
+            link.drop_chance, link.duplicate_chance, link.reorder_chance, link.max_extra_delay_us = (
+                drop_chance,
+                duplicate_chance,
+                reorder_chance,
+                max_extra_delay_us,
+            )

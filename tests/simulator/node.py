@@ -36,84 +36,84 @@ from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.checks.facts import (
-    Applied,
-    Begun,
-    Booted,
-    Delivered,
-    Filled,
-    Inherited,
-    Issued,
-    Loaded,
-    ReadAnswered,
-    ReadAsked,
-    Received,
-    Refused,
-    Sent,
+    DiskInherited,
+    EntriesApplied,
+    EntriesDelivered,
+    LogStartMoved,
+    LowSpaceDetected,
+    MessageNotSent,
+    MessageReceived,
+    MessageSent,
+    NodeBooted,
+    ReadIndexRequested,
+    ReadIndexReturned,
+    RoleReported,
+    SnapshotLoaded,
     StartedReadOnly,
-    Synced,
-    Told,
     Violation,
+    WriteIssued,
+    WriteSynced,
 )
-from tests.simulator.digest import digest
-from tests.simulator.disk import FULL_BYTES, Disk
+from tests.simulator.digest import state_digest
+from tests.simulator.disk import LOW_FREE_BYTES, Disk
 from tests.simulator.memory_files import MemorySnapshots
-from tests.simulator.process import Clock, Process
+from tests.simulator.observed_handlers import ObservedConsensus, ObservedKvServer
+from tests.simulator.process import MonotonicClock, Process
+from tests.simulator.rolling_upgrade import OldKvServer
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.seen import SeenConsensus, SeenKvServer
+from tests.simulator.slow_jobs import make_job_starter
 from tests.simulator.snapshot_steps import SnapshotSteps
-from tests.simulator.unhurried import beginner
-from tests.simulator.updates import OldKvServer
 from tests.simulator.wall_clock import WallClock
 
-_BULK = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
-_NOBODY = []
-_STARTING = local.Role("starting", 0, 0, 0, 0, 0)
+_BULK_MESSAGES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
+_NO_FAILURES = []
+_STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
 
 class Node:
     """One node of the world. `boot` starts it; `crash` ends it."""
 
-    def __init__(self, member, config, founding, around, source, drift_ppm=0, before=None):
+    def __init__(self, member, config, founding, env, rng, drift_ppm=0, predecessor=None):
         self.node_id = node_id = member.node_id
         self.address, self.client_address = member.raft_addr, member.client_addr
         self.founding = founding
         self.has_slow_jobs = True
-        self._begun = []
+        self._started_jobs = []
         """What it knows of its cluster before its log says it."""
-        self.gone = ""
+        self.removal_reason = ""
         """Why it never starts again; empty: it does."""
-        self.may_be_lost = False
+        self.may_have_lost_data = False
         """Whether its disk has lost promises, or another node has taken its place: it must not go on."""
         self.on_history_conflict = None
         """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
-        self.replaces = () if before is None else (before.node_id, *before.replaces)
+        self.replaces = () if predecessor is None else (predecessor.node_id, *predecessor.replaces)
         """Earlier ids of its data directory."""
-        self.disk = Disk(source, self._safe) if before is None else before.disk
-        if before is not None:
-            self.disk.synced = self._safe
-            purged, terms = self.disk.renew(before.node_id, founding.cluster_id)
-            around.tell(Inherited(node_id, before.node_id, purged, terms))
-        self.up = self.open = False
+        self.disk = Disk(rng, self._on_durable) if predecessor is None else predecessor.disk
+        if predecessor is not None:
+            self.disk.on_durable = self._on_durable
+            purged, terms = self.disk.prepare_for_new_id(predecessor.node_id, founding.cluster_id)
+            env.report_fact(DiskInherited(node_id, predecessor.node_id, purged, terms))
+        self.is_up = self.is_serving = False
         """Whether it runs, and whether clients are served."""
-        self.old_level = 0
+        self.old_feature_level = 0
         """The highest feature level that its version supports; 0: it runs the newest version."""
-        self.boots = 0
+        self.boot_epoch = 0
         self.counts = Counter()
         """What happened here that a run should have met."""
-        self.role = _STARTING
+        self.role = _STARTING_ROLE
         """As consensus last told it, in this boot."""
         self.low_space = False  # as is this
         self.read_only = False
         """Whether it has started on a full disk."""
-        self.wall_clock = WallClock(around.schedule, source)
-        self.steps = SnapshotSteps(node_id, self.disk, self.counts, around.tell)
+        self.wall_clock = WallClock(env.schedule, rng)
+        self.snapshot_steps = SnapshotSteps(node_id, self.disk, self.counts, env.report_fact)
         self._config = config
-        self._around = around
-        self._random = source
-        self._clock = Clock(around.schedule, source, drift_ppm)
+        self._env = env
+        self._rng = rng
+        self._clock = MonotonicClock(env.schedule, rng, drift_ppm)
         self._processes = {}
-        self._arrivals = {}
-        self._linked = {}
+        self._last_arrival_at = {}
+        self._peer_addresses = {}
         """Nodes to which consensus wants a link, and their addresses."""
         self._kv = None
         self._consensus = None
@@ -124,16 +124,16 @@ class Node:
 
     @property
     def is_ready(self):
-        return self.up and self._kv.ready
+        return self.is_up and self._kv.ready
 
     @property
-    def watches(self):
+    def watch_count(self):
         return self._kv.watches.count
 
     def _free_bytes(self):
-        free_bytes = self.disk.free_bytes(self._around.schedule.now)
-        if free_bytes == FULL_BYTES:
-            self._around.tell(Filled(self.node_id))
+        free_bytes = self.disk.free_bytes(self._env.schedule.now)
+        if free_bytes == LOW_FREE_BYTES:
+            self._env.report_fact(LowSpaceDetected(self.node_id))
         return free_bytes
 
     @property
@@ -141,152 +141,156 @@ class Node:
         """How far its monotonic clock has gone astray since it began."""
         return self._clock.error_ms()
 
-    def _count(self, what):
-        self.counts[what] += 1
+    def _count(self, effect):
+        self.counts[effect] += 1
 
     # ---------------------------------------------------------------- life
 
     def boot(self):
         """Start the three processes under the next boot epoch."""
-        assert not self.up
-        self.boots, self.up, self.open = self.boots + 1, True, False
-        around = self._around
-        identity = Identity(self.node_id, self.founding.cluster_id, self.boots)
+        assert not self.is_up
+        self.boot_epoch, self.is_up, self.is_serving = self.boot_epoch + 1, True, False
+        env = self._env
+        identity = Identity(self.node_id, self.founding.cluster_id, self.boot_epoch)
         config = replace(self._config, raft_advertise=self.address, client_advertise=self.client_address)
-        around.trace.add(around.schedule.now, "boot", self.node_id, self.boots)
-        around.tell(Booted(self.node_id, self.boots))
-        self.read_only = self.disk.no_room > 0
+        env.trace.add(env.schedule.now, "boot", self.node_id, self.boot_epoch)
+        env.report_fact(NodeBooted(self.node_id, self.boot_epoch))
+        self.read_only = self.disk.fill_generation > 0
         if self.read_only:
             self._count("started_read_only")
-            around.tell(StartedReadOnly(self.node_id))
-        start = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
-        saved = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
-        begin = beginner(self._random, self._begun, lambda: self.has_slow_jobs)
-        make = OldKvServer if self.old_level else SeenKvServer
-        self._kv = make(start._replace(keys=around.keys), Counter(), saved, begin)
-        if self.old_level:
-            self._kv.level = self.old_level
-        self._kv.loaded = self._loaded
+            env.report_fact(StartedReadOnly(self.node_id))
+        boot_info = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
+        snapshot_files = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
+        start_job = make_job_starter(self._rng, self._started_jobs, lambda: self.has_slow_jobs)
+        kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
+        self._kv = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, start_job)
+        if self.old_feature_level:
+            self._kv.max_feature_level = self.old_feature_level
+        self._kv.on_snapshot_loaded = self._on_snapshot_loaded
         stage = SnapshotIo(self._snapshots(), identity.cluster_id)
-        self._consensus = SeenConsensus(start, self._random, self.wall_clock.read, Counter())
-        if self.old_level:
+        self._consensus = ObservedConsensus(boot_info, self._rng, self.wall_clock.read, Counter())
+        if self.old_feature_level:
             # Like releases up to 0.3.0, so that its followers use the history check for an old leader.
             self._consensus._boot_nonce = 0
         disk = self.disk
-        log_writer = LogWriter(start, disk, disk.mark, stage, null_stopwatch, self._free_bytes)
+        log_writer = LogWriter(boot_info, disk, disk.mark, stage, null_stopwatch, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv}
-        self._arrivals, self._linked = {}, {}
-        self.role, self.low_space = _STARTING, False
+        self._last_arrival_at, self._peer_addresses = {}, {}
+        self.role, self.low_space = _STARTING_ROLE, False
         self._processes = {
-            name: Process(around.schedule, self._random, self._clock, handler, name, self._emit)
+            name: Process(env.schedule, self._rng, self._clock, handler, name, self._route_outbox)
             for name, handler in handlers.items()
         }
         for name, process in self._processes.items():
-            process.held_back = partial(self._count, f"held {name}")
+            process.on_delayed_by_pause = partial(self._count, f"paused {name}")
             if self.on_history_conflict is not None:
                 process.on_history_conflict = partial(self.on_history_conflict, self)
         writer = self._processes[LOG]
-        writer.lasts_us, writer.finish, writer.is_busy = disk.sync_us, disk.finish, lambda: disk.is_busy
+        writer.iteration_duration_us, writer.finish_sync, writer.is_syncing = (
+            disk.start_sync,
+            disk.finish_sync,
+            lambda: disk.is_busy,
+        )
         for process in (writer, self._processes[KV]):
-            process.may_fail, process.failed = disk.has_failed, self._process_ended
-        self._processes[KV].state_lost = self.steps.state_lost
-        self._processes[CONSENSUS].takes = self._takes
-        if around.renew is not None:
+            process.is_failure_expected, process.on_exit = disk.has_failed, self._on_process_exit
+        self._processes[KV].on_state_lost = self.snapshot_steps.on_state_lost
+        self._processes[CONSENSUS].on_receive = self._on_consensus_receive
+        if env.assign_new_id is not None:
             for process in self._processes.values():
-                process.left = self._left
-        around.network.start(self.node_id)
+                process.on_identity_error = self._on_identity_error
+        env.network.start(self.node_id)
         for process in self._processes.values():
-            process.start(self._random.randrange(1, 100 * MS))
+            process.start(self._rng.randrange(1, 100 * MS))
 
     def crash(self):
-        if not self.up:
+        if not self.is_up:
             return
-        around = self._around
-        around.trace.add(around.schedule.now, "crash", self.node_id)
-        self.up = self.open = False
+        env = self._env
+        env.trace.add(env.schedule.now, "crash", self.node_id)
+        self.is_up = self.is_serving = False
         self._count("crashed")
         for process in self._processes.values():
-            process.alive = False
-        around.network.stop(self.node_id)
-        around.stopped(self.node_id)
-        self.steps.stopped()
+            process.is_alive = False
+        env.network.stop(self.node_id)
+        env.on_node_stopped(self.node_id)
+        self.snapshot_steps.on_node_stopped()
         self.disk.crash()
 
-    def _left(self, error):
-        around = self._around
-        around.trace.add(around.schedule.now, "left", self.node_id, type(error).__name__)
+    def _on_identity_error(self, error):
+        env = self._env
+        env.trace.add(env.schedule.now, "left", self.node_id, type(error).__name__)
         if isinstance(error, RemovedFromCluster):
-            self.leave("removed")
+            self.stop_permanently("removed")
             return
-        if not self.may_be_lost:
+        if not self.may_have_lost_data:
             raise Violation(f"node {self.node_id} discards its ID without any data loss: {error}")
-        self.leave("promises lost")
-        around.renew(self.node_id)
+        self.stop_permanently("promises lost")
+        env.assign_new_id(self.node_id)
 
-    def leave(self, why):
+    def stop_permanently(self, reason):
         """It ends for good, and nobody starts it again."""
-        self.gone = why
+        self.removal_reason = reason
         self.crash()
 
     def kill(self, name):
         """One process is killed; the supervisor ends the others and starts all three again."""
-        if self.up:
-            self._around.trace.add(self._around.schedule.now, "kill", self.node_id, name)
-            self._processes[name].alive = False
+        if self.is_up:
+            self._env.trace.add(self._env.schedule.now, "kill", self.node_id, name)
+            self._processes[name].is_alive = False
             self._count(f"killed {name}")
-            self._process_ended()
+            self._on_process_exit()
 
-    def _process_ended(self):
-        boot = self.boots
-        self._around.schedule.after(self._random.randrange(1, 50 * MS), self._restart, boot)
+    def _on_process_exit(self):
+        boot_epoch = self.boot_epoch
+        self._env.schedule.after(self._rng.randrange(1, 50 * MS), self._restart, boot_epoch)
 
-    def _restart(self, boot):
-        if self.up and self.boots == boot:
+    def _restart(self, boot_epoch):
+        if self.is_up and self.boot_epoch == boot_epoch:
             self.crash()
-            self._around.schedule.after(self._random.randrange(100 * MS, SECOND), self.boot_again, boot)
+            self._env.schedule.after(self._rng.randrange(100 * MS, SECOND), self.boot_if_down, boot_epoch)
 
-    def boot_again(self, boot):
+    def boot_if_down(self, boot_epoch):
         """Start, unless somebody else has done it since that boot."""
-        if not self.up and self.boots == boot and not self.gone:
+        if not self.is_up and self.boot_epoch == boot_epoch and not self.removal_reason:
             self.boot()
 
     def pause(self, name):
-        if self.up:
+        if self.is_up:
             self._processes[name].pause()
 
-    def hand_over(self, to):
-        """Ask for leadership to be handed to `to`."""
+    def transfer_leadership(self, target_id):
+        """Ask for leadership to be handed to `target_id`."""
         consensus = self._consensus
-        if self.up:
+        if self.is_up:
 
             def step(now):
-                self.counts["handed_over"] += consensus.hand_over(to, now)
+                self.counts["leadership_transfers"] += consensus.transfer_leadership(target_id, now)
 
-            self._processes[CONSENSUS].do(step)
+            self._processes[CONSENSUS].run_callback(step)
 
     def resume(self):
-        if self.up:
+        if self.is_up:
             for process in self._processes.values():
                 process.resume()
 
     # ---------------------------------------------------------------- disk
 
-    def _safe(self, change):
+    def _on_durable(self, change):
         if isinstance(change, local.Write):
-            self._around.tell(Synced(self.node_id, change))
+            self._env.report_fact(WriteSynced(self.node_id, change))
         else:
-            self._around.tell(Begun(self.node_id, *change))
+            self._env.report_fact(LogStartMoved(self.node_id, *change))
 
     def _snapshots(self):
         return MemorySnapshots(self.disk.folder, self.founding.cluster_id)
 
-    def _loaded(self, machine):
-        self._around.tell(Loaded(self.node_id, machine.applied_index, digest(machine)))
+    def _on_snapshot_loaded(self, machine):
+        self._env.report_fact(SnapshotLoaded(self.node_id, machine.applied_index, state_digest(machine)))
 
     # ---------------------------------------------------------------- messages
 
-    def from_peer(self, frame):
-        if self.up:
+    def receive_from_peer(self, frame):
+        if self.is_up:
             header, message = peer.unpack(frame)
             edge = PROBES if isinstance(message, peer.NodeInfo) else PEERS
             # The envelope of a question is the id of the node that asks; that of a reply is the address that was asked.
@@ -295,137 +299,141 @@ class Node:
 
     def link_down(self, peer_id):
         """The connection to another node was closed or refused."""
-        if self.up and peer_id in self._linked:
-            self._around.trace.add(self._around.schedule.now, "link down", self.node_id, peer_id)
+        if self.is_up and peer_id in self._peer_addresses:
+            self._env.trace.add(self._env.schedule.now, "link down", self.node_id, peer_id)
             self._count("links_down")
             self._processes[CONSENSUS].deliver([(LINKS, LinkDown(peer_id))])
 
-    def from_client(self, envelope, body):
-        if self.open:
-            around, name = self._around, envelope[0].decode()
-            around.trace.add(around.schedule.now, "request", self.node_id, name, crc32(body), seen=body)
+    def receive_from_client(self, envelope, body):
+        if self.is_serving:
+            env, name = self._env, envelope[0].decode()
+            env.trace.add(env.schedule.now, "request", self.node_id, name, crc32(body), payload=body)
             # The etcd port, which names its clients in the envelope, connects with the node's own key.
-            is_port = around.keys is not None and len(envelope) > 2
-            key = self._kv.replica.identity.key if is_port else around.key_of(envelope)
+            is_etcd_port = env.keys is not None and len(envelope) > 2
+            key = self._kv.replica.identity.key if is_etcd_port else env.public_key_for(envelope)
             self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, key))])
 
-    def _emit(self, name, said):
+    def _route_outbox(self, name, outbox):
         """Send everything; returns what links did not take."""
-        between = {}
-        troubled = {}
-        trouble = _NOBODY
-        for edge, message in said:
+        local_messages = {}
+        client_failures = {}
+        send_failures = _NO_FAILURES
+        for edge, message in outbox:
             if edge in self._processes:
-                between.setdefault(edge, []).append(message)
-                self._tell(name, edge, message)
+                local_messages.setdefault(edge, []).append(message)
+                self._report_local_message(name, edge, message)
             elif edge == LINKS:
                 if isinstance(message, SetPeers):
-                    self._linked = dict(message.addresses)
-                elif not self._send(message):
-                    trouble = [*trouble, (LINKS, SendFailed(*message))]
+                    self._peer_addresses = dict(message.addresses)
+                elif not self._send_to_peer(message):
+                    send_failures = [*send_failures, (LINKS, SendFailed(*message))]
             elif edge == CLIENTS:
-                self._answer(message, troubled)
+                self._send_to_client(message, client_failures)
             elif edge == PROBES:
-                self._ask(message)
+                self._send_query(message)
             elif edge == PEERS:
-                (asker,), reply = message
-                self._around.network.send(self.node_id, int(asker), reply)
+                (requester_id,), reply = message
+                self._env.network.send(self.node_id, int(requester_id), reply)
             else:
                 assert edge == SUPERVISOR, f"nobody takes what is said to {edge}"
-        for edge, messages in between.items():
-            self._pass_on(name, edge, messages)
-        return [*trouble, *((CLIENTS, each) for each in troubled.values())] if troubled else trouble
+        for edge, messages in local_messages.items():
+            self._send_to_process(name, edge, messages)
+        return (
+            [*send_failures, *((CLIENTS, failure) for failure in client_failures.values())]
+            if client_failures
+            else send_failures
+        )
 
-    def _tell(self, name, edge, message):
-        tell = self._around.tell
+    def _report_local_message(self, name, edge, message):
+        report_fact = self._env.report_fact
         if isinstance(message, local.Write):
             self.counts["truncations"] += message.truncate_from > 0
-            self.counts["misdated"] += any(map(self.wall_clock.misdates, message.entries))
-            tell(Issued(self.node_id, message))
+            self.counts["entries_with_skewed_time"] += any(map(self.wall_clock.is_entry_time_skewed, message.entries))
+            report_fact(WriteIssued(self.node_id, message))
         elif isinstance(message, local.Role) and edge == KV:
             self.role = message
-            self._around.trace.add(self._around.schedule.now, "role", self.node_id, *message[:3])
-            tell(Told(self.node_id, message))
+            self._env.trace.add(self._env.schedule.now, "role", self.node_id, *message[:3])
+            report_fact(RoleReported(self.node_id, message))
         elif isinstance(message, local.Committed):
             if message.entries:
-                self.counts["passive_commits"] += self.read_only
-                tell(Delivered(self.node_id, message.entries))
+                self.counts["read_only_commits"] += self.read_only
+                report_fact(EntriesDelivered(self.node_id, message.entries))
         elif isinstance(message, local.Applied) and name == KV:
-            tell(Applied(self.node_id, message.index))
+            report_fact(EntriesApplied(self.node_id, message.index))
         elif isinstance(message, local.ReadIndex):
-            tell(ReadAsked(self.node_id, message.id))
+            report_fact(ReadIndexRequested(self.node_id, message.id))
         elif isinstance(message, local.ReadReady):
-            self.counts["reads_refused" if message.index < 0 else "reads_confirmed"] += 1
-            tell(ReadAnswered(self.node_id, message.id, message.index))
+            self.counts["read_indexes_rejected" if message.index < 0 else "reads_confirmed"] += 1
+            report_fact(ReadIndexReturned(self.node_id, message.id, message.index))
         elif isinstance(message, local.LogChunk):
             self.counts["log_chunks"] += 1
         elif isinstance(message, local.DiskSpaceStatus):
             self.low_space = message.low
             self.counts["low_on_space"] += message.low
         else:
-            self.steps.said(message, edge == LOG)
+            self.snapshot_steps.on_local_message(message, edge == LOG)
 
-    def _takes(self, edge, message):
+    def _on_consensus_receive(self, edge, message):
         if edge == PEERS:
-            around = self._around
-            self.steps.received(message.header, message.message, around.schedule.now)
-            around.tell(Received(self.node_id, around.schedule.now, message.header, message.message))
+            env = self._env
+            self.snapshot_steps.on_peer_receive(message.header, message.message, env.schedule.now)
+            env.report_fact(MessageReceived(self.node_id, env.schedule.now, message.header, message.message))
 
-    def _pass_on(self, name, edge, messages):
-        frame = local.pack(self.boots, messages)
-        now = self._around.schedule.now
-        self._around.trace.add(now, "local", self.node_id, name, edge, crc32(frame), seen=messages)
-        arrives_at = max(now + 30 + int(self._random.random() * 100), self._arrivals.get((name, edge), 0))
-        self._arrivals[name, edge] = arrives_at
-        self._around.schedule.at(arrives_at, self._arrive, self._processes[edge], name, frame)
+    def _send_to_process(self, name, edge, messages):
+        frame = local.pack(self.boot_epoch, messages)
+        now = self._env.schedule.now
+        self._env.trace.add(now, "local", self.node_id, name, edge, crc32(frame), payload=messages)
+        arrives_at = max(now + 30 + int(self._rng.random() * 100), self._last_arrival_at.get((name, edge), 0))
+        self._last_arrival_at[name, edge] = arrives_at
+        self._env.schedule.at(arrives_at, self._deliver_to_process, self._processes[edge], name, frame)
 
     @staticmethod
-    def _arrive(process, sender, frame):
-        if process.alive:
+    def _deliver_to_process(process, sender, frame):
+        if process.is_alive:
             process.deliver([(sender, message) for message in local.unpack(frame)[1]])
 
-    def _send(self, to_peer):
+    def _send_to_peer(self, to_peer):
         header, message = to_peer
-        around = self._around
+        env = self._env
         # Whoever listens there gets it.
-        receiver = around.find(self._linked.get(header.receiver, ""))
+        receiver = env.node_id_at(self._peer_addresses.get(header.receiver, ""))
         if receiver in (0, self.node_id):
-            around.tell(Refused(header, message))
+            env.report_fact(MessageNotSent(header, message))
             return False
-        self.counts["told_to_campaign"] += isinstance(message, peer.TimeoutNow)
-        self.counts["campaigns_when_told"] += isinstance(message, peer.RequestVote) and message.transfer
+        self.counts["timeout_now_sent"] += isinstance(message, peer.TimeoutNow)
+        self.counts["transfer_campaigns"] += isinstance(message, peer.RequestVote) and message.transfer
         frame = peer.pack(header, message)
-        lane = 1 if isinstance(message, _BULK) else 0
-        taken = around.network.send(self.node_id, receiver, frame, lane)
-        around.trace.add(
-            around.schedule.now,
+        lane = 1 if isinstance(message, _BULK_MESSAGES) else 0
+        was_accepted = env.network.send(self.node_id, receiver, frame, lane)
+        env.trace.add(
+            env.schedule.now,
             "peer",
             self.node_id,
             header.receiver,
             type(message).__name__,
             crc32(frame),
-            taken,
-            seen=to_peer,
+            was_accepted,
+            payload=to_peer,
         )
-        around.tell(Sent(header, message) if taken else Refused(header, message))
-        if taken:
-            self.steps.sent(message)
-        return taken
+        env.report_fact(MessageSent(header, message) if was_accepted else MessageNotSent(header, message))
+        if was_accepted:
+            self.snapshot_steps.on_peer_send(message)
+        return was_accepted
 
-    def _ask(self, question):
-        receiver = self._around.find(question.address)
+    def _send_query(self, query):
+        receiver = self._env.node_id_at(query.address)
         if receiver not in (0, self.node_id):
-            self.counts["asked"] += 1
-            self._around.network.send(self.node_id, receiver, peer.pack(question.header, question.message))
+            self.counts["probes_sent"] += 1
+            self._env.network.send(self.node_id, receiver, peer.pack(query.header, query.message))
 
-    def _answer(self, message, troubled):
+    def _send_to_client(self, message, client_failures):
         """As `ClientPort` does: what follows in a turn to a connection that did not take something is dropped."""
         if isinstance(message, OpenPort):
-            self.open = True
-            self._around.trace.add(self._around.schedule.now, "open", self.node_id)
+            self.is_serving = True
+            self._env.trace.add(self._env.schedule.now, "open", self.node_id)
             return
         envelope, body = message
-        if envelope[0] not in troubled:
-            heard = self._around.reply(self.node_id, envelope, body, self._processes[KV].said_at)
-            if heard is not None:
-                troubled[envelope[0]] = heard
+        if envelope[0] not in client_failures:
+            failure = self._env.send_to_client(self.node_id, envelope, body, self._processes[KV].output_created_at)
+            if failure is not None:
+                client_failures[envelope[0]] = failure

@@ -1,7 +1,8 @@
 """An operator that requests one membership change, trying each node in turn until the change succeeds, is rejected or
 is abandoned.
 
-The command line does the same through the store's client. Here the request is built directly, as in `bare_client.py`.
+The command line does the same through the store's client. Here the request is built directly, as in
+`sessionless_client.py`.
 """
 
 from danube_raft import errors
@@ -9,13 +10,13 @@ from danube_raft.client.core.call import decode_error
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, STATUS_OK, pack_request, unpack_replies
 from tests.simulator.schedule import MS
 
-ANSWER_MS = 1_000
-PATIENCE_MS = 100
-AGAIN_MS = 200
-GIVE_UP_MS = 8_000
-LATE_MS = 10_000
+REQUEST_TIMEOUT_MS = 1_000
+GRACE_MS = 100
+RETRY_MS = 200
+TOTAL_TIMEOUT_MS = 8_000
+SETTLE_MS = 10_000
 """A request that was given up may still be carried out: a process of a node may have been stopped meanwhile."""
-TRY_AGAIN = (
+RETRYABLE_ERRORS = (
     errors.NoLeader,
     errors.MembersChanging,
     errors.Overloaded,
@@ -29,73 +30,75 @@ class Operator:
     """One request. `settled_at`: nothing comes of it later than that."""
 
     operations = ()
-    overloaded = 0
+    overloaded_count = 0
 
-    def __init__(self, number, endpoints, schedule, source, transmit, done):
+    def __init__(self, number, endpoints, schedule, rng, transmit, on_complete):
         self.number = number
-        self.busy = False
+        self.is_busy = False
         self.settled_at = 0
         self._endpoints = endpoints
         self._schedule = schedule
-        self._random = source
+        self._rng = rng
         self._transmit = transmit
-        self._done = done
+        self._on_complete = on_complete
         self._request = ("", "")
-        self._asked = 0
-        self._until = 0
+        self._attempt_count = 0
+        self._deadline = 0
 
     @property
     def envelope(self):
         return (b"client-%d" % self.number, b"")
 
-    def change(self, action, node):
-        self.busy = True
+    def request_change(self, action, node):
+        self.is_busy = True
         self._request = (action, node)
-        self._until = self._schedule.now + GIVE_UP_MS * MS
-        self._ask()
+        self._deadline = self._schedule.now + TOTAL_TIMEOUT_MS * MS
+        self._send_attempt()
 
     def stop(self):
-        self._until = 0
+        self._deadline = 0
 
-    def _ask(self):
+    def _send_attempt(self):
         now = self._schedule.now
-        if now >= self._until:
-            self.busy = False
+        if now >= self._deadline:
+            self.is_busy = False
             return
-        self._asked += 1
-        self.settled_at = now + LATE_MS * MS
-        body = pack_request("change_members", self._asked, *self._request, False, "", False, timeout_ms=ANSWER_MS)
-        self._transmit(self.number, self._random.choice(self._endpoints), body)
-        self._schedule.after((ANSWER_MS + PATIENCE_MS) * MS, self._ask_again, self._asked)
+        self._attempt_count += 1
+        self.settled_at = now + SETTLE_MS * MS
+        body = pack_request(
+            "change_members", self._attempt_count, *self._request, False, "", False, timeout_ms=REQUEST_TIMEOUT_MS
+        )
+        self._transmit(self.number, self._rng.choice(self._endpoints), body)
+        self._schedule.after((REQUEST_TIMEOUT_MS + GRACE_MS) * MS, self._retry, self._attempt_count)
 
-    def _ask_again(self, after):
-        if self.busy and after == self._asked:
-            self._ask()
+    def _retry(self, attempt):
+        if self.is_busy and attempt == self._attempt_count:
+            self._send_attempt()
 
-    def reply(self, body, _node, _answered):
+    def receive_reply(self, body, _node, _sent_at):
         for reply in unpack_replies(body):
-            if self.busy and reply[R_REQUEST_ID] == self._asked:
-                self._answered(reply)
+            if self.is_busy and reply[R_REQUEST_ID] == self._attempt_count:
+                self._handle_reply(reply)
 
-    def _answered(self, reply):
+    def _handle_reply(self, reply):
         action, node = self._request
         if reply[R_STATUS] != STATUS_OK:
             error = decode_error(reply)
-            if isinstance(error, TRY_AGAIN):
-                self._schedule.after(AGAIN_MS * MS, self._ask_again, self._asked)
+            if isinstance(error, RETRYABLE_ERRORS):
+                self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
                 return
-            self._end(f"{action} refused")
+            self._complete(f"{action} refused")
             return
-        answer = dict(reply[R_RESULT])
-        if answer["done"]:
-            self._end(f"{action} done")
+        response = dict(reply[R_RESULT])
+        if response["done"]:
+            self._complete(f"{action} done")
             return
         # The leader may have chosen the node; the next one would choose another.
-        self._request = (action, node or str(answer["node_id"] or ""))
-        self._schedule.after(AGAIN_MS * MS, self._ask_again, self._asked)
+        self._request = (action, node or str(response["node_id"] or ""))
+        self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
 
-    def _end(self, how):
-        self.busy = False
-        if self._asked == 1:
+    def _complete(self, outcome):
+        self.is_busy = False
+        if self._attempt_count == 1:
             self.settled_at = self._schedule.now
-        self._done(how)
+        self._on_complete(outcome)

@@ -11,26 +11,26 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.simulator.endless import Endless, at_most
-from tests.simulator.faults import FAIL_READ, Told, kinds_for
+from tests.simulator.faults import FAIL_SNAPSHOT_READ, InjectedFault, fault_kinds_for
 from tests.simulator.history import OK, REJECTED, UNCERTAIN
-from tests.simulator.member_changes import KINDS, PREFIX
+from tests.simulator.livelock import Livelock, cpu_time_limit
+from tests.simulator.member_changes import CHANGE_KINDS, EFFECT_PREFIX
 from tests.simulator.memory_files import COMMIT, READ, WRITE
 from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
-from tests.simulator.reverted_disk import RevertedDiskWorld
+from tests.simulator.reverted_disk import RevertedDiskSimulation
 from tests.simulator.settings import NODES_MAX, Options
-from tests.simulator.snapshot_faults import RECEIVING
-from tests.simulator.snapshot_steps import STEPS
-from tests.simulator.world import World
+from tests.simulator.simulation import Simulation
+from tests.simulator.snapshot_faults import RECEIVER_STEPS
+from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
 SIGNATURE_CHARS = 80
 REVERT_PERIOD = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
-WORLD_S = 60.0
+CPU_LIMIT_S = 60.0
 """CPU time after which a simulation is considered hung. Each virtual second adds one second."""
 
 
-class Idle(AssertionError):
+class InsufficientCoverage(AssertionError):
     """The run was too quiet to show anything."""
 
 
@@ -45,7 +45,7 @@ class Report(NamedTuple):
     elections: int
     faults: int
     effects: Counter[str]
-    trace: str
+    trace_digest: str
 
 
 class Failure(NamedTuple):
@@ -55,37 +55,39 @@ class Failure(NamedTuple):
     options: Options
     error: Exception
     signature: str
-    faults: tuple[Told, ...]
-    story: str
+    faults: tuple[InjectedFault, ...]
+    last_events: str
 
     def __str__(self):
         faults = "\n".join(map(str, self.faults)) or "   none"
-        return f"faults:\n{faults}\nthe last events:\n{self.story}\nrepeat with: {command(self.options)}"
+        return f"faults:\n{faults}\nthe last events:\n{self.last_events}\nrepeat with: {replay_command(self.options)}"
 
 
-def command(options):
+def replay_command(options):
     nodes = f" --nodes {options.nodes}" if options.nodes else ""
     seconds = f" --seconds {options.seconds:g}" if options.seconds != Options(0).seconds else ""
     faults = f" --faults {','.join(map(str, options.faults)) or 'none'}" if options.faults is not None else ""
     return f"scripts/simulate --seed {options.seed}{nodes}{seconds}{faults} --trace"
 
 
-def attempt(options, echo=None):
-    world = World(options, echo)
-    faults = world.nemesis.told
+def run_seed(options, echo=None):
+    simulation = Simulation(options, echo)
+    faults = simulation.nemesis.injected
     try:
-        with at_most(WORLD_S + options.seconds):
-            world.run()
-            report = _report(world)
-            _check_activity(report, world)
+        with cpu_time_limit(CPU_LIMIT_S + options.seconds):
+            simulation.run()
+            report = _build_report(simulation)
+            _check_activity(report, simulation)
             if _has_reverted_disk(options):
-                world, faults = RevertedDiskWorld(options.seed, echo), ()
-                world.run()
-                report.effects.update(world.effects)
+                simulation, faults = RevertedDiskSimulation(options.seed, echo), ()
+                simulation.run()
+                report.effects.update(simulation.effects)
     except Exception as error:  # noqa: BLE001 -- whatever the product raises is a finding
-        signature = _signature(error)
-        story = f"{world.trace.last()}\n{world.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
-        return Failure(options, error, signature, tuple(faults), story)
+        signature = _failure_signature(error)
+        last_events = (
+            f"{simulation.trace.last()}\n{simulation.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
+        )
+        return Failure(options, error, signature, tuple(faults), last_events)
     return report
 
 
@@ -94,180 +96,182 @@ def _has_reverted_disk(options):
     return options == Options(options.seed) and options.seed % REVERT_PERIOD == 0
 
 
-def _signature(error):
-    words = re.sub(r"\d+", "N", str(error).partition(":")[0])[:SIGNATURE_CHARS]
-    if isinstance(error, Endless):
-        return f"{type(error).__name__}: {words}"
-    where = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__} in {Path(where.filename).stem}.{where.name}: {words}"
+def _failure_signature(error):
+    message = re.sub(r"\d+", "N", str(error).partition(":")[0])[:SIGNATURE_CHARS]
+    if isinstance(error, Livelock):
+        return f"{type(error).__name__}: {message}"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__} in {Path(frame.filename).stem}.{frame.name}: {message}"
 
 
 def simulate(options, echo=None):
     """Run one world. What is raised carries the faults, the last events and the command that repeats it."""
-    result = attempt(options, echo)
+    result = run_seed(options, echo)
     if isinstance(result, Failure):
         result.error.add_note(f"seed {options.seed}, {result}")
         raise result.error
     return result
 
 
-def _report(world):
-    operations = world.operations
-    effects = world.nemesis.done + world.network.counts
-    for node in world.nodes.values():
+def _build_report(simulation):
+    operations = simulation.operations
+    effects = simulation.nemesis.counts + simulation.network.counts
+    for node in simulation.nodes.values():
         effects += node.counts
-    effects += world.changes.counts
-    effects["boots"] = sum(node.boots - 1 for node in world.nodes.values() if node.boots)
-    effects["clocks_apart"] = sum(node.clock_error_ms > 0 for node in world.nodes.values())
-    for node in world.nodes.values():
+    effects += simulation.member_changes.counts
+    effects["boots"] = sum(node.boot_epoch - 1 for node in simulation.nodes.values() if node.boot_epoch)
+    effects["clocks_drifted"] = sum(node.clock_error_ms > 0 for node in simulation.nodes.values())
+    for node in simulation.nodes.values():
         effects += node.disk.counts
-        broken = node.disk.folder.broken
-        effects["snapshots_broken"] += broken[WRITE] + broken[COMMIT]
-        effects["snapshot_reads_broken"] += broken[READ]
-    effects["slow_syncs"] = sum(node.disk.slow_syncs for node in world.nodes.values())
-    effects["leases_seen_gone"] = world.checks.ttl.seen_gone
-    effects["leases_seen_alive"] = world.checks.ttl.seen_alive
-    effects["leases_ended"] = world.expiries
-    effects["leases_seen_cleared"] = world.checks.ttl.seen_cleared
-    effects["stopped_receiving"] = sum(effects[f"stopped at {step}"] for step in RECEIVING)
-    effects["snapshots_sent_needlessly"] = world.checks.snapshots.needless
-    effects["digests_reported"] = world.checks.digests.reported
-    effects["digests_compared"] = world.checks.digests.compared
-    effects["watch_frames_split"] = world.checks.frames.split
-    effects["watches_early"] = world.checks.frames.early
-    effects["writes_side_by_side"] = world.side_by_side
-    effects["writes_left_behind"] = world.crowd.left_behind
-    effects["session_reads"] = world.checks.sessions.reads
-    effects["recalled"] = world.recalled
-    effects += world.connections.counts
-    effects += world.holders.counts
-    effects += world.brokers.counts
-    effects += world.pioneers.counts
-    effects += world.keepers.counts
-    effects += world.logins.counts
-    effects["granted_leases_expired"] = world.leases_expired
-    for watcher in world.watchers.values():
+        injected_failures = node.disk.folder.injected_failures
+        effects["snapshot_writes_failed"] += injected_failures[WRITE] + injected_failures[COMMIT]
+        effects["snapshot_reads_failed"] += injected_failures[READ]
+    effects["slow_syncs"] = sum(node.disk.slow_syncs for node in simulation.nodes.values())
+    effects["ttl_keys_read_expired"] = simulation.checks.ttl.expired_read_count
+    effects["ttl_keys_read_alive"] = simulation.checks.ttl.live_read_count
+    effects["ttl_keys_expired"] = simulation.expired_ttl_keys
+    effects["ttl_keys_read_cleared"] = simulation.checks.ttl.cleared_read_count
+    effects["stopped_receiving"] = sum(effects[f"stopped at {step}"] for step in RECEIVER_STEPS)
+    effects["snapshots_sent_needlessly"] = simulation.checks.snapshots.needless_transfer_count
+    effects["digests_reported"] = simulation.checks.digests.report_count
+    effects["digests_compared"] = simulation.checks.digests.compared_count
+    effects["watch_frames_split"] = simulation.checks.frames.split_frame_count
+    effects["watches_ahead_of_node"] = simulation.checks.frames.early_mark_count
+    effects["concurrent_session_writes"] = simulation.concurrent_write_count
+    effects["straggler_writes"] = simulation.concurrent_workload.straggler_count
+    effects["session_reads"] = simulation.checks.sessions.read_count
+    effects["deduplicated_writes"] = simulation.deduplicated_writes
+    effects += simulation.connections.counts
+    effects += simulation.revocation_workload.counts
+    effects += simulation.broker_workload.counts
+    effects += simulation.feature_level_workload.counts
+    effects += simulation.async_store_workload.counts
+    effects += simulation.login_workload.counts
+    effects["granted_leases_expired"] = simulation.expired_leases
+    for watcher in simulation.watchers.values():
         effects += watcher.counts
     effects["uncertain"] = sum(operation.outcome == UNCERTAIN for operation in operations)
     effects["rejected"] = sum(operation.outcome == REJECTED for operation in operations)
-    effects["refused_for_space"] = sum(operation.error.startswith("NoSpace") for operation in operations)
+    effects["no_space_errors"] = sum(operation.error.startswith("NoSpace") for operation in operations)
     effects["reads_compacted"] = sum(operation.error.startswith("Compacted") for operation in operations)
-    effects["overloaded"] = sum(client.overloaded for client in world.clients)
-    effects["swapped"] = sum(o.kind == "compare_and_swap" and o.outcome == OK and o.result[0] for o in operations)
-    done = [operation for operation in operations if operation.outcome == OK]
-    effects["prefixes_deleted"] = sum(o.kind == "delete_prefix" and o.result[0] > 1 for o in done)
-    effects["past_reads"] = sum(o.past is not None and o.args[2:3] in ((), (None,)) for o in done)
-    effects["leases_swapped"] = sum(
-        o.kind == "compare_and_swap" and o.key.startswith("/ttl/") and o.result[0] for o in done
+    effects["overloaded"] = sum(client.overloaded_count for client in simulation.clients)
+    effects["swapped"] = sum(op.kind == "compare_and_swap" and op.outcome == OK and op.result[0] for op in operations)
+    successful = [operation for operation in operations if operation.outcome == OK]
+    effects["prefixes_deleted"] = sum(op.kind == "delete_prefix" and op.result[0] > 1 for op in successful)
+    effects["past_reads"] = sum(
+        op.requested_revision is not None and op.args[2:3] in ((), (None,)) for op in successful
     )
-    effects["pages_after_the_first"] = sum(o.kind == "range" and o.args[2] is not None for o in done)
+    effects["ttl_keys_swapped"] = sum(
+        op.kind == "compare_and_swap" and op.key.startswith("/ttl/") and op.result[0] for op in successful
+    )
+    effects["pages_after_the_first"] = sum(op.kind == "range" and op.args[2] is not None for op in successful)
     return Report(
-        world.options.seed,
-        world.settings.nodes,
-        world.schedule.now / 1e6,
+        simulation.options.seed,
+        simulation.settings.nodes,
+        simulation.schedule.now / 1e6,
         len(operations),
         sum(operation.outcome == OK for operation in operations),
-        world.checks.completeness.elections,
-        world.nemesis.faults,
+        simulation.checks.completeness.elections,
+        simulation.nemesis.effective_fault_count,
         effects,
-        world.trace.digest(),
+        simulation.trace.digest(),
     )
 
 
-def _check_activity(report, world):
+def _check_activity(report, simulation):
     if not report.elections:
-        raise Idle("no leader was elected")
-    if world.options.faults is not None:
+        raise InsufficientCoverage("no leader was elected")
+    if simulation.options.faults is not None:
         return
     if not report.faults:
-        raise Idle("no fault was injected")
-    if report.faults >= FAULTS_MIN and not any(report.effects[name] for name in EFFECTS):
-        raise Idle("no fault had an effect")
+        raise InsufficientCoverage("no fault was injected")
+    if report.faults >= MIN_FAULTS_FOR_EFFECT and not any(report.effects[name] for name in FAULT_EFFECTS):
+        raise InsufficientCoverage("no fault had an effect")
 
 
 # What handlers tell their operators is of no use here, and Python would print warnings that nobody takes.
 logging.getLogger("danube_raft").addHandler(logging.NullHandler())
 
-EFFECTS = (
-    "crashed", "boots", "killed log-writer", "killed consensus", "killed kv-server", "held log-writer", "held consensus",
-    "held kv-server", "frozen", "syncs_slowed", "syncs_hung", "writes_failed", "torn_apart", "misdated",
-    "client_messages_cut", "lost", "dropped", "delayed", "repeated", "overtaken", "refused", "clogged",
-    "low_on_space", "handed_over", "refused_for_room", "snapshots_broken",
-    "snapshot_reads_broken", "refused_for_rights",
+FAULT_EFFECTS = (
+    "crashed", "boots", "killed log-writer", "killed consensus", "killed kv-server", "paused log-writer", "paused consensus",
+    "paused kv-server", "all_nodes_paused", "syncs_slowed", "syncs_hung", "writes_failed", "crashes_with_pending_writes", "entries_with_skewed_time",
+    "client_messages_dropped", "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged",
+    "low_on_space", "leadership_transfers", "writes_failed_disk_full", "snapshot_writes_failed",
+    "snapshot_reads_failed", "writes_denied",
 )  # fmt: skip
 """What faults did, counted where it happens: a fault that is only told would else count as made. A world in which none
 of this happened shows nothing."""
-FAULTS_MIN = 8
+MIN_FAULTS_FOR_EFFECT = 8
 """With fewer faults in a world, chance may leave all of them without effect."""
-NEEDED = (
-    *EFFECTS, "crash", "blackout", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn", "fill_disk",
-    "clocks_apart",
-    "isolate", "depose", "divide", "ring", "bridge", "one_way", "flap", "links_down", "mend", "slow_syncs", "leases_seen_gone", "leases_ended", "leases_swapped", "past_reads",
-    "leases_seen_alive", "session_reads", "writes_side_by_side", "writes_left_behind", "uncertain", "rejected", "overloaded",
-    "swapped", "truncations", "log_chunks", "reads_confirmed", "reads_refused", "watch_events", "watch_marks", "watch_pauses",
-    "watches_reopened", "watches_resumed_elsewhere", "watches_compacted", "watches_silent", "watchers_told_gone",
-    "hand_over", "told_to_campaign", "campaigns_when_told", "refused_for_space",
-    "stop_at_step", "leave_behind", "spoil", "fail_snapshot", FAIL_READ, "stopped at start", "stopped_receiving",
-    "snapshots_taken", "logs_purged", "snapshots_sent", "snapshots_installed", "takes_interrupted",
-    "restarts_from_snapshot", "loads_of_the_older", "snapshots_lost", "without_state",
-    "no_room", "started_read_only", "room_again", "passive_commits",
-    "watchers_told_slow", "watch_frames_held_up", "watch_frames_split", "watches_early",
-    "prefixes_deleted", "pages_after_the_first", "leases_seen_cleared",
-    "revoke", "update", "updated", "new_requests", "refused_for_level", "holders_wrote", "digests_reported", "digests_compared", "recalled", "reads_compacted",
-    "transactions_held", "transactions_refused", "fenced_writes", "fenced_off", "locks_held", "queued_for_locks", "locks_given_up",
+REQUIRED_EFFECTS = (
+    *FAULT_EFFECTS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn", "low_space",
+    "clocks_drifted",
+    "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition", "flap", "links_down", "heal", "slow_syncs", "ttl_keys_read_expired", "ttl_keys_expired", "ttl_keys_swapped", "past_reads",
+    "ttl_keys_read_alive", "session_reads", "concurrent_session_writes", "straggler_writes", "uncertain", "rejected", "overloaded",
+    "swapped", "truncations", "log_chunks", "reads_confirmed", "read_indexes_rejected", "watch_events", "watch_marks", "watch_pauses",
+    "watches_reopened", "watches_resumed_elsewhere", "watches_compacted", "watches_timed_out", "watchers_disconnected",
+    "transfer_leadership", "timeout_now_sent", "transfer_campaigns", "no_space_errors",
+    "crash_at_step", "force_snapshot", "corrupt_snapshot", "fail_snapshot", FAIL_SNAPSHOT_READ, "stopped at start", "stopped_receiving",
+    "snapshots_taken", "logs_purged", "snapshots_sent", "snapshots_installed", "snapshot_writes_interrupted",
+    "restarts_from_snapshot", "snapshot_fallbacks", "snapshots_lost", "snapshots_requested",
+    "disk_full", "started_read_only", "restarts_with_free_space", "read_only_commits",
+    "watcher_queues_full", "watch_frames_delayed", "watch_frames_split", "watches_ahead_of_node",
+    "prefixes_deleted", "pages_after_the_first", "ttl_keys_read_cleared",
+    "revoke", "upgrade", "upgraded", "level_2_requests", "rejected_below_level", "key_owner_writes", "digests_reported", "digests_compared", "deduplicated_writes", "reads_compacted",
+    "transactions_succeeded", "transactions_failed", "fenced_writes", "fenced_off", "locks_held", "queued_for_locks", "lock_requests_abandoned",
     "granted_leases_expired",
     "logins", "guarded_writes", "leases_denied", "guarded_reads", "guarded_events",
     "watches_denied", "strict_compactions",
-    "mirrors_suspended", "mirrors_complete", "mirror_waits", "kept_locks", "kept_locks_lost", "kept_fenced_off", "keepers_stopped", "large_deletes",
-    "change_members", *(PREFIX + kind for kind in sorted({*KINDS, "remove done", "promote done", "demote done", "transfer done"})),
+    "mirrors_suspended", "mirrors_complete", "mirror_waits", "store_locks_acquired", "store_locks_lost", "store_writes_fenced_off", "lock_holders_paused", "large_deletes",
+    "change_members", *(EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, "remove done", "promote done", "demote done", "transfer done"})),
 )  # fmt: skip
 """What must have happened in some of many worlds."""
-RARE = (*(f"stopped at {step}" for step in STEPS), "installs_interrupted", "transfers_resumed")
+RARE_EFFECTS = (*(f"stopped at {step}" for step in SNAPSHOT_STEPS), "installs_interrupted", "transfers_resumed")
 REVERTS_MIN = 100
 """From this many reverted disks on, all of their effects must have occurred."""
-RARE_WORLDS = 2_000
+RARE_EFFECTS_MIN_RUNS = 2_000
 """From so many worlds on, these must have happened too."""
 
 
-FROM_TWO = {
-    "watches_resumed_elsewhere", "watches_early", "handed_over", "told_to_campaign", "campaigns_when_told",
-    "lost", "dropped", "delayed", "repeated", "overtaken", "refused", "clogged", "digests_compared", "links_down",
+TWO_NODE_EFFECTS = {
+    "watches_resumed_elsewhere", "watches_ahead_of_node", "leadership_transfers", "timeout_now_sent", "transfer_campaigns",
+    "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged", "digests_compared", "links_down",
 }  # fmt: skip
-"""Of `NEEDED`, what takes two nodes, beside the faults that do."""
-FROM_THREE = {
-    "truncations", "leave_behind", "snapshots_sent",
-    "snapshots_installed", "stopped_receiving", "stopped at send", *(f"stopped at {step}" for step in RECEIVING),
-    "installs_interrupted", "transfers_resumed", "snapshots_lost", "without_state",
+"""Of `REQUIRED_EFFECTS`, what takes two nodes, beside the faults that do."""
+THREE_NODE_EFFECTS = {
+    "truncations", "force_snapshot", "snapshots_sent",
+    "snapshots_installed", "stopped_receiving", "stopped at send", *(f"stopped at {step}" for step in RECEIVER_STEPS),
+    "installs_interrupted", "transfers_resumed", "snapshots_lost", "snapshots_requested",
 }  # fmt: skip
 """Two nodes elect none that lacks anything that one of them has, and leave nobody behind."""
 
 
-def needed_from(name):
+def min_nodes_for(name):
     """The smallest cluster in which this can happen."""
-    if name in FROM_TWO:
+    if name in TWO_NODE_EFFECTS:
         return 2
-    if name in FROM_THREE:
+    if name in THREE_NODE_EFFECTS:
         return 3
     sizes = range(1, NODES_MAX + 1)
-    kinds = [size for size in sizes if name in kinds_for(size)]
-    return min(kinds, default=1)
+    possible_sizes = [size for size in sizes if name in fault_kinds_for(size)]
+    return min(possible_sizes, default=1)
 
 
 def check_coverage(reports):
     """Over a good number of seeds every kind of fault that there is for clusters of their sizes was made and had its
     effect. Raises Idle."""
     reports = list(reports)
-    found = Counter()
-    changes = largest = 0
+    effects = Counter()
+    leader_changes = max_nodes = 0
     for report in reports:
-        found += report.effects
-        changes += report.elections > 1
-        largest = max(largest, report.nodes)
-    needed = NEEDED + (RARE if len(reports) >= RARE_WORLDS else ())
-    missing = [name for name in needed if not found[name] and largest >= needed_from(name)]
-    if found["disks_reverted"] >= REVERTS_MIN:
-        missing += [name for name in REVERT_EFFECTS if not found[name]]
+        effects += report.effects
+        leader_changes += report.elections > 1
+        max_nodes = max(max_nodes, report.nodes)
+    required = REQUIRED_EFFECTS + (RARE_EFFECTS if len(reports) >= RARE_EFFECTS_MIN_RUNS else ())
+    missing = [name for name in required if not effects[name] and max_nodes >= min_nodes_for(name)]
+    if effects["disks_reverted"] >= REVERTS_MIN:
+        missing += [name for name in REVERT_EFFECTS if not effects[name]]
     if missing:
-        raise Idle(f"not covered by any seed: {', '.join(missing)}")
-    if not changes:
-        raise Idle("no seed had a leader change")
+        raise InsufficientCoverage(f"not covered by any seed: {', '.join(missing)}")
+    if not leader_changes:
+        raise InsufficientCoverage("no seed had a leader change")

@@ -10,7 +10,7 @@ limit.
 
 from heapq import heappop, heappush
 
-from tests.simulator.endless import Endless
+from tests.simulator.livelock import Livelock
 
 MS = 1_000
 SECOND = 1_000_000
@@ -22,29 +22,29 @@ EVENTS_MAX = 300_000
 class Schedule:
     """The events to come, soonest first; `now` is virtual microseconds."""
 
-    __slots__ = ("_events", "_left", "_planned", "_ranks", "_second_ends", "now")
+    __slots__ = ("_budget_resets_at", "_event_budget", "_events", "_last_rank", "_sequence", "now")
 
     def __init__(self):
         self.now = 0
         self._events = []
-        self._planned = self._ranks = 0
-        self._second_ends = 0
-        self._left = EVENTS_MAX
+        self._sequence = self._last_rank = 0
+        self._budget_resets_at = 0
+        self._event_budget = EVENTS_MAX
 
     def at(self, time, event, *arguments):
         """Plan `event` for `time`, which must not be in the past."""
-        self.turn_at(time, 0, event, *arguments)
+        self.at_with_rank(time, 0, event, *arguments)
 
-    def turn_at(self, time, rank, event, *arguments):
+    def at_with_rank(self, time, rank, event, *arguments):
         """As `at`. Of the events of one time those with a lower `rank` come first, whenever they were planned."""
         assert time >= self.now, "nothing is planned for the past"
-        self._planned += 1
-        heappush(self._events, (time, rank, self._planned, event, arguments))
+        self._sequence += 1
+        heappush(self._events, (time, rank, self._sequence, event, arguments))
 
     def new_rank(self):
         """One above all before it."""
-        self._ranks += 1
-        return self._ranks
+        self._last_rank += 1
+        return self._last_rank
 
     def after(self, delay, event, *arguments):
         self.at(self.now + delay, event, *arguments)
@@ -54,11 +54,11 @@ class Schedule:
         events = self._events
         while events and events[0][0] <= end:
             self.now, _, _, event, arguments = heappop(events)
-            if self.now >= self._second_ends:
-                self._second_ends, self._left = self.now + SECOND, EVENTS_MAX
-            self._left -= 1
-            if self._left < 0:
+            if self.now >= self._budget_resets_at:
+                self._budget_resets_at, self._event_budget = self.now + SECOND, EVENTS_MAX
+            self._event_budget -= 1
+            if self._event_budget < 0:
                 name = getattr(event, "__qualname__", "an event")
-                raise Endless(f"events repeat endlessly, such as {name}: over {EVENTS_MAX} in a virtual second")
+                raise Livelock(f"events repeat endlessly, such as {name}: over {EVENTS_MAX} in a virtual second")
             event(*arguments)
         self.now = end

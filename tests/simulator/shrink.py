@@ -7,40 +7,40 @@ but is not always minimal. A hung simulation is not shrunk, because each attempt
 
 import time
 
-from tests.simulator.endless import Hung
-from tests.simulator.run import Failure, attempt
+from tests.simulator.livelock import EventTimeout
+from tests.simulator.run import Failure, run_seed
 
 BUDGET_S = 60.0
 """The time limit for shrinking."""
 
 
-def shrink(failure, run=attempt, clock=time.monotonic):
+def shrink(failure, run=run_seed, clock=time.monotonic):
     """The same failure with as few faults as are found in `BUDGET_S`."""
-    end = clock() + BUDGET_S
+    deadline = clock() + BUDGET_S
     # Faults that had not started at the time of the failure did not contribute to it.
-    numbers = [told.fault.number for told in failure.faults]
-    best, parts = failure, 1
-    while parts <= len(numbers) or (parts == 1 and best is failure):
-        size = max(1, len(numbers) // parts)
-        for start in range(0, max(len(numbers), 1), size):
-            kept = numbers[:start] + numbers[start + size :]
-            if clock() >= end:
-                return best
-            found = run(failure.options._replace(faults=tuple(kept)))
-            if isinstance(found, Failure) and found.signature == failure.signature:
-                best, numbers, parts = found, kept, max(2, parts - 1)
+    numbers = [injected.fault.number for injected in failure.faults]
+    smallest, partition_count = failure, 1
+    while partition_count <= len(numbers) or (partition_count == 1 and smallest is failure):
+        chunk_size = max(1, len(numbers) // partition_count)
+        for start in range(0, max(len(numbers), 1), chunk_size):
+            remaining = numbers[:start] + numbers[start + chunk_size :]
+            if clock() >= deadline:
+                return smallest
+            result = run(failure.options._replace(faults=tuple(remaining)))
+            if isinstance(result, Failure) and result.signature == failure.signature:
+                smallest, numbers, partition_count = result, remaining, max(2, partition_count - 1)
                 break
         else:
-            if size == 1:
+            if chunk_size == 1:
                 break
-            parts = min(2 * parts, len(numbers))
-    return best
+            partition_count = min(2 * partition_count, len(numbers))
+    return smallest
 
 
-def tell(failure):
+def format_failure(failure):
     """The full report of a failure, which is shrunk first unless it hung or its faults were chosen by hand."""
-    as_it_is = failure.options.faults is not None or isinstance(failure.error, Hung)
-    shrunk = failure if as_it_is else shrink(failure)
+    should_skip_shrinking = failure.options.faults is not None or isinstance(failure.error, EventTimeout)
+    shrunk = failure if should_skip_shrinking else shrink(failure)
     return (
         f"seed {failure.options.seed} FAILED: {failure.signature}\n{type(failure.error).__name__}: {failure.error}\n"
         f"shrunk from {len(failure.faults)} to {len(shrunk.faults)} faults, which fail with: {shrunk.error}\n{shrunk}"

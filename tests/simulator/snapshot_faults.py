@@ -4,19 +4,19 @@ at a specific step of taking, sending or installing a snapshot.
 
 from danube_raft.node.handler import CONSENSUS, KV, LINKS, LOG
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.snapshot_steps import STEPS
+from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
-NOTHING = "nothing to disturb"
+NO_TARGET = "nothing to disturb"
 """What is told of a fault that found nobody."""
 
-BEHIND_LIMIT_US = 6 * SECOND
-BEHIND_LOOK_US = 20 * MS
+LAG_TIMEOUT_US = 6 * SECOND
+LAG_POLL_US = 20 * MS
 """How long it is waited until the others have forgotten what a node lacks, and how often it is looked for."""
 DOWN_MAX_US = 2 * SECOND
-SPOIL_WAYS = 3
+CORRUPTION_VARIANTS = 3
 """One in so many snapshots is damaged while its node runs and sends it, and one in so many is lost with all others."""
 NODES_MIN = 3
-RECEIVING = ("stage", "staged", "install", "load")
+RECEIVER_STEPS = ("stage", "staged", "install", "load")
 """Steps of a node that was left behind."""
 
 
@@ -32,90 +32,92 @@ class SnapshotFaults:
     def stop_all(self):
         self._running = False
 
-    def leave_behind(self, source):
+    def force_snapshot_transfer(self, rng):
         """A node is away until the others have forgotten what it would need; then only a snapshot helps it."""
-        node = self._other_than_leader(source)
+        node = self._choose_non_leader(rng)
         if node is None:
-            return NOTHING
-        crashes = source.random() < 0.5
-        self._leave(node, crashes)
-        return f"node {node.node_id} is {'down' if crashes else 'cut off'} until it needs a snapshot"
+            return NO_TARGET
+        should_crash = rng.random() < 0.5
+        self._take_offline(node, should_crash)
+        return f"node {node.node_id} is {'down' if should_crash else 'cut off'} until it needs a snapshot"
 
-    def stop(self, source):
+    def crash_at_step(self, rng):
         """The node, or one process, ends when it comes to a step, or a moment later; or it is cut off for a while."""
-        running = [node for node in self._nodes if node.up]
+        running = [node for node in self._nodes if node.is_up]
         if not running:
-            return NOTHING
+            return NO_TARGET
         # Those of a receiver come about the least.
-        step = source.choice((*STEPS, *RECEIVING, *RECEIVING))
-        name = source.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
-        delay_us = source.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
-        down_us = source.randrange(DOWN_MAX_US)
-        behind = self._other_than_leader(source) if step in (*RECEIVING, "send") else None
-        if behind is not None:
+        step = rng.choice((*SNAPSHOT_STEPS, *RECEIVER_STEPS, *RECEIVER_STEPS))
+        target = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
+        delay_us = rng.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
+        down_us = rng.randrange(DOWN_MAX_US)
+        lagging_node = self._choose_non_leader(rng) if step in (*RECEIVER_STEPS, "send") else None
+        if lagging_node is not None:
             # Down, since links are mended at any time.
-            self._leave(behind, crashes=True)
-        node = behind if behind is not None and step != "send" else source.choice(running)
-        leaders = [each for each in self._nodes if each.up and each.role.role == "leader"]
+            self._take_offline(lagging_node, should_crash=True)
+        node = lagging_node if lagging_node is not None and step != "send" else rng.choice(running)
+        leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
         if step == "send" and leaders:
             node = leaders[-1]
         if step == "start":
             # It has to start for that.
             node.crash()
-            self._schedule.after(MS, node.boot_again, node.boots)
-        boot = node.boots + (not node.up)
-        stop = (self._stop_now, node, boot, name, down_us)
-        node.steps.set_trap(step, lambda: self._schedule.after(delay_us, *stop))
-        return f"{name or 'all'} of node {node.node_id}, {delay_us / MS} ms after it comes to {step}"
+            self._schedule.after(MS, node.boot_if_down, node.boot_epoch)
+        boot_epoch = node.boot_epoch + (not node.is_up)
+        injection = (self._inject_now, node, boot_epoch, target, down_us)
+        node.snapshot_steps.set_trap(step, lambda: self._schedule.after(delay_us, *injection))
+        return f"{target or 'all'} of node {node.node_id}, {delay_us / MS} ms after it comes to {step}"
 
-    def spoil(self, node, down_us, may_lose_all):
+    def corrupt_snapshot(self, node, down_us, may_lose_all):
         """The newest snapshot of a node is damaged, if another good one is left: while the node is down, or while it sends
         that snapshot to one that was left behind. Or all snapshots of a node are lost while it is down."""
-        leaders = [each for each in self._nodes if each.up and each.role.role == "leader"]
-        others = [each for each in self._nodes if each.up and each not in leaders]
-        if down_us % SPOIL_WAYS == 0 and leaders and len(others) >= NODES_MIN - 1:
-            self._leave(others[0], crashes=True)
+        leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
+        others = [other for other in self._nodes if other.is_up and other not in leaders]
+        if down_us % CORRUPTION_VARIANTS == 0 and leaders and len(others) >= NODES_MIN - 1:
+            self._take_offline(others[0], should_crash=True)
             leader = leaders[-1]
-            leader.steps.set_trap("send", leader.disk.rot)
+            leader.snapshot_steps.set_trap("send", leader.disk.corrupt_newest_silently)
             return (
                 f"node {others[0].node_id} is left behind; the snapshot that node {leader.node_id} sends it is damaged"
             )
         node.crash()
-        self._schedule.after(down_us, node.boot_again, node.boots)
-        if down_us % SPOIL_WAYS == 1 and may_lose_all:
-            node.disk.lose_snapshots(damaged=down_us % 2 == 0)
+        self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
+        if down_us % CORRUPTION_VARIANTS == 1 and may_lose_all:
+            node.disk.lose_snapshots(corrupt=down_us % 2 == 0)
             return f"node {node.node_id} is down, and loses all its snapshots"
-        what = "its newest snapshot is damaged" if node.disk.damage_newest() else "it has no two good snapshots"
-        return f"node {node.node_id} is down, {what}"
+        description = (
+            "its newest snapshot is damaged" if node.disk.corrupt_newest_snapshot() else "it has no two good snapshots"
+        )
+        return f"node {node.node_id} is down, {description}"
 
-    def _stop_now(self, node, boot, name, down_us):
-        if not self._running or not node.up or node.boots != boot:
+    def _inject_now(self, node, boot_epoch, target, down_us):
+        if not self._running or not node.is_up or node.boot_epoch != boot_epoch:
             return
-        if name == LINKS:
-            self._network.isolate(node.node_id, inward=True, outward=True, down=False)
+        if target == LINKS:
+            self._network.isolate(node.node_id, inward=True, outward=True, reset=False)
             self._schedule.after(down_us, self._network.rejoin, node.node_id)
-        elif name:
-            node.kill(name)
+        elif target:
+            node.kill(target)
         else:
             node.crash()
-            self._schedule.after(down_us, node.boot_again, node.boots)
+            self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
 
-    def _other_than_leader(self, source):
-        others = [node for node in self._nodes if node.up and node.role.role != "leader"]
-        return source.choice(others) if others and len(self._nodes) >= NODES_MIN else None
+    def _choose_non_leader(self, rng):
+        others = [node for node in self._nodes if node.is_up and node.role.role != "leader"]
+        return rng.choice(others) if others and len(self._nodes) >= NODES_MIN else None
 
-    def _leave(self, node, crashes):
-        if crashes:
+    def _take_offline(self, node, should_crash):
+        if should_crash:
             node.crash()
         else:
-            self._network.isolate(node.node_id, inward=True, outward=True, down=False)
-        self._come_back(node, node.boots, self._schedule.now + BEHIND_LIMIT_US)
+            self._network.isolate(node.node_id, inward=True, outward=True, reset=False)
+        self._rejoin_when_purged(node, node.boot_epoch, self._schedule.now + LAG_TIMEOUT_US)
 
-    def _come_back(self, node, boot, until):
-        last = node.disk.bounds[1]
-        forgotten = max(each.disk.bounds[0] for each in self._nodes if each is not node)
-        if forgotten > last or self._schedule.now >= until or not self._running:
+    def _rejoin_when_purged(self, node, boot_epoch, deadline):
+        last_index = node.disk.log_bounds[1]
+        purged_index = max(other.disk.log_bounds[0] for other in self._nodes if other is not node)
+        if purged_index > last_index or self._schedule.now >= deadline or not self._running:
             self._network.rejoin(node.node_id)
-            node.boot_again(boot)
+            node.boot_if_down(boot_epoch)
         else:
-            self._schedule.after(BEHIND_LOOK_US, self._come_back, node, boot, until)
+            self._schedule.after(LAG_POLL_US, self._rejoin_when_purged, node, boot_epoch, deadline)

@@ -7,16 +7,22 @@ be injected at a point that random timing would rarely hit.
 from typing import NamedTuple
 
 from danube_raft.wire import local, peer
-from tests.simulator.checks.facts import LoadTold, PurgeIssued, SnapshotTold, StateAwaited, StateGivenUp
+from tests.simulator.checks.facts import (
+    PurgeIssued,
+    SnapshotLoadRequested,
+    SnapshotReported,
+    SnapshotRequested,
+    StateDiscarded,
+)
 from tests.simulator.schedule import MS
 
-STEPS = ("take", "taken", "purge", "send", "stage", "staged", "install", "load", "start")
+SNAPSHOT_STEPS = ("take", "taken", "purge", "send", "stage", "staged", "install", "load", "start")
 """Begin to write one, have written it; forget the log; send and receive a chunk; have received all; begin the log behind
 it; load it into the state machine; begin with one's own after a restart."""
-LOST = ("lost", "ask")
+STATE_LOSS_STEPS = ("discard", "request")
 """Steps of a node that has lost its state, beside those of receiving: give it up, and request a snapshot."""
 
-_STEP_OF = {
+_STEP_BY_MESSAGE = {
     local.Purge: "purge",
     local.StageChunk: "stage",
     local.InstallPoint: "install",
@@ -29,105 +35,107 @@ SILENCE_US = 300 * MS
 """A transfer that says nothing for so long was broken."""
 
 
-class _Chunk(NamedTuple):
+class _ReceivedChunk(NamedTuple):
     sha256: bytes
     sender: int
     term: int
-    at: int
+    received_at: int
 
 
 class SnapshotSteps:
-    def __init__(self, node_id, disk, counts, tell):
+    def __init__(self, node_id, disk, counts, report_fact):
         self._node_id = node_id
         self._disk = disk
         self._counts = counts
-        self._tell = tell
+        self._report_fact = report_fact
         self._trap = None
-        self._taking = self._installing = False
-        self._loaded = (0, 0)
-        self._chunk = None
+        self._is_taking = self._is_installing = False
+        self._loaded_point = (0, 0)
+        self._last_chunk = None
         """The last that was taken."""
 
-    def set_trap(self, step, spring):
-        """Call `spring` when `step` is reached, once; in place of any trap before."""
-        assert step in (*STEPS, *LOST)
-        self._trap = (step, spring)
+    def set_trap(self, step, callback):
+        """Call `callback` when `step` is reached, once; in place of any trap before."""
+        assert step in (*SNAPSHOT_STEPS, *STATE_LOSS_STEPS)
+        self._trap = (step, callback)
 
-    def stopped(self):
-        self._counts["takes_interrupted"] += self._taking
-        self._counts["installs_interrupted"] += self._installing
-        self._taking = self._installing = False
-        self._loaded = (0, 0)
-        self._chunk = None
+    def on_node_stopped(self):
+        self._counts["snapshot_writes_interrupted"] += self._is_taking
+        self._counts["installs_interrupted"] += self._is_installing
+        self._is_taking = self._is_installing = False
+        self._loaded_point = (0, 0)
+        self._last_chunk = None
         self._trap = None
 
-    def said(self, message, to_log=False):
+    def on_local_message(self, message, to_log=False):
         """One of the node's processes sends this to another; `to_log`: to the log-writer."""
-        node = self._node_id
+        node_id = self._node_id
         if isinstance(message, local.GetChain):
             if not to_log:
-                self._taking = True
-                self._reached("take")
+                self._is_taking = True
+                self._reach_step("take")
         elif isinstance(message, local.SnapshotDone):
-            self._done(message)
+            self._on_snapshot_done(message)
         elif isinstance(message, local.Purge):
             self._counts["logs_purged"] += 1
-            self._tell(PurgeIssued(node, message.index, self._disk.trusted()))
+            self._report_fact(PurgeIssued(node_id, message.index, self._disk.presumed_intact_snapshots()))
         elif isinstance(message, local.StageChunk):
-            self._installing = True
+            self._is_installing = True
         elif isinstance(message, local.Staged):
             if message.complete:
-                self._reached("staged")
+                self._reach_step("staged")
         elif isinstance(message, local.SnapshotInstalled | local.LoadSnapshot):
-            self._load(message)
-        step = _STEP_OF.get(type(message))
+            self._on_load_request(message)
+        step = _STEP_BY_MESSAGE.get(type(message))
         if step is not None:
-            self._reached(step)
+            self._reach_step(step)
 
-    def state_lost(self):
+    def on_state_lost(self):
         """The kv-server has ended because its state is wrong."""
-        self._tell(StateGivenUp(self._node_id))
-        self._reached("lost")
+        self._report_fact(StateDiscarded(self._node_id))
+        self._reach_step("discard")
 
-    def sent(self, message):
+    def on_peer_send(self, message):
         if isinstance(message, peer.SnapshotChunk):
             self._counts["snapshots_sent"] += message.offset == 0
-            self._reached("send")
+            self._reach_step("send")
         elif isinstance(message, peer.AskSnapshot):
-            self._counts["without_state"] += 1
-            self._tell(StateAwaited(self._node_id))
-            self._reached("ask")
+            self._counts["snapshots_requested"] += 1
+            self._report_fact(SnapshotRequested(self._node_id))
+            self._reach_step("request")
 
-    def received(self, header, message, now):
+    def on_peer_receive(self, header, message, now):
         """Consensus takes this of a peer, at virtual time `now`."""
         if isinstance(message, peer.SnapshotChunk):
-            before = self._chunk
-            self._chunk = _Chunk(message.sha256, header.sender, header.term, now)
-            if before is not None and before.sha256 == message.sha256 and message.offset > 0:
-                broken = before[1:3] != self._chunk[1:3] or now - before.at > SILENCE_US
-                self._counts["transfers_resumed"] += broken
+            previous_chunk = self._last_chunk
+            self._last_chunk = _ReceivedChunk(message.sha256, header.sender, header.term, now)
+            if previous_chunk is not None and previous_chunk.sha256 == message.sha256 and message.offset > 0:
+                was_interrupted = (
+                    previous_chunk[1:3] != self._last_chunk[1:3] or now - previous_chunk.received_at > SILENCE_US
+                )
+                self._counts["transfers_resumed"] += was_interrupted
 
-    def _done(self, done):
-        self._tell(SnapshotTold(self._node_id, done))
-        if done[:2] != self._loaded:
-            self._taking = False
+    def _on_snapshot_done(self, message):
+        self._report_fact(SnapshotReported(self._node_id, message))
+        if message[:2] != self._loaded_point:
+            self._is_taking = False
             self._counts["snapshots_taken"] += 1
-            self._reached("taken")
+            self._reach_step("taken")
 
-    def _load(self, message):
+    def _on_load_request(self, message):
         installed = isinstance(message, local.SnapshotInstalled)
-        self._loaded = (message.index, message.term)
-        self._tell(LoadTold(self._node_id, message.index, message.term, installed))
+        self._loaded_point = (message.index, message.term)
+        self._report_fact(SnapshotLoadRequested(self._node_id, message.index, message.term, installed))
         if installed:
-            self._installing = False
+            self._is_installing = False
             self._counts["snapshots_installed"] += 1
         elif message.index:
             self._counts["restarts_from_snapshot"] += 1
             # One that is newer is there and cannot be read.
-            self._counts["loads_of_the_older"] += self._disk.has_bad_after(message.index)
+            self._counts["snapshot_fallbacks"] += self._disk.has_corrupt_snapshot_after(message.index)
 
-    def _reached(self, step):
+    def _reach_step(self, step):
         if self._trap is not None and self._trap[0] == step:
-            spring, self._trap = self._trap[1], None
+            callback, self._trap = self._trap[1], None
             self._counts[f"stopped at {step}"] += 1
-            spring()
+            callback()

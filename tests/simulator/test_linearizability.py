@@ -9,30 +9,30 @@ import time
 
 import pytest
 
-from tests.simulator.linearizability import CAS, DELETE, FOREVER, GET, PUT, SWAPPED, Event, is_linearizable
+from tests.simulator.linearizability import CAS, DELETE, FOREVER, GET, PUT, SWAPPED, RegisterOperation, is_linearizable
 
 
-def put(invoked, returned, value):
-    return Event(invoked, returned, PUT, value, None)
+def put(invoked_at, returned_at, value):
+    return RegisterOperation(invoked_at, returned_at, PUT, value, None)
 
 
-def get(invoked, returned, found):
-    return Event(invoked, returned, GET, None, found)
+def get(invoked_at, returned_at, result):
+    return RegisterOperation(invoked_at, returned_at, GET, None, result)
 
 
-def swap(invoked, returned, expected, new, found=SWAPPED):
-    return Event(invoked, returned, CAS, (expected, new), found)
+def swap(invoked_at, returned_at, expected, new, result=SWAPPED):
+    return RegisterOperation(invoked_at, returned_at, CAS, (expected, new), result)
 
 
-def delete(invoked, returned, found):
-    return Event(invoked, returned, DELETE, None, found)
+def delete(invoked_at, returned_at, result):
+    return RegisterOperation(invoked_at, returned_at, DELETE, None, result)
 
 
-def unknown(event):
-    return event._replace(returned=FOREVER, known=False, result=None)
+def indeterminate(operation):
+    return operation._replace(returned_at=FOREVER, is_determinate=False, result=None)
 
 
-LEGAL = {
+LINEARIZABLE_HISTORIES = {
     "nothing": [],
     "one after the other": [put(1, 2, "a"), get(3, 4, "a"), delete(5, 6, True), get(7, 8, None)],
     "a read during a write may see either": [put(1, 9, "a"), get(2, 3, None), get(4, 5, "a")],
@@ -40,16 +40,16 @@ LEGAL = {
     "a swap that meets its value": [put(1, 2, "a"), swap(3, 4, "a", "b"), get(5, 6, "b")],
     "a swap that is refused tells what is there": [put(1, 2, "a"), swap(3, 4, "x", "b", "a")],
     "a swap of nothing": [swap(1, 2, None, "a"), swap(3, 4, None, "b", "a")],
-    "an unknown write that never happened": [unknown(put(1, 2, "a")), get(3, 4, None), get(5, 6, None)],
-    "an unknown write that happened late": [unknown(put(1, 2, "a")), get(3, 4, None), get(5, 6, "a")],
-    "an unknown delete between two reads": [put(1, 2, "a"), unknown(delete(3, 4, True)), get(5, 6, "a"), get(7, 8, None)],
-    "an unknown swap that found something else": [put(1, 2, "a"), unknown(swap(3, 4, "b", "c")), get(5, 6, "a")],
-    "a delete that found the unknown write": [unknown(put(1, 2, "a")), delete(3, 4, True)],
+    "an unknown write that never happened": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, None)],
+    "an unknown write that happened late": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, "a")],
+    "an unknown delete between two reads": [put(1, 2, "a"), indeterminate(delete(3, 4, True)), get(5, 6, "a"), get(7, 8, None)],
+    "an unknown swap that found something else": [put(1, 2, "a"), indeterminate(swap(3, 4, "b", "c")), get(5, 6, "a")],
+    "a delete that found the unknown write": [indeterminate(put(1, 2, "a")), delete(3, 4, True)],
     "deletes that do not say what they found": [delete(1, 2, None), put(3, 4, "a"), delete(5, 6, None), get(7, 8, None)],
     "operations that touch are concurrent": [put(1, 5, "a"), get(5, 6, None)],
 }  # fmt: skip
 
-ILLEGAL = {
+NON_LINEARIZABLE_HISTORIES = {
     "a stale read": [put(1, 2, "a"), put(3, 4, "b"), get(5, 6, "a")],
     "a lost write": [put(1, 2, "a"), get(3, 4, None)],
     "a read of what nobody wrote": [put(1, 2, "a"), get(3, 4, "b")],
@@ -62,108 +62,108 @@ ILLEGAL = {
     "a delete that missed": [put(1, 2, "a"), delete(3, 4, False)],
     "a delete that found nothing there": [delete(1, 2, True)],
     "a delete that does not say, and did nothing": [put(1, 2, "a"), delete(3, 4, None), get(5, 6, "a")],
-    "an unknown write that happened twice": [unknown(put(1, 2, "a")), get(3, 4, "a"), delete(5, 6, True), get(7, 8, "a")],
-    "an unknown write before it was invoked": [get(1, 2, "a"), unknown(put(3, 4, "a"))],
+    "an unknown write that happened twice": [indeterminate(put(1, 2, "a")), get(3, 4, "a"), delete(5, 6, True), get(7, 8, "a")],
+    "an unknown write before it was invoked": [get(1, 2, "a"), indeterminate(put(3, 4, "a"))],
     "a refused swap that took effect": [put(1, 2, "a"), swap(3, 4, "x", "b", "a"), get(5, 6, "b")],
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", LEGAL)
-def test_a_history_that_has_an_order_is_linearizable(name):
-    assert is_linearizable(LEGAL[name])
+@pytest.mark.parametrize("name", LINEARIZABLE_HISTORIES)
+def test_checker_accepts_linearizable_history(name):
+    assert is_linearizable(LINEARIZABLE_HISTORIES[name])
 
 
-@pytest.mark.parametrize("name", ILLEGAL)
-def test_a_history_that_has_no_order_is_not(name):
-    assert not is_linearizable(ILLEGAL[name])
+@pytest.mark.parametrize("name", NON_LINEARIZABLE_HISTORIES)
+def test_checker_rejects_non_linearizable_history(name):
+    assert not is_linearizable(NON_LINEARIZABLE_HISTORIES[name])
 
 
-def test_the_first_value_may_be_given():
+def test_checker_honours_the_initial_value():
     assert is_linearizable([get(1, 2, "a")], initial="a")
     assert not is_linearizable([get(1, 2, None)], initial="a")
 
 
-def _made_up(source, size):
-    events = []
+def _random_history(rng, size):
+    history = []
     for number in range(size):
-        invoked = source.randrange(10)
-        returned = invoked + source.randrange(1, 6)
-        value = source.choice(["a", "b", None])
-        event = source.choice(
+        invoked_at = rng.randrange(10)
+        returned_at = invoked_at + rng.randrange(1, 6)
+        value = rng.choice(["a", "b", None])
+        operation = rng.choice(
             [
-                put(invoked, returned, str(value)),
-                get(invoked, returned, value),
-                swap(invoked, returned, value, "b" if number % 2 else "a", source.choice([SWAPPED, value, "c"])),
-                delete(invoked, returned, source.choice([True, False, None])),
+                put(invoked_at, returned_at, str(value)),
+                get(invoked_at, returned_at, value),
+                swap(invoked_at, returned_at, value, "b" if number % 2 else "a", rng.choice([SWAPPED, value, "c"])),
+                delete(invoked_at, returned_at, rng.choice([True, False, None])),
             ]
         )
-        events.append(unknown(event) if source.random() < 0.2 and event.kind != GET else event)
-    return events
+        history.append(indeterminate(operation) if rng.random() < 0.2 and operation.kind != GET else operation)
+    return history
 
 
-def _brute(events):
+def _is_linearizable_by_brute_force(history):
     """Try every order of the known operations with every subset of the others."""
-    known = [event for event in events if event.known]
-    others = [event for event in events if not event.known]
+    determinate = [operation for operation in history if operation.is_determinate]
+    uncertain = [operation for operation in history if not operation.is_determinate]
     return any(
-        _explains(order)
-        for count in range(len(others) + 1)
-        for chosen in itertools.combinations(others, count)
-        for order in itertools.permutations([*known, *chosen])
+        _is_valid_order(order)
+        for count in range(len(uncertain) + 1)
+        for subset in itertools.combinations(uncertain, count)
+        for order in itertools.permutations([*determinate, *subset])
     )
 
 
-def _explains(order):
-    for place, event in enumerate(order):
-        if any(later.returned < event.invoked for later in order[place + 1 :]):
+def _is_valid_order(order):
+    for index, operation in enumerate(order):
+        if any(later.returned_at < operation.invoked_at for later in order[index + 1 :]):
             return False
     value = None
-    for _, _, kind, argument, result, known in order:
+    for _, _, kind, argument, result, is_determinate in order:
         if kind == PUT:
             value = argument
         elif kind == GET:
             if result != value:
                 return False
         elif kind == DELETE:
-            if known and result is not None and result != (value is not None):
+            if is_determinate and result is not None and result != (value is not None):
                 return False
             value = None
         elif value == argument[0]:
-            if known and result is not SWAPPED:
+            if is_determinate and result is not SWAPPED:
                 return False
             value = argument[1]
-        elif known and (result is SWAPPED or result != value):
+        elif is_determinate and (result is SWAPPED or result != value):
             return False
     return True
 
 
-def test_it_agrees_with_trying_every_order():
-    source = random.Random(5)
-    found = {True: 0, False: 0}
+def test_checker_agrees_with_brute_force_search():
+    rng = random.Random(5)
+    verdict_counts = {True: 0, False: 0}
     for _ in range(1_500):
-        events = _made_up(source, source.randrange(1, 6))
-        expected = _brute(events)
-        assert is_linearizable(events) == expected, events
-        found[expected] += 1
-    assert min(found.values()) > 200
+        history = _random_history(rng, rng.randrange(1, 6))
+        expected = _is_linearizable_by_brute_force(history)
+        assert is_linearizable(history) == expected, history
+        verdict_counts[expected] += 1
+    assert min(verdict_counts.values()) > 200
 
 
-@pytest.mark.parametrize("legal", [True, False])
-def test_long_histories_with_many_unknown_writes_are_decided_quickly(legal):
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_checker_is_fast_with_many_indeterminate_writes(is_valid):
     """The memory of failed places is what keeps this from being exponential, above all where there is no order."""
-    source = random.Random(6)
-    events = []
+    rng = random.Random(6)
+    history = []
     value = None
     for step in range(0, 6_000, 3):
-        if source.random() < 0.5:
+        if rng.random() < 0.5:
             value = f"v{step}"
-            events.append(put(step - source.randrange(20), step + 1, value))
+            history.append(put(step - rng.randrange(20), step + 1, value))
         else:
-            events.append(get(step, step + 1 + source.randrange(2), value))
+            history.append(get(step, step + 1 + rng.randrange(2), value))
         if step % 300 == 0:
-            events.append(unknown(put(step, step, f"never {step}")))
-    if not legal:
-        events.append(get(6_100, 6_101, "nobody wrote this"))
-    began = time.monotonic()
-    assert is_linearizable(events) == legal
-    assert time.monotonic() - began < 20
+            history.append(indeterminate(put(step, step, f"never {step}")))
+    if not is_valid:
+        history.append(get(6_100, 6_101, "nobody wrote this"))
+    started_at = time.monotonic()
+    assert is_linearizable(history) == is_valid
+    assert time.monotonic() - started_at < 20

@@ -12,7 +12,7 @@ from danube_raft.wire.entry import Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
 
-ALL = 1 << 30
+UNLIMITED = 1 << 30
 
 
 def entries(first, last, term=1):
@@ -29,61 +29,61 @@ def log():
     return log
 
 
-def after_crash(log, surviving=0):
+def entries_after_crash(log, surviving=0):
     log.database.crash(surviving)
-    found = log.open()
-    return log.read(found.purged.index + 1, ALL, ALL)
+    recovered = log.open()
+    return log.read(recovered.purged.index + 1, UNLIMITED, UNLIMITED)
 
 
-def test_a_crash_before_the_sync_loses_the_write(log):
+def test_crash_before_fsync_loses_the_write(log):
     log.write([Write(2, 0, entries(6, 7), None)])
-    assert log.read(6, 9, ALL) == entries(6, 7)
-    assert after_crash(log) == entries(1, 5)
+    assert log.read(6, 9, UNLIMITED) == entries(6, 7)
+    assert entries_after_crash(log) == entries(1, 5)
     assert log.database.unsynced == 0
     log.database.sync()
-    assert after_crash(log) == entries(1, 5)
+    assert entries_after_crash(log) == entries(1, 5)
 
 
-def test_a_crash_after_the_sync_loses_nothing(log):
+def test_crash_after_fsync_loses_nothing(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.database.sync()
     assert log.database.unsynced == 0
-    assert after_crash(log) == entries(1, 7)
+    assert entries_after_crash(log) == entries(1, 7)
 
 
-def test_unsynced_writes_survive_as_a_prefix_and_each_whole(log):
+def test_crash_keeps_a_prefix_of_whole_unsynced_batches(log):
     log.write([Write(2, 4, entries(4, 6, 2), HardState(2, 0)), Write(3, 6, entries(6, 8, 2), None)])
     log.write([Write(4, 0, entries(9, 9, 2), None)])
-    assert after_crash(log, surviving=1) == entries(1, 3) + entries(4, 8, 2)
+    assert entries_after_crash(log, surviving=1) == entries(1, 3) + entries(4, 8, 2)
 
 
-def test_a_process_that_ends_loses_nothing(log):
+def test_close_keeps_unsynced_writes(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.close()
     assert log.open().last.index == 7
 
 
-def test_an_unsynced_purge_comes_back_after_a_crash(log):
+def test_crash_reverts_an_unsynced_purge(log):
     log.database.syncs_take_time = False
     log.purge(3, LogBase())
-    assert log.read(3, 3, ALL) == ()
-    assert after_crash(log) == entries(1, 5)
+    assert log.read(3, 3, UNLIMITED) == ()
+    assert entries_after_crash(log) == entries(1, 5)
 
 
-def test_an_older_state_of_the_disk_is_a_copy(log):
+def test_copy_of_older_state_is_independent(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.database.sync()
-    older = MemoryLog(log.database.older(log.database.age - 1))
-    assert older.open().last.index == 5
-    older.write([Write(3, 0, entries(6, 6, 1), None)])
-    assert log.read(6, 9, ALL) == entries(6, 7)
+    older_log = MemoryLog(log.database.copy_at(log.database.durable_batch_count - 1))
+    assert older_log.open().last.index == 5
+    older_log.write([Write(3, 0, entries(6, 6, 1), None)])
+    assert log.read(6, 9, UNLIMITED) == entries(6, 7)
 
 
-@pytest.mark.parametrize(("when", "left"), [(BEFORE, 5), (AFTER, 6)])
-def test_a_failed_write_may_have_taken_effect_and_the_log_refuses_all_use(log, when, left):
+@pytest.mark.parametrize(("when", "last_index"), [(BEFORE, 5), (AFTER, 6)])
+def test_failed_write_may_persist_and_blocks_further_use(log, when, last_index):
     log.database.fail_next_write(when)
     with pytest.raises(DiskFailed):
         log.write([Write(2, 0, entries(6, 6), None)])
     with pytest.raises(DiskFailed, match="after an earlier failure"):
-        log.read(1, 1, ALL)
-    assert after_crash(log, surviving=1) == entries(1, left)
+        log.read(1, 1, UNLIMITED)
+    assert entries_after_crash(log, surviving=1) == entries(1, last_index)

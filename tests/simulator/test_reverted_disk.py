@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.simulator.checks.facts import Violation
-from tests.simulator.reverted_disk import EFFECTS, RevertedDiskWorld
+from tests.simulator.reverted_disk import EFFECTS, RevertedDiskSimulation
 
 SEEDS = range(10)
 
@@ -13,9 +13,9 @@ SEEDS = range(10)
 def simulate_all():
     effects = Counter()
     for seed in SEEDS:
-        world = RevertedDiskWorld(seed)
-        world.run()
-        effects += world.effects
+        simulation = RevertedDiskSimulation(seed)
+        simulation.run()
+        effects += simulation.effects
     return effects
 
 
@@ -27,7 +27,7 @@ def test_reverted_disk_never_mixes_two_histories():
 @pytest.mark.parametrize("seed", [9501, 9588])
 def test_node_with_a_new_id_keeps_its_committed_writes(seed):
     """The reverted node takes a new ID, and then meets a leader of the other history."""
-    RevertedDiskWorld(seed).run()
+    RevertedDiskSimulation(seed).run()
 
 
 def test_simulation_fails_if_logs_are_compared_by_terms_only(monkeypatch):

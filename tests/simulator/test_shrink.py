@@ -2,61 +2,63 @@
 
 import pytest
 
-from tests.simulator.faults import Fault, Told
-from tests.simulator.run import Failure, Report, attempt
+from tests.simulator.faults import Fault, InjectedFault
+from tests.simulator.run import Failure, Report, run_seed
 from tests.simulator.schedule import SECOND
 from tests.simulator.settings import Options
-from tests.simulator.shrink import shrink, tell
-from tests.simulator.world import World
+from tests.simulator.shrink import format_failure, shrink
+from tests.simulator.simulation import Simulation
 
-PASS = Report(1, 3, 1.0, 1, 1, 1, 1, {}, "")
-
-
-def failing(numbers, signature="Violation in x.take"):
-    told = tuple(Told(Fault(number, number * SECOND, "crash"), "node 1") for number in numbers)
-    return Failure(Options(1, faults=numbers), AssertionError("planted"), signature, told, "")
+PASSING_REPORT = Report(1, 3, 1.0, 1, 1, 1, 1, {}, "")
 
 
-def needs(*wanted):
+def make_failure(numbers, signature="Violation in x.take"):
+    injected = tuple(InjectedFault(Fault(number, number * SECOND, "crash"), "node 1") for number in numbers)
+    return Failure(Options(1, faults=numbers), AssertionError("planted"), signature, injected, "")
+
+
+def runner_failing_with(*required):
     """A world that fails whenever it has all these faults."""
     runs = []
 
     def run(options):
         runs.append(options.faults)
-        return failing(options.faults) if set(wanted) <= set(options.faults) else PASS
+        return make_failure(options.faults) if set(required) <= set(options.faults) else PASSING_REPORT
 
     return run, runs
 
 
-@pytest.mark.parametrize("wanted", [(), (0,), (13,), (3, 4), (0, 7, 13), tuple(range(14))])
-def test_only_the_faults_that_it_takes_are_left(wanted):
-    run, runs = needs(*wanted)
-    found = shrink(failing(tuple(range(14))), run)
-    assert tuple(told.fault.number for told in found.faults) == wanted
+@pytest.mark.parametrize("required", [(), (0,), (13,), (3, 4), (0, 7, 13), tuple(range(14))])
+def test_shrinking_keeps_only_the_required_faults(required):
+    run, runs = runner_failing_with(*required)
+    shrunk = shrink(make_failure(tuple(range(14))), run)
+    assert tuple(injected.fault.number for injected in shrunk.faults) == required
     assert len(runs) < 100
 
 
-class Broken(World):
+class FailsAfterCrash(Simulation):
     """A world that fails once a node has crashed."""
 
     def _check_history(self):
-        if self.nemesis.done["crash"]:
+        if self.nemesis.counts["crash"]:
             raise AssertionError("planted")
 
 
-def test_a_real_world_is_shrunk_and_its_command_fails_in_the_same_way(monkeypatch):
-    monkeypatch.setattr("tests.simulator.run.World", Broken)
+def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
+    monkeypatch.setattr("tests.simulator.run.Simulation", FailsAfterCrash)
     monkeypatch.setattr("tests.simulator.shrink.BUDGET_S", 1_000)
-    monkeypatch.setattr("tests.simulator.faults.kinds_for", lambda nodes: 3 * ("crash", "disturb"))
-    failure = attempt(Options(1, 1, 5.0))
+    monkeypatch.setattr("tests.simulator.faults.fault_kinds_for", lambda nodes: 3 * ("crash", "degrade_network"))
+    failure = run_seed(Options(1, 1, 5.0))
     assert isinstance(failure, Failure)
     assert len(failure.faults) > 2
     shrunk = shrink(failure)
-    (told,) = shrunk.faults
-    assert told.fault.kind == "crash"
-    assert isinstance(attempt(shrunk.options), Failure)
-    text = tell(failure)
+    (injected,) = shrunk.faults
+    assert injected.fault.kind == "crash"
+    assert isinstance(run_seed(shrunk.options), Failure)
+    text = format_failure(failure)
     assert "seed 1 FAILED: AssertionError in test_shrink._check_history" in text
     assert f"shrunk from {len(failure.faults)} to 1 faults" in text
-    assert f"crash: node {told.what.split()[1]}" in text
-    assert f"repeat with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {told.fault.number} --trace" in text
+    assert f"crash: node {injected.description.split()[1]}" in text
+    assert (
+        f"repeat with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {injected.fault.number} --trace" in text
+    )

@@ -7,7 +7,7 @@ reproducible. Transmitted bytes are traced by checksum, so a difference in any f
 from collections import deque
 from hashlib import blake2b
 
-from tests.simulator.describe import describe_event
+from tests.simulator.trace_format import describe_event
 
 LAST_LINES = 60
 """The number of events printed before a failure."""
@@ -18,18 +18,21 @@ class Trace:
 
     def __init__(self, echo=None):
         self._digest = blake2b(digest_size=16)
-        self._last = deque(maxlen=LAST_LINES)
+        self._recent_events = deque(maxlen=LAST_LINES)
         self._echo = echo
 
-    def add(self, time, *what, seen=None):
-        """One event. `what` is made of strings, integers, and tuples of such; `seen` is what the line shows of it."""
-        self._digest.update(repr((time, what)).encode())
-        self._last.append((time, what, seen))
-        if self._echo is not None:
-            self._echo(describe_event(time, what, seen))
+    def add(self, time, *details, payload=None):
+        """One event.
 
-    def last(self):
-        return "\n".join(describe_event(*event) for event in self._last)
+        `details` is made of strings, integers, and tuples of such; `payload` is what the line shows of it.
+        """
+        self._digest.update(repr((time, details)).encode())
+        self._recent_events.append((time, details, payload))
+        if self._echo is not None:
+            self._echo(describe_event(time, details, payload))
+
+    def format_recent(self):
+        return "\n".join(describe_event(*event) for event in self._recent_events)
 
     def digest(self):
         return self._digest.hexdigest()

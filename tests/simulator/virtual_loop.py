@@ -15,11 +15,11 @@ from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
-PROBES = 2
+KEEPALIVE_PROBES = 2
 """So often TCP asks a silent host whether it is there, before it gives up the connection."""
 
 
-class Clock:
+class VirtualTimeModule:
     """In place of the module `time` of `client/core/link.py`."""
 
     def __init__(self, schedule):
@@ -29,7 +29,7 @@ class Clock:
         return self._schedule.now / SECOND
 
 
-class NoContext:
+class StubContext:
     """In place of a ZeroMQ context."""
 
     def term(self):
@@ -41,38 +41,38 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, schedule):
         self.schedule = schedule
-        self._stopped_until = 0
-        self._due = {}
+        self._paused_until = 0
+        self._pending_handles = {}
         """When each callback is to be called that was not called yet."""
         self._readers = {}
-        self._descriptors = 0
+        self._last_descriptor = 0
         self._error = None
 
-    def stop_for(self, delay):
+    def pause_for(self, delay):
         """Do nothing for so many virtual microseconds. What happens meanwhile is processed afterwards."""
-        self._stopped_until = self.schedule.now + delay
+        self._paused_until = self.schedule.now + delay
 
     def move_to(self, schedule):
         """Go on in another schedule."""
         self.schedule = schedule
-        for handle, time in self._due.items():
+        for handle, time in self._pending_handles.items():
             schedule.at(time, self._run, handle)
 
-    async def passes(self, seconds):
+    async def sleep(self, seconds):
         """Let so much virtual time pass."""
-        passed = self.create_future()
-        self.call_later(seconds, resolve_future, passed)
-        await passed
+        timer = self.create_future()
+        self.call_later(seconds, resolve_future, timer)
+        await timer
 
-    def _plan(self, time, handle):
-        self._due[handle] = time
+    def _schedule_handle(self, time, handle):
+        self._pending_handles[handle] = time
         self.schedule.at(time, self._run, handle)
 
     def _run(self, handle):
-        if self.schedule.now < self._stopped_until and not handle.cancelled():
-            self._plan(self._stopped_until, handle)
+        if self.schedule.now < self._paused_until and not handle.cancelled():
+            self._schedule_handle(self._paused_until, handle)
             return
-        del self._due[handle]
+        del self._pending_handles[handle]
         if handle.cancelled():
             return
         events._set_running_loop(self)
@@ -90,12 +90,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback, *args, context=None):
         handle = asyncio.Handle(callback, args, self, context)
-        self._plan(self.schedule.now, handle)
+        self._schedule_handle(self.schedule.now, handle)
         return handle
 
     def call_at(self, when, callback, *args, context=None):
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        self._plan(max(math.ceil(when * SECOND), self.schedule.now), handle)
+        self._schedule_handle(max(math.ceil(when * SECOND), self.schedule.now), handle)
         return handle
 
     def call_later(self, delay, callback, *args, context=None):
@@ -135,37 +135,37 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def new_descriptor(self):
         """One that no other link has."""
-        self._descriptors += 1
-        return self._descriptors
+        self._last_descriptor += 1
+        return self._last_descriptor
 
-    def readable(self, descriptor):
+    def notify_readable(self, descriptor):
         """Something has happened to the link with this descriptor."""
         reader = self._readers.get(descriptor)
         if reader is not None:
             self.call_soon(reader)
 
 
-class Link(link.Link):
+class SimulatedLink(link.Link):
     """A connection of a world behind the surface of `client/core/link.py`."""
 
-    def __init__(self, connections, machine, loop, endpoint):
+    def __init__(self, connections, client_host, loop, endpoint):
         self.endpoint = endpoint
         self._descriptor = loop.new_descriptor()
-        self._wake = partial(loop.readable, self._descriptor)
-        self._connection = connections.open(machine, endpoint, self._wake)
-        self._probes = 0
+        self._wake = partial(loop.notify_readable, self._descriptor)
+        self._connection = connections.open(client_host, endpoint, self._wake)
+        self._failed_probes = 0
         """Probes in a row without an answer."""
         self._open = True
         self._schedule = connections.schedule
-        self._probe()
+        self._send_keepalive_probe()
 
-    def _probe(self):
+    def _send_keepalive_probe(self):
         """As TCP does: a connection that nothing passes is closed after a while."""
-        self._probes = self._probes + 1 if self._connection.cut else 0
-        if self._probes > PROBES:
+        self._failed_probes = self._failed_probes + 1 if self._connection.is_cut else 0
+        if self._failed_probes > KEEPALIVE_PROBES:
             self._wake()
         elif self._open:
-            self._schedule.after(link.DEAD_PEER_TIMEOUT_MS // PROBES * MS, self._probe)
+            self._schedule.after(link.DEAD_PEER_TIMEOUT_MS // KEEPALIVE_PROBES * MS, self._send_keepalive_probe)
 
     @property
     def is_connected(self):
@@ -173,7 +173,7 @@ class Link(link.Link):
 
     @property
     def is_lost(self):
-        return self._connection.lost or self._probes > PROBES
+        return self._connection.lost or self._failed_probes > KEEPALIVE_PROBES
 
     def prepare_diagnosis(self):
         """Nobody refuses a key here."""

@@ -4,15 +4,15 @@ from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.schedule import MS
 
 _EPOCH_MS = 1_700_000_000_000
-_WRONG_MS = 60_000
+_SKEW_THRESHOLD_MS = 60_000
 """One that is wrong by as much was moved by a fault: entries are younger, clocks by themselves more exact."""
 
 
 class WallClock:
     """`offset_ms`: how far ahead it is."""
 
-    def __init__(self, schedule, source):
-        self.offset_ms = source.randrange(-10_000, 10_000)
+    def __init__(self, schedule, rng):
+        self.offset_ms = rng.randrange(-10_000, 10_000)
         self._schedule = schedule
 
     def read(self):
@@ -21,6 +21,6 @@ class WallClock:
     def true_ms(self):
         return _EPOCH_MS + self._schedule.now // MS
 
-    def misdates(self, entry):
+    def is_entry_time_skewed(self, entry):
         """Whether an entry of now has its time from a clock that was moved."""
-        return entry.kind == KIND_BATCH and abs(entry.wall_ms - self.true_ms()) > _WRONG_MS
+        return entry.kind == KIND_BATCH and abs(entry.wall_ms - self.true_ms()) > _SKEW_THRESHOLD_MS

@@ -15,85 +15,89 @@ from collections import Counter
 from typing import NamedTuple
 
 from danube_raft.node.system.prctl import die_with_parent
-from tests.simulator.run import Failure, Idle, Report, attempt, check_coverage
+from tests.simulator.run import Failure, InsufficientCoverage, Report, check_coverage, run_seed
 from tests.simulator.settings import Options
-from tests.simulator.shrink import tell
+from tests.simulator.shrink import format_failure
 
 WORKERS = 2
-PROGRESS_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 COVERAGE_SEEDS = 100
 """From this many seeds on, every kind of fault must have had an effect."""
 
 
 class Campaign(NamedTuple):
-    """Which worlds to run: `seeds` of them from `seed` on, for `limit_s` real seconds at most (0: no limit)."""
+    """Which worlds to run: `seed_count` of them from `first_seed` on, for `limit_s` real seconds at most (0: no limit)."""
 
-    seed: int
-    seeds: int
+    first_seed: int
+    seed_count: int
     limit_s: float
     nodes: int
     seconds: float
     keep_going: bool
 
 
-def work(campaign, leader):
-    """The seeds of one worker of the process `leader`; a line for each."""
-    die_with_parent(leader)
-    end = time.monotonic() + campaign.limit_s if campaign.limit_s else None
-    failed = 0
-    for seed in range(campaign.seed, campaign.seed + campaign.seeds, WORKERS):
-        if end is not None and time.monotonic() >= end:
+def run_worker(campaign, parent_pid):
+    """The seeds of one worker of the process `parent_pid`; a line for each."""
+    die_with_parent(parent_pid)
+    deadline = time.monotonic() + campaign.limit_s if campaign.limit_s else None
+    exit_code = 0
+    for seed in range(campaign.first_seed, campaign.first_seed + campaign.seed_count, WORKERS):
+        if deadline is not None and time.monotonic() >= deadline:
             break
-        result = attempt(Options(seed, campaign.nodes, campaign.seconds))
+        result = run_seed(Options(seed, campaign.nodes, campaign.seconds))
         if isinstance(result, Failure):
-            failed = 1
-            say(json.dumps({"seed": seed, "failure": tell(result)}))
+            exit_code = 1
+            print_line(json.dumps({"seed": seed, "failure": format_failure(result)}))
             if not campaign.keep_going:
                 break
         else:
-            say(json.dumps(result._asdict()))
-    return failed
+            print_line(json.dumps(result._asdict()))
+    return exit_code
 
 
-def lead(campaign):
+def run_campaign(campaign):
     """All seeds; returns the exit code."""
-    tally = _Tally(campaign)
-    signal.signal(signal.SIGTERM, _stop)
-    workers = [_worker(campaign, place) for place in range(min(WORKERS, campaign.seeds))]
+    totals = _Totals(campaign)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
+    workers = [_start_worker(campaign, worker_index) for worker_index in range(min(WORKERS, campaign.seed_count))]
     try:
-        _collect(tally, workers)
+        _collect_results(totals, workers)
     except KeyboardInterrupt:
-        say(f"interrupted\n{tally}")
+        print_line(f"interrupted\n{totals}")
         return 130
     finally:
         for worker in workers:
             worker.kill()
             worker.wait()
-    say(str(tally))
-    effects = ", ".join(f"{name} {count}" for name, count in sorted(tally.effects.items()))
-    say(f"effects: {effects}")
-    if tally.failed or any(worker.returncode for worker in workers):
-        say(f"FAILED: seeds {tally.failed}" if tally.failed else "FAILED: a worker exited early, see above")
+    print_line(str(totals))
+    effects = ", ".join(f"{name} {count}" for name, count in sorted(totals.effects.items()))
+    print_line(f"effects: {effects}")
+    if totals.failed_seeds or any(worker.returncode for worker in workers):
+        print_line(
+            f"FAILED: seeds {totals.failed_seeds}"
+            if totals.failed_seeds
+            else "FAILED: a worker exited early, see above"
+        )
         return 1
-    if len(tally.reports) >= COVERAGE_SEEDS:
+    if len(totals.reports) >= COVERAGE_SEEDS:
         try:
-            check_coverage(tally.reports)
-        except Idle as error:
-            say(f"FAILED: {error}")
+            check_coverage(totals.reports)
+        except InsufficientCoverage as error:
+            print_line(f"FAILED: {error}")
             return 1
     return 0
 
 
-def _stop(_number, _frame):
+def _exit_on_signal(_signal_number, _frame):
     raise SystemExit(128 + signal.SIGTERM)
 
 
-class _Tally:
+class _Totals:
     def __init__(self, campaign):
         self.reports = []
-        self.failed = []
+        self.failed_seeds = []
         self.campaign = campaign
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
 
     @property
     def effects(self):
@@ -101,22 +105,22 @@ class _Tally:
 
     def __str__(self):
         campaign, reports = self.campaign, self.reports
-        took_s = max(time.monotonic() - self._began, 1e-9)
+        elapsed_s = max(time.monotonic() - self._started_at, 1e-9)
         virtual_s = sum(report.virtual_s for report in reports)
-        of_them = f" of {campaign.seeds}" if not campaign.limit_s else ""
+        total_text = f" of {campaign.seed_count}" if not campaign.limit_s else ""
         return (
-            f"{len(reports)}{of_them} seeds from {campaign.seed} in {took_s / 60:.1f} min, "
-            f"{len(reports) / took_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours ({virtual_s / took_s:.0f} times "
+            f"{len(reports)}{total_text} seeds from {campaign.first_seed} in {elapsed_s / 60:.1f} min, "
+            f"{len(reports) / elapsed_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours ({virtual_s / elapsed_s:.0f} times "
             f"real time), {sum(report.succeeded for report in reports)} of "
             f"{sum(report.operations for report in reports)} operations succeeded, "
             f"{sum(report.elections for report in reports)} elections, {sum(report.faults for report in reports)} faults, "
-            f"{len(self.failed)} failed"
+            f"{len(self.failed_seeds)} failed"
         )
 
 
-def _collect(tally, workers):
+def _collect_results(totals, workers):
     """Take the lines of all workers until they are through, or until the first that fails and does not go on."""
-    told = time.monotonic()
+    last_progress_at = time.monotonic()
     with selectors.DefaultSelector() as selector:
         for worker in workers:
             selector.register(worker.stdout, selectors.EVENT_READ, worker)
@@ -124,33 +128,33 @@ def _collect(tally, workers):
             for key, _ in selector.select():
                 line = key.fileobj.readline()
                 if line:
-                    _take(tally, json.loads(line))
+                    _record_result(totals, json.loads(line))
                     continue
                 selector.unregister(key.fileobj)
-                if key.data.wait() and not tally.campaign.keep_going:
+                if key.data.wait() and not totals.campaign.keep_going:
                     return
-            if time.monotonic() - told > PROGRESS_S:
-                told = time.monotonic()
-                say(str(tally))
+            if time.monotonic() - last_progress_at > PROGRESS_INTERVAL_S:
+                last_progress_at = time.monotonic()
+                print_line(str(totals))
 
 
-def _take(tally, line):
-    if "failure" in line:
-        tally.failed.append(line["seed"])
-        say(str(line["failure"]))
+def _record_result(totals, result):
+    if "failure" in result:
+        totals.failed_seeds.append(result["seed"])
+        print_line(str(result["failure"]))
     else:
-        tally.reports.append(Report(**{**line, "effects": Counter(line["effects"])}))
+        totals.reports.append(Report(**{**result, "effects": Counter(result["effects"])}))
 
 
-def _worker(campaign, place):
-    own = [
-        f"--seed={campaign.seed + place}", f"--seeds={campaign.seeds - place}", f"--minutes={campaign.limit_s / 60}",
+def _start_worker(campaign, worker_index):
+    arguments = [
+        f"--seed={campaign.first_seed + worker_index}", f"--seeds={campaign.seed_count - worker_index}", f"--minutes={campaign.limit_s / 60}",
         f"--nodes={campaign.nodes}", f"--seconds={campaign.seconds}", f"--worker-of={os.getpid()}",
         *(["--keep-going"] if campaign.keep_going else []),
     ]  # fmt: skip
-    return subprocess.Popen([sys.executable, "-m", "tests.simulator", *own], stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen([sys.executable, "-m", "tests.simulator", *arguments], stdout=subprocess.PIPE, text=True)
 
 
-def say(line):
+def print_line(line):
     sys.stdout.write(line + "\n")
     sys.stdout.flush()

@@ -40,7 +40,7 @@ def store(request, tmp_path):
     if request.param == "file":
         return MarkFile(tmp_path / "mark")
     twin = MemoryMark()
-    twin.lose()
+    twin.delete_file()
     return twin
 
 
@@ -178,10 +178,10 @@ def test_a_crash_keeps_a_prefix_and_tears_at_most_one_slot():
     for place, slot in ((1, two), (0, three), (1, four)):
         mark.write(place, slot)
     assert mark.read_slots() == (three, four)
-    mark.folder.take_back(2, torn=True)
+    mark.folder.discard_unsynced(2, torn=True)
     torn = mark.read_slots()
     assert newest_slot(torn) == (3, 0, DurableMark(LogPosition(3, 1, bytes(16))))
     assert decode(torn[1]) is None
     mark.write(1, four)
-    mark.folder.take_back()
+    mark.folder.discard_unsynced()
     assert mark.read_slots() == torn

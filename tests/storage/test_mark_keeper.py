@@ -76,7 +76,7 @@ class Machine:
         """Drop the most recent changes of the log."""
         self.stop()
         disk = self.log.database
-        self.log = MemoryLog(disk.older(disk.age - changes))
+        self.log = MemoryLog(disk.copy_at(disk.durable_batch_count - changes))
 
     @property
     def mark(self):
@@ -192,7 +192,7 @@ class Power:
             try:
                 self.step()
             except InterruptedError:
-                machine.slots.damage(place)
+                machine.slots.corrupt_slot(place)
                 raise
             slots_write(place, slot)
 
@@ -283,24 +283,24 @@ def test_a_lost_vote(machine):
 
 
 def test_a_damaged_entry(machine):
-    machine.log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
+    machine.log.database.corrupt_entry((2).to_bytes(8, "big"), b"\x01garbage")
     assert "log entry 2 is truncated" in machine.lost()
 
 
 def test_a_mark_that_is_missing_or_damaged(machine):
-    machine.slots.damage(0)
+    machine.slots.corrupt_slot(0)
     machine.reopen()
     for place in (0, 1):
-        machine.slots.damage(place)
+        machine.slots.corrupt_slot(place)
     assert machine.lost() == MARK_UNREADABLE
-    machine.slots.lose()
+    machine.slots.delete_file()
     assert machine.lost() == MARK_MISSING
 
 
 def test_a_missing_mark_of_a_log_that_holds_nothing():
     """The mark is older than the log: both may have been lost."""
     machine = Machine()
-    machine.slots.lose()
+    machine.slots.delete_file()
     assert machine.lost() == MARK_MISSING
 
 
@@ -329,7 +329,7 @@ def test_a_disk_that_cannot_be_read_is_no_loss(machine):
 
 def test_a_new_id_keeps_the_intact_part_of_the_log(machine):
     """All entries from the first corrupt entry on are dropped, and later writes are kept."""
-    machine.log.database.damage((3).to_bytes(8, "big"), b"\x01garbage")
+    machine.log.database.corrupt_entry((3).to_bytes(8, "big"), b"\x01garbage")
     found = machine.renew()
     assert (found.last.index, found.hard_state) == (2, HardState(1, 5))
     assert machine.mark == DurableMark(found.last, found.hard_state, RENEWED, CLUSTER)
@@ -370,7 +370,7 @@ def test_a_new_id_knows_the_term_of_its_last_entry(machine):
     """Also if neither log nor mark hold it any more."""
     machine.write(entry(4, 3), state=HardState(3, 5))
     machine.slots.create(initial_slots(DurableMark(node_id=NODE, cluster_id=CLUSTER)))
-    machine.log.database.lose_meta(b"hard_state")
+    machine.log.database.delete_meta(b"hard_state")
     assert machine.renew().hard_state == HardState(3, 0)
 
 
@@ -388,7 +388,7 @@ def test_a_crash_before_the_new_mark_repeats_the_repair(machine):
 def test_a_new_id_can_lose_promises_as_well(machine, place):
     """Once the mark has the new ID, nothing is repaired silently, whichever slot is corrupt."""
     machine.renew()
-    machine.slots.damage(place)
+    machine.slots.corrupt_slot(place)
     machine.forget(2)
     with pytest.raises(RaftStateLost, match="the log ends at entry 2"):
         machine.open(RENEWED, NODE)

@@ -103,20 +103,20 @@ class Twins(RuleBasedStateMachine):
 
         self.both(work)
 
-    @precondition(lambda self: self.folder.whole)
+    @precondition(lambda self: self.folder.snapshot_names)
     @rule(data=st.data(), cut=st.booleans())
     def damage(self, data, cut):
-        name = data.draw(st.sampled_from(self.folder.whole))
+        name = data.draw(st.sampled_from(self.folder.snapshot_names))
         size = len(self.folder.files[name])
         if size == 0:
             return
         place = data.draw(st.integers(0, size - 1))
         path = self.directory / name
         if cut:
-            self.folder.cut(name, place)
+            self.folder.truncate(name, place)
             path.write_bytes(path.read_bytes()[:place])
         else:
-            self.folder.flip(name, place, place % 8)
+            self.folder.flip_bit(name, place, place % 8)
             content = bytearray(path.read_bytes())
             content[place] ^= 1 << place % 8
             path.write_bytes(content)
@@ -180,31 +180,31 @@ def test_it_fails_once_where_it_was_told_to(folder, doing, when):
     attempt = (lambda: list(store.read(meta))) if doing == READ else (lambda: made(folder, 6))
     with pytest.raises(DiskFailed):
         attempt()
-    assert not folder.failing
+    assert not folder.armed_operations
     assert not folder.unfinished
-    assert len(folder.whole) == 1 + (when == AFTER)
+    assert len(folder.snapshot_names) == 1 + (when == AFTER)
     made(folder, 7)
     assert store.list_snapshots().candidates[0].index == 7
 
 
 def test_it_fails_after_as_many_as_it_was_told(folder):
-    folder.fail_next(READ, before=2)
+    folder.fail_next(READ, successes_first=2)
     made(folder)
-    assert folder.failing == {READ}
-    folder.fails(READ)
-    folder.fails(READ)
+    assert folder.armed_operations == {READ}
+    folder.raise_if_armed(READ)
+    folder.raise_if_armed(READ)
     with pytest.raises(OSError, match="Input/output"):
-        folder.fails(READ)
-    folder.fails(READ)
-    assert folder.broken == {READ: 1}
-    assert not folder.failing
+        folder.raise_if_armed(READ)
+    folder.raise_if_armed(READ)
+    assert folder.injected_failures == {READ: 1}
+    assert not folder.armed_operations
 
 
 def test_one_thing_of_those_told_to_fail_can_be_spared(folder):
     folder.fail_next(READ)
     folder.fail_next(COMMIT)
-    folder.spare(READ)
-    assert folder.failing == {COMMIT}
+    folder.disarm(READ)
+    assert folder.armed_operations == {COMMIT}
 
 
 def test_what_was_told_to_fail_can_be_mended(folder):
@@ -250,11 +250,11 @@ def test_what_was_staged_before_a_crash_is_proven_again(folder):
     other = MemoryFolder()
     MemorySnapshots(other, CLUSTER).start_receiving(meta).receive(0, content[:30])
     (name,) = other.unfinished
-    other.cut(name, 20)
+    other.truncate(name, 20)
     again = MemorySnapshots(other, CLUSTER).start_receiving(meta)
     assert again.next_offset == 20
     again.receive(20, content[20:])
     assert again.finish() == meta
-    other.flip(meta.name, 70)
+    other.flip_bit(meta.name, 70)
     with pytest.raises(Corrupt):
         list(MemorySnapshots(other, CLUSTER).read(meta))

@@ -24,7 +24,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.node.handler import FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry, HardState
-from tests.simulator.digest import digest
+from tests.simulator.digest import state_digest
 
 CONFIG = replace(Config(), snapshot_log_bytes=8_000, snapshot_backoff_max_ms=2_000, snapshot_tail_entries=5)
 VICTIM, CANDIDATE = 1, 3
@@ -138,13 +138,13 @@ class _BaselineRun:
 
     def expected_data(self):
         machine = Machine()
-        states = {0: digest(machine)}
+        states = {0: state_digest(machine)}
         committed = self.others[0].committed
         assert sorted(committed) == list(range(1, len(committed) + 1))
         for index in sorted(committed):
             machine.apply(committed[index])
-            states[index] = digest(machine)
-        assert states[machine.applied_index] == digest(self.others[0].machine)
+            states[index] = state_digest(machine)
+        assert states[machine.applied_index] == state_digest(self.others[0].machine)
         return ExpectedData(self._entries, self._hard_state, states, self._values, self._cluster.now)
 
     def _write(self, count):

@@ -38,7 +38,7 @@ from danube_raft.node.rejoin import assign_new_id
 from danube_raft.offline import verify
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import local
-from tests.simulator.digest import digest
+from tests.simulator.digest import state_digest
 
 TIMEOUT_S = 30
 """The time limit of one trial. A trial that hangs is reported with its stack."""
@@ -235,7 +235,7 @@ def _check_state(node, expected):
     """The state machine matches the expected state at its applied index, where that is known."""
     machine = node.machine
     expected_digest = expected.states.get(machine.applied_index)
-    if expected_digest is not None and digest(machine) != expected_digest:
+    if expected_digest is not None and state_digest(machine) != expected_digest:
         raise _ViolationError(WRONG_READ, f"the state at entry {machine.applied_index} differs from the original")
 
 
@@ -263,7 +263,7 @@ def _has_caught_up(cluster, node):
 def _check_replicas_agree(cluster):
     digests = {}
     for node in cluster.running_nodes():
-        state = digest(node.machine)
+        state = state_digest(node.machine)
         if digests.setdefault(node.machine.applied_index, state) != state:
             raise _ViolationError(WRONG_READ, f"two nodes differ at entry {node.machine.applied_index}")
 

@@ -2,18 +2,18 @@
 
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry, HardState
-from tests.simulator.checks.all import Checks
 from tests.simulator.checks.facts import (
-    Applied,
-    Booted,
-    Delivered,
-    Issued,
-    ReadAnswered,
-    ReadAsked,
-    Sent,
-    Synced,
-    Told,
+    EntriesApplied,
+    EntriesDelivered,
+    MessageSent,
+    NodeBooted,
+    ReadIndexRequested,
+    ReadIndexReturned,
+    RoleReported,
+    WriteIssued,
+    WriteSynced,
 )
+from tests.simulator.checks.online import OnlineChecks
 
 
 def entry(index, term, payload=b"", stamp=0):
@@ -24,23 +24,23 @@ class FactStream:
     """Facts of a cluster of three."""
 
     def __init__(self):
-        self.checks = Checks((1, 2, 3))
+        self.checks = OnlineChecks((1, 2, 3))
         self.seqs = {1: 0, 2: 0, 3: 0}
         for node in (1, 2, 3):
-            self.checks.tell(Booted(node, 1))
+            self.checks.report_fact(NodeBooted(node, 1))
 
     def write(self, node, *entries, state=None, truncate_from=0, sync=True):
         self.seqs[node] += 1
         write = local.Write(self.seqs[node], truncate_from, entries, state)
-        self.checks.tell(Issued(node, write))
+        self.checks.report_fact(WriteIssued(node, write))
         if sync:
-            self.checks.tell(Synced(node, write))
+            self.checks.report_fact(WriteSynced(node, write))
 
     def role(self, node, role, term, leader, commit=0):
-        self.checks.tell(Told(node, local.Role(role, term, leader, 0, 0, commit)))
+        self.checks.report_fact(RoleReported(node, local.Role(role, term, leader, 0, 0, commit)))
 
     def send(self, sender, receiver, term, message):
-        self.checks.tell(Sent(peer.Header(77, sender, receiver, term, 1), message))
+        self.checks.report_fact(MessageSent(peer.Header(77, sender, receiver, term, 1), message))
 
     def elect(self, node, term, *entries):
         """The node and one other vote for it. It becomes leader and writes these entries."""
@@ -62,11 +62,11 @@ def valid_stream():
     stream.send(1, 2, 1, peer.AppendEntries(0, 0, 0, 0, (entry(1, 1), entry(2, 1, b"x"))))
     stream.write(2, entry(1, 1), entry(2, 1, b"x"))
     stream.send(2, 1, 1, peer.AppendReply(True, 2, 0, 0, True))
-    stream.checks.tell(Delivered(1, (entry(1, 1), entry(2, 1, b"x"))))
-    stream.checks.tell(Applied(1, 2))
+    stream.checks.report_fact(EntriesDelivered(1, (entry(1, 1), entry(2, 1, b"x"))))
+    stream.checks.report_fact(EntriesApplied(1, 2))
     stream.send(1, 2, 1, peer.AppendEntries(2, 1, 2, 0, ()))
-    stream.checks.tell(ReadAsked(1, 1))
-    stream.checks.tell(ReadAnswered(1, 1, 2))
+    stream.checks.report_fact(ReadIndexRequested(1, 1))
+    stream.checks.report_fact(ReadIndexReturned(1, 1, 2))
     stream.write(3, entry(1, 1), state=HardState(1, 0))
     stream.send(3, 1, 1, peer.AppendReply(True, 1, 0, 0, True))
     return stream

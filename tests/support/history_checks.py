@@ -219,7 +219,7 @@ def _event(operation, values, is_outcome_known):
         floor(operation.started_at * 1e6),
         ceil(operation.ended_at * 1e6) if is_outcome_known else linearizability.FOREVER,
     )
-    return linearizability.Event(invoked, returned, kind, argument, result, is_outcome_known)
+    return linearizability.RegisterOperation(invoked, returned, kind, argument, result, is_outcome_known)
 
 
 def check_ids(operations):

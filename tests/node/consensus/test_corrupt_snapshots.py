@@ -273,7 +273,7 @@ def test_first_chunk_reopens_replaced_snapshot(tmp_path, in_memory):
     meta = add_snapshot(store, 9)
     original = store.read_chunk(meta, 0, 1 << 20)
     if in_memory:
-        folder.flip(meta.name, 70)
+        folder.flip_bit(meta.name, 70)
     else:
         flip_bit(store.path(meta), 70)
     snapshot_io = SnapshotIo(store, CLUSTER)
@@ -296,12 +296,12 @@ SMALL_SNAPSHOTS = replace(
 def corrupt_snapshots(node, corruption):
     """Damage all snapshots of a running node."""
     folder = node.surviving_disk().folder
-    assert len(folder.whole) == 2
-    for name in folder.whole:
+    assert len(folder.snapshot_names) == 2
+    for name in folder.snapshot_names:
         if corruption == "flip":
-            folder.flip(name, len(folder.files[name]) // 2)
+            folder.flip_bit(name, len(folder.files[name]) // 2)
         else:
-            folder.cut(name, len(folder.files[name]) // 2)
+            folder.truncate(name, len(folder.files[name]) // 2)
 
 
 @pytest.mark.parametrize("corruption", ["flip", "cut"])

@@ -71,14 +71,14 @@ def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_
     meta = writer.commit()
     saved = SnapshotFiles(store, Counter())
     for before in range(3):
-        folder.fail_next(READ, before=before)
+        folder.fail_next(READ, successes_first=before)
         with pytest.raises(DiskFailed):
             saved.install(meta.index, meta.term)
-    assert not folder.failing
+    assert not folder.armed_operations
     assert encode_snapshot(saved.install(meta.index, meta.term)) == encode_snapshot(machine)
     with pytest.raises(StateLost, match="is missing"):
         saved.install(meta.index + 1, meta.term)
-    folder.flip(meta.name, 0)
+    folder.flip_bit(meta.name, 0)
     with pytest.raises(StateLost, match="header"):
         saved.install(meta.index, meta.term)
 

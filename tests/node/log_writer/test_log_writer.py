@@ -139,7 +139,7 @@ def test_corrupt_log_fails_start_before_any_message(log):
     run_iteration(writer, FIRST_WRITE)
     writer.close()
     ((key, data),) = log.database.entries.items()
-    log.database.damage(key, data[:-1])
+    log.database.corrupt_entry(key, data[:-1])
     writer = make_writer(log)
     with pytest.raises(RaftStateLost, match="log entry 1 does not match its checksum"):
         writer.start(1)
@@ -151,7 +151,7 @@ def test_corruption_found_on_read_requires_new_node_id(log):
     """The next start may find no corruption if the fault was in the machine's memory."""
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)))
-    log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
+    log.database.corrupt_entry((2).to_bytes(8, "big"), b"\x01garbage")
     with pytest.raises(RaftStateLost, match="log entry 2"):
         run_iteration(writer, ReadLog(1, 3, MAX_BYTES))
     assert writer.outbox == []

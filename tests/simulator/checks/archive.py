@@ -13,7 +13,7 @@ from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 _mod_revision = itemgetter(MOD_REVISION)
 
 
-def _as_clients_see(event):
+def _to_client_form(event):
     """A counter's mark is stored with an empty value, and must be served as JSON."""
     is_mark = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
     return (event[KEY], b"{}", *event[2:]) if is_mark else event
@@ -26,7 +26,7 @@ class Archive:
         self.events = []
         self.compactions = []
         """Every revision that the store was compacted to, in order."""
-        self._chains = {}
+        self._events_by_key = {}
         self._history = History()
 
     @property
@@ -40,35 +40,37 @@ class Archive:
 
     def collect(self, _compacted=0):
         """Copy the new events from the history."""
-        upto = self.events[-1][MOD_REVISION] if self.events else 0
-        new = list(map(_as_clients_see, self._history.events[self._history.event_position(upto + 1) :]))
-        self.events += new
-        for event in new:
-            self._chains.setdefault(event[KEY], []).append(event)
+        last_revision = self.events[-1][MOD_REVISION] if self.events else 0
+        new_events = list(map(_to_client_form, self._history.events[self._history.event_position(last_revision + 1) :]))
+        self.events += new_events
+        for event in new_events:
+            self._events_by_key.setdefault(event[KEY], []).append(event)
 
-    def compacted_to(self, revision):
+    def record_compaction(self, revision):
         """The store was compacted to `revision`."""
         self.compactions.append(revision)
 
-    def at(self, key, revision):
+    def record_at(self, key, revision):
         """The record of `key` at any revision, or None if the key did not exist."""
-        chain = self._chains.get(key, [])
-        place = bisect_right(chain, revision, key=_mod_revision)
-        return chain[place - 1] if place and chain[place - 1][VALUE] is not None else None
+        key_events = self._events_by_key.get(key, [])
+        position = bisect_right(key_events, revision, key=_mod_revision)
+        return key_events[position - 1] if position and key_events[position - 1][VALUE] is not None else None
 
-    def previous(self, event):
+    def previous_record(self, event):
         """The record that `event` replaced."""
-        return self.at(event[KEY], event[MOD_REVISION] - 1)
+        return self.record_at(event[KEY], event[MOD_REVISION] - 1)
 
-    def keys(self, prefix, revision):
+    def keys_at(self, prefix, revision):
         """The sorted keys that existed under `prefix` at a revision."""
-        found = [key for key in self._chains if has_prefix(key, prefix) and self.at(key, revision) is not None]
-        return sorted(found, key=key_bytes)
+        existing_keys = [
+            key for key in self._events_by_key if has_prefix(key, prefix) and self.record_at(key, revision) is not None
+        ]
+        return sorted(existing_keys, key=key_bytes)
 
-    def since(self, revision):
+    def events_since(self, revision):
         """All events at or above `revision`."""
         return self.events[bisect_left(self.events, revision, key=_mod_revision) :]
 
-    def of(self, revision):
+    def events_at(self, revision):
         start = bisect_left(self.events, revision, key=_mod_revision)
         return self.events[start : bisect_right(self.events, revision, key=_mod_revision)]

@@ -5,25 +5,25 @@ as the leader to its kv-server.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import Sent, Told, Violation
+from tests.simulator.checks.facts import MessageSent, RoleReported, Violation
 
 
 class ElectionSafety:
-    wants = (Told, Sent)
+    fact_types = (RoleReported, MessageSent)
 
     def __init__(self, _view):
         self.leaders = {}
 
-    def take(self, fact):
-        if isinstance(fact, Told):
+    def observe(self, fact):
+        if isinstance(fact, RoleReported):
             if fact.role.role == "leader":
-                self._leads(fact.role.term, fact.node)
+                self._record_leader(fact.role.term, fact.node)
             elif fact.role.leader_id:
-                self._leads(fact.role.term, fact.role.leader_id)
-        elif isinstance(fact, Sent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
-            self._leads(fact.header.term, fact.header.sender)
+                self._record_leader(fact.role.term, fact.role.leader_id)
+        elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
+            self._record_leader(fact.header.term, fact.header.sender)
 
-    def _leads(self, term, node):
-        known = self.leaders.setdefault(term, node)
-        if known != node:
-            raise Violation(f"election safety: nodes {known} and {node} both lead term {term}")
+    def _record_leader(self, term, node):
+        known_leader = self.leaders.setdefault(term, node)
+        if known_leader != node:
+            raise Violation(f"election safety: nodes {known_leader} and {node} both lead term {term}")

@@ -1,8 +1,8 @@
 """Clients receive only errors that the injected faults make unavoidable.
 
 All workload requests are valid and small, so no response may reject a request as invalid, and a node's fatal error
-never reaches a client. The permitted errors are those in `ALLOWED`, and the special cases in `ExpectedErrors.take`.
-Among them:
+never reaches a client. The permitted errors are those in `ALLOWED_ERRORS`, and the special cases in
+`ExpectedErrors.observe`. Among them:
 
 - A lease, and with it a waiter in a lock's queue, may have expired. leases.py and locks.py check whether it had.
 - A past revision, and thus the next page of a listing, may be compacted. prefixes.py checks whether it was.
@@ -11,13 +11,19 @@ Among them:
 elsewhere.
 """
 
-from tests.simulator.checks.facts import Alarmed, Ended, Filled, StartedReadOnly, Violation
-from tests.simulator.settings import HOLDERS, HOLDING, PIONEERING, PIONEERS
+from tests.simulator.checks.facts import (
+    AlarmActivated,
+    LowSpaceDetected,
+    OperationCompleted,
+    StartedReadOnly,
+    Violation,
+)
+from tests.simulator.settings import FEATURE_CLIENT_COUNT, FIRST_FEATURE_CLIENT, KEY_OWNER_COUNT, REVOKING_ADMIN
 
-ALLOWED = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
-OF_USERS = {"PermissionDenied", "Unauthenticated"}
+ALLOWED_ERRORS = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
+AUTH_ERRORS = {"PermissionDenied", "Unauthenticated"}
 """Permitted for clients whose permissions are revoked."""
-GROWING = (
+GROWING_OPERATIONS = (
     "put",
     "put_with_ttl",
     "compare_and_swap",
@@ -28,45 +34,45 @@ GROWING = (
     "lock",
 )
 """Operations that a node may reject when its disk is nearly full."""
-WRITES = (
-    *GROWING, "delete", "delete_prefix", "user_set", "user_key_remove", "lease_keep_alive", "lease_revoke",
+WRITE_OPERATIONS = (
+    *GROWING_OPERATIONS, "delete", "delete_prefix", "user_set", "user_key_remove", "lease_keep_alive", "lease_revoke",
 )  # fmt: skip
 """Operations that a node rejects if it started on a full disk."""
 
-OF_LEASES = ("put", "lock", "lease_revoke", "txn")
+LEASE_OPERATIONS = ("put", "lock", "lease_revoke", "txn")
 
 
 class ExpectedErrors:
-    wants = (Alarmed, Ended, Filled, StartedReadOnly)
+    fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, StartedReadOnly)
 
     def __init__(self, _view):
-        self._refusable = set()
+        self._no_space_operations = set()
 
-    def take(self, fact):
-        if isinstance(fact, Alarmed):
-            self._refusable.update((*GROWING, "user_set"))
+    def observe(self, fact):
+        if isinstance(fact, AlarmActivated):
+            self._no_space_operations.update((*GROWING_OPERATIONS, "user_set"))
             return
-        if isinstance(fact, Filled):
-            self._refusable.update(GROWING)
+        if isinstance(fact, LowSpaceDetected):
+            self._no_space_operations.update(GROWING_OPERATIONS)
             return
         if isinstance(fact, StartedReadOnly):
-            self._refusable.update(WRITES)
+            self._no_space_operations.update(WRITE_OPERATIONS)
             return
         operation = fact.operation
-        kind = operation.error.partition(":")[0]
-        is_pioneer = PIONEERING <= operation.client < PIONEERING + PIONEERS
-        if kind == "Compacted" and operation.past is not None:
+        error_name = operation.error.partition(":")[0]
+        is_feature_client = FIRST_FEATURE_CLIENT <= operation.client < FIRST_FEATURE_CLIENT + FEATURE_CLIENT_COUNT
+        if error_name == "Compacted" and operation.requested_revision is not None:
             return
-        if kind == "NoSpace" and operation.kind in self._refusable:
+        if error_name == "NoSpace" and operation.kind in self._no_space_operations:
             return
-        if kind in OF_USERS and HOLDING < operation.client <= HOLDING + HOLDERS:
+        if error_name in AUTH_ERRORS and REVOKING_ADMIN < operation.client <= REVOKING_ADMIN + KEY_OWNER_COUNT:
             return
-        if kind == "LeaseNotFound" and operation.kind in OF_LEASES:
+        if error_name == "LeaseNotFound" and operation.kind in LEASE_OPERATIONS:
             return
-        if kind == "InvalidArgument" and operation.kind == "user_key_add":
+        if error_name == "InvalidArgument" and operation.kind == "user_key_add":
             # The key's owner has already been given this key.
             return
-        if kind == "ProtocolVersion" and is_pioneer:
+        if error_name == "ProtocolVersion" and is_feature_client:
             return
-        if kind and kind not in ALLOWED:
+        if error_name and error_name not in ALLOWED_ERRORS:
             raise Violation(f"a client received an unexpected error: {operation}")

@@ -11,7 +11,7 @@ different TTLs, the check uses the shortest, because a grant with an unknown out
 from bisect import bisect_left
 
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
-from tests.simulator.checks.facts import Delivered, Violation
+from tests.simulator.checks.facts import EntriesDelivered, Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS
 
@@ -19,17 +19,17 @@ ROUNDING_US = 2 * MS
 """The rounding error of two clock readings in whole milliseconds."""
 
 
-class HandedOver:
-    """Records in `at[index]` when each entry was first delivered to a state machine, in virtual microseconds."""
+class DeliveryTimes:
+    """Records in `by_index[index]` when each entry was first delivered to a state machine, in virtual microseconds."""
 
-    wants = (Delivered,)
+    fact_types = (EntriesDelivered,)
 
     def __init__(self, now):
         self._now = now
-        self.at = [0]
+        self.by_index = [0]
 
-    def take(self, fact):
-        self.at += [self._now()] * (fact.entries[-1].index + 1 - len(self.at))
+    def observe(self, fact):
+        self.by_index += [self._now()] * (fact.entries[-1].index + 1 - len(self.by_index))
 
 
 def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
@@ -38,29 +38,29 @@ def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
     `revisions[i]` is the store's revision after entry i is applied. `committed_at[i]` is the virtual time at which
     entry i was first delivered to a state machine.
     """
-    share = 1 - drift_ppm / 1_000_000
+    drift_factor = 1 - drift_ppm / 1_000_000
     # If a client deleted the key, or may have, its removal is not necessarily an expiry.
-    deleted = {each.key for each in operations if each.kind == "delete"}
-    prefixes = tuple(each.key for each in operations if each.kind == "delete_prefix")
+    deleted_keys = {operation.key for operation in operations if operation.kind == "delete"}
+    deleted_prefixes = tuple(operation.key for operation in operations if operation.kind == "delete_prefix")
     grants = {}
     shortest_ms = {}
     for operation in operations:
         key, ttl_ms = operation.key, operation.ttl_ms
         if ttl_ms is not None and operation.outcome != REJECTED:
             shortest_ms[key] = min(ttl_ms, shortest_ms.get(key, ttl_ms))
-            granted = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
-            if granted and key not in deleted and not key.startswith(prefixes):
+            is_granted = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
+            if is_granted and key not in deleted_keys and not key.startswith(deleted_prefixes):
                 grants.setdefault(key, []).append(operation)
-    looked_at = 0
+    expiry_count = 0
     for event in archive.events:
         key, revision = event[KEY], event[MOD_REVISION]
         if event[VALUE] is not None or key not in grants:
             continue
-        looked_at += 1
-        ended = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
+        expiry_count += 1
+        expired_at = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
         for grant in grants[key]:
-            until = grant.invoked + round(shortest_ms[key] * MS * share)
-            if grant.revision < revision and ended < until:
-                early_ms = (until - ended) / MS
+            deadline = grant.invoked_at + round(shortest_ms[key] * MS * drift_factor)
+            if grant.revision < revision and expired_at < deadline:
+                early_ms = (deadline - expired_at) / MS
                 raise Violation(f"a lease expired early: by {early_ms} ms in revision {revision}, {grant}")
-    return looked_at
+    return expiry_count

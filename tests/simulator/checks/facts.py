@@ -10,42 +10,42 @@ from typing import Any, NamedTuple
 from danube_raft.client.record import Event
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Entry
-from tests.simulator.history import Operation, WatchLog
+from tests.simulator.history import Operation, WatchHistory
 
 
-class Booted(NamedTuple):
+class NodeBooted(NamedTuple):
     """The node starts with a new boot epoch. Its only state is what is on its disk."""
 
     node: int
-    boot: int
+    boot_epoch: int
 
 
-class Inherited(NamedTuple):
-    """A new node starts with the disk of node `old`, which may have lost votes or acknowledged entries. `terms` are the
+class DiskInherited(NamedTuple):
+    """A new node starts with the disk of node `predecessor`, which may have lost votes or acknowledged entries. `terms` are the
     terms of its log entries after `purged_index`.
     """
 
     node: int
-    old: int
+    predecessor: int
     purged_index: int
     terms: tuple[int, ...]
 
 
-class Issued(NamedTuple):
+class WriteIssued(NamedTuple):
     """Consensus sent `write` to the log-writer. From now on, its in-memory log includes the write."""
 
     node: int
     write: local.Write
 
 
-class Synced(NamedTuple):
+class WriteSynced(NamedTuple):
     """`write` became durable, whether or not it was acknowledged."""
 
     node: int
     write: local.Write
 
 
-class Begun(NamedTuple):
+class LogStartMoved(NamedTuple):
     """The log on the node's disk now starts after `index`. It was purged up to there or, if `installed`, a snapshot at
     (index, term) was installed.
     """
@@ -57,23 +57,23 @@ class Begun(NamedTuple):
 
 
 class PurgeIssued(NamedTuple):
-    """Consensus requested a purge of the log up to `upto`. `good` lists (index, term), newest last, of the node's
+    """Consensus requested a purge of the log up to `upto`. `snapshots` lists (index, term), newest last, of the node's
     snapshots that are readable now or were silently corrupted since it started.
     """
 
     node: int
     upto: int
-    good: tuple[tuple[int, int], ...]
+    snapshots: tuple[tuple[int, int], ...]
 
 
-class SnapshotTold(NamedTuple):
+class SnapshotReported(NamedTuple):
     """The kv-server reported that it has taken or loaded a snapshot."""
 
     node: int
-    done: local.SnapshotDone
+    snapshot: local.SnapshotDone
 
 
-class LoadTold(NamedTuple):
+class SnapshotLoadRequested(NamedTuple):
     """Consensus instructed the kv-server to load the snapshot at (index, term), or no snapshot if the index is 0. If
     `installed`, the snapshot is from the leader and replaces the current state.
     """
@@ -84,7 +84,7 @@ class LoadTold(NamedTuple):
     installed: bool
 
 
-class Loaded(NamedTuple):
+class SnapshotLoaded(NamedTuple):
     """The state machine was loaded from a snapshot that covers the entries up to `upto` and has this digest."""
 
     node: int
@@ -92,74 +92,74 @@ class Loaded(NamedTuple):
     digest: str
 
 
-class Told(NamedTuple):
+class RoleReported(NamedTuple):
     """Consensus reported its role, term, leader and commit index to the kv-server."""
 
     node: int
     role: local.Role
 
 
-class Delivered(NamedTuple):
+class EntriesDelivered(NamedTuple):
     """Consensus delivered committed entries to the kv-server."""
 
     node: int
     entries: tuple[Entry, ...]
 
 
-class Applied(NamedTuple):
+class EntriesApplied(NamedTuple):
     """The kv-server has applied everything up to `upto`."""
 
     node: int
     upto: int
 
 
-class ReadAsked(NamedTuple):
-    """The kv-server requested a read index for a linearizable read. `number` is unique within a boot."""
+class ReadIndexRequested(NamedTuple):
+    """The kv-server requested a read index for a linearizable read. `read_id` is unique within a boot."""
 
     node: int
-    number: int
+    read_id: int
 
 
-class ReadAnswered(NamedTuple):
+class ReadIndexReturned(NamedTuple):
     """Consensus returned the read index `upto`, or -1 if it could not be confirmed."""
 
     node: int
-    number: int
+    read_id: int
     upto: int
 
 
-class Sent(NamedTuple):
+class MessageSent(NamedTuple):
     """A message to a peer left the node."""
 
     header: peer.Header
     message: peer.Message
 
 
-class Refused(NamedTuple):
+class MessageNotSent(NamedTuple):
     """A message to a peer could not be sent, because no link accepted it."""
 
     header: peer.Header
     message: peer.Message
 
 
-class Received(NamedTuple):
-    """The consensus process of `node` receives a peer message at virtual time `at`."""
+class MessageReceived(NamedTuple):
+    """The consensus process of `node` receives a peer message at virtual time `received_at`."""
 
     node: int
-    at: int
+    received_at: int
     header: peer.Header
     message: peer.Message
 
 
-class Ended(NamedTuple):
+class OperationCompleted(NamedTuple):
     operation: Operation
 
 
-class Alarmed(NamedTuple):
+class AlarmActivated(NamedTuple):
     """The operator activates the alarm `nospace`."""
 
 
-class Filled(NamedTuple):
+class LowSpaceDetected(NamedTuple):
     """The node detected that its disk is nearly full."""
 
     node: int
@@ -171,53 +171,53 @@ class StartedReadOnly(NamedTuple):
     node: int
 
 
-class StateAwaited(NamedTuple):
+class SnapshotRequested(NamedTuple):
     """The node could not load any snapshot, and requests one from the leader."""
 
     node: int
 
 
-class StateGivenUp(NamedTuple):
+class StateDiscarded(NamedTuple):
     """The kv-server has concluded that its state diverged, and has exited."""
 
     node: int
 
 
-class Subscribed(NamedTuple):
+class WatchSubscribed(NamedTuple):
     """A watch subscribes, or resubscribes, to all events from `revision` on. It receives no more frames from its
     previous subscription.
     """
 
-    watch: WatchLog
+    watch: WatchHistory
     revision: int
 
 
-class Framed(NamedTuple):
+class WatchFrameReceived(NamedTuple):
     """A watch received a frame of its subscription. `result` has the reply's fields as the node sent them."""
 
-    watch: WatchLog
+    watch: WatchHistory
     result: tuple[Any, ...]
 
 
-class HandedOut(NamedTuple):
+class WatchEventsDelivered(NamedTuple):
     """A watch delivers all events of a revision. `watch` has its state from before the delivery."""
 
-    watch: WatchLog
+    watch: WatchHistory
     revision: int
     events: tuple[Event, ...]
 
 
-class Marked(NamedTuple):
+class WatchProgressReported(NamedTuple):
     """A watch reports that it has delivered all events up to `revision`."""
 
-    watch: WatchLog
+    watch: WatchHistory
     revision: int
 
 
 Fact = (
-    Booted | Inherited | Issued | Synced | Begun | PurgeIssued | SnapshotTold | LoadTold | Loaded | Told | Delivered | Applied
-    | ReadAsked | ReadAnswered | Sent | Refused | Received | Ended | HandedOut | Marked
-    | Filled | StartedReadOnly | StateAwaited | StateGivenUp | Subscribed | Framed
+    NodeBooted | DiskInherited | WriteIssued | WriteSynced | LogStartMoved | PurgeIssued | SnapshotReported | SnapshotLoadRequested | SnapshotLoaded | RoleReported | EntriesDelivered | EntriesApplied
+    | ReadIndexRequested | ReadIndexReturned | MessageSent | MessageNotSent | MessageReceived | OperationCompleted | WatchEventsDelivered | WatchProgressReported
+    | LowSpaceDetected | StartedReadOnly | SnapshotRequested | StateDiscarded | WatchSubscribed | WatchFrameReceived
 )  # fmt: skip
 
 

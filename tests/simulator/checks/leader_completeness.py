@@ -8,39 +8,41 @@ a state machine, or a leader sends a commit index that covers it.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import Delivered, Sent, Told, Violation
+from tests.simulator.checks.facts import EntriesDelivered, MessageSent, RoleReported, Violation
 
 
 class LeaderCompleteness:
-    wants = (Delivered, Sent, Told)
+    fact_types = (EntriesDelivered, MessageSent, RoleReported)
 
     def __init__(self, view):
         self._view = view
-        self._newest = 0
-        self._committed = (0, 0)
+        self._highest_leader_term = 0
+        self._last_committed = (0, 0)
         """(index, term) of the last entry that is committed."""
         self.elections = 0
 
-    def take(self, fact):
+    def observe(self, fact):
         """The new leader of the highest term has every committed entry."""
-        if isinstance(fact, Delivered):
-            self._commit(fact.entries[-1].index, fact.entries[-1].term)
-        elif isinstance(fact, Sent):
+        if isinstance(fact, EntriesDelivered):
+            self._record_commit(fact.entries[-1].index, fact.entries[-1].term)
+        elif isinstance(fact, MessageSent):
             if isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
                 index = fact.message.commit_index
-                if index > self._committed[0]:
-                    self._commit(index, self._view.replicas[fact.header.sender].term_at(index))
-        elif isinstance(fact, Told) and fact.role.role == "leader" and fact.role.term > self._newest:
-            self._leads(fact.node, fact.role.term)
+                if index > self._last_committed[0]:
+                    self._record_commit(index, self._view.replicas[fact.header.sender].term_at(index))
+        elif (
+            isinstance(fact, RoleReported) and fact.role.role == "leader" and fact.role.term > self._highest_leader_term
+        ):
+            self._check_new_leader(fact.node, fact.role.term)
 
-    def _commit(self, index, term):
-        self._committed = max(self._committed, (index, term))
+    def _record_commit(self, index, term):
+        self._last_committed = max(self._last_committed, (index, term))
 
-    def _leads(self, node, term):
-        self._newest = term
+    def _check_new_leader(self, node, term):
+        self._highest_leader_term = term
         self.elections += 1
-        index, of_term = self._committed
-        if index and self._view.replicas[node].term_at(index) != of_term:
+        index, entry_term = self._last_committed
+        if index and self._view.replicas[node].term_at(index) != entry_term:
             raise Violation(
-                f"leader completeness: node {node} leads term {term} without index {index} of term {of_term}"
+                f"leader completeness: node {node} leads term {term} without index {index} of term {entry_term}"
             )

@@ -23,57 +23,57 @@ from tests.simulator.schedule import MS
 
 def check_leases(operations, archive, revisions, committed_at, drift_ppm):
     """Takes the same arguments as `check_expiries`. Returns the number of leases that expired."""
-    until = _deadlines(operations, 1 - drift_ppm / 1_000_000)
-    deleted = {each.key for each in operations if each.kind == "delete"}
-    held = {}
+    deadlines = _earliest_expiries(operations, 1 - drift_ppm / 1_000_000)
+    deleted_keys = {operation.key for operation in operations if operation.kind == "delete"}
+    lease_by_key = {}
     """By key: its lease."""
-    over = set()
-    expired = 0
+    ended_leases = set()
+    expired_count = 0
     for revision, events in groupby(archive.events, itemgetter(MOD_REVISION)):
-        gone = defaultdict(list)
+        removed_keys = defaultdict(list)
         for event in events:
             key, lease = event[KEY], event[LEASE]
-            before = held.pop(key, 0)
+            previous_lease = lease_by_key.pop(key, 0)
             if lease:
-                held[key] = lease
-                if lease in over:
+                lease_by_key[key] = lease
+                if lease in ended_leases:
                     raise Violation(f"lease {lease} gets a key after it ended: {event}")
-            elif before and event[VALUE] is None and key not in deleted:
-                gone[before].append(key)
-        for lease, keys in gone.items():
-            left = [key for key, other in held.items() if other == lease]
-            if left:
-                raise Violation(f"revision {revision} ends lease {lease} with {keys}, and {left} stay")
-            over.add(lease)
-            if lease in until:
-                expired += 1
-                ended = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
-                if ended < until[lease]:
-                    early_ms = (until[lease] - ended) / MS
+            elif previous_lease and event[VALUE] is None and key not in deleted_keys:
+                removed_keys[previous_lease].append(key)
+        for lease, keys in removed_keys.items():
+            remaining_keys = [key for key, key_lease in lease_by_key.items() if key_lease == lease]
+            if remaining_keys:
+                raise Violation(f"revision {revision} ends lease {lease} with {keys}, and {remaining_keys} stay")
+            ended_leases.add(lease)
+            if lease in deadlines:
+                expired_count += 1
+                expired_at = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
+                if expired_at < deadlines[lease]:
+                    early_ms = (deadlines[lease] - expired_at) / MS
                     raise Violation(f"lease {lease} ended {early_ms} ms early, in revision {revision}")
-    return expired
+    return expired_count
 
 
-def _deadlines(operations, share):
+def _earliest_expiries(operations, drift_factor):
     """The earliest permitted expiry of each lease. Omits leases that a client revoked, or may have revoked."""
-    until = {}
+    deadlines = {}
     for operation in operations:
         result = operation.result
         if operation.kind == "lease_grant" and operation.outcome == OK:
-            until[result[0]] = operation.invoked + round(operation.args[0] * MS * share)
+            deadlines[result[0]] = operation.invoked_at + round(operation.args[0] * MS * drift_factor)
         elif operation.kind == "lease_keep_alive" and operation.outcome == OK:
             (lease,), (ttl_ms,) = operation.args[0], result[0]
             if ttl_ms:
-                until[lease] = operation.invoked + round(ttl_ms * MS * share)
+                deadlines[lease] = operation.invoked_at + round(ttl_ms * MS * drift_factor)
             else:
-                _check_lost(operation, until.get(lease, 0))
+                _check_not_found_after_deadline(operation, deadlines.get(lease, 0))
         elif operation.kind == "put" and operation.error.startswith("LeaseNotFound"):
-            _check_lost(operation, until.get(operation.args[3], 0))
+            _check_not_found_after_deadline(operation, deadlines.get(operation.args[3], 0))
         elif operation.kind == "lease_revoke" and operation.outcome != REJECTED:
-            until.pop(operation.args[0], None)
-    return until
+            deadlines.pop(operation.args[0], None)
+    return deadlines
 
 
-def _check_lost(operation, until):
-    if operation.returned < until:
-        raise Violation(f"the lease must last for {(until - operation.returned) / MS} ms more: {operation}")
+def _check_not_found_after_deadline(operation, deadline):
+    if operation.returned_at < deadline:
+        raise Violation(f"the lease must last for {(deadline - operation.returned_at) / MS} ms more: {operation}")

@@ -16,61 +16,63 @@ from collections import Counter, defaultdict
 
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION
-from tests.simulator.brokers import FENCED, LOCKS
+from tests.simulator.broker_workload import FENCED_PREFIX, LOCKS_PREFIX
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK
 
 
 def check_locks(operations, archive):
     """`archive` is the history of the whole committed log."""
-    requests = [each for each in operations if each.kind == "lock"]
-    changes = [event for event in archive.events if has_prefix(event[KEY], (LOCKS, FENCED))]
+    requests = [operation for operation in operations if operation.kind == "lock"]
+    changes = [event for event in archive.events if has_prefix(event[KEY], (LOCKS_PREFIX, FENCED_PREFIX))]
     _check_requests(requests, changes)
-    answers = sorted((each for each in requests if each.outcome == OK), key=lambda each: each.revision)
+    responses = sorted(
+        (operation for operation in requests if operation.outcome == OK), key=lambda operation: operation.revision
+    )
     queues = defaultdict(list)
     for event in changes:
-        while answers and answers[0].revision < event[MOD_REVISION]:
-            _check_answer(answers.pop(0), queues)
-        if has_prefix(event[KEY], LOCKS):
-            _change(queues[event[KEY].rpartition("/")[0]], event)
+        while responses and responses[0].revision < event[MOD_REVISION]:
+            _check_response(responses.pop(0), queues)
+        if has_prefix(event[KEY], LOCKS_PREFIX):
+            _update_queue(queues[event[KEY].rpartition("/")[0]], event)
         else:
-            _check_writer(event, queues[event[KEY].replace(FENCED, LOCKS)])
-    for answer in answers:
-        _check_answer(answer, queues)
+            _check_fenced_write(event, queues[event[KEY].replace(FENCED_PREFIX, LOCKS_PREFIX)])
+    for response in responses:
+        _check_response(response, queues)
 
 
 def _check_requests(requests, changes):
-    sent = Counter()
+    attempts = Counter()
     for request in requests:
-        sent[f"{request.args[0]}/{request.args[1]}"] += request.attempts
-    made = Counter(event[KEY] for event in changes if has_prefix(event[KEY], LOCKS) and event[VERSION] == 1)
-    for key, times in made.items():
-        if times > sent[key]:
-            raise Violation(f"{key} entered the queue {times} times, for {sent[key]} requests")
+        attempts[f"{request.args[0]}/{request.args[1]}"] += request.attempts
+    creations = Counter(event[KEY] for event in changes if has_prefix(event[KEY], LOCKS_PREFIX) and event[VERSION] == 1)
+    for key, count in creations.items():
+        if count > attempts[key]:
+            raise Violation(f"{key} entered the queue {count} times, for {attempts[key]} requests")
 
 
-def _change(queue, event):
-    before = queue[0] if queue else (0, "")
+def _update_queue(queue, event):
+    previous_holder = queue[0] if queue else (0, "")
     if event[VALUE] is None:
-        queue.remove(next(place for place in queue if place[1] == event[KEY]))
+        queue.remove(next(waiter for waiter in queue if waiter[1] == event[KEY]))
     elif event[VERSION] == 1:
         queue.append((event[CREATE_REVISION], event[KEY]))
         queue.sort()
-    if queue and queue[0] != before and (before in queue or queue[0][0] <= before[0]):
-        raise Violation(f"{queue[0]} takes the lock after {before}, out of order: {event}")
+    if queue and queue[0] != previous_holder and (previous_holder in queue or queue[0][0] <= previous_holder[0]):
+        raise Violation(f"{queue[0]} takes the lock after {previous_holder}, out of order: {event}")
 
 
-def _check_answer(answer, queues):
-    name, lease, *_ = answer.args
-    token, ahead = answer.result
+def _check_response(response, queues):
+    name, lease, *_ = response.args
+    token, queue_position = response.result
     queue = queues[name]
-    if queue[ahead : ahead + 1] != [(token, f"{name}/{lease}")]:
-        raise Violation(f"the queue was {queue}: {answer}")
+    if queue[queue_position : queue_position + 1] != [(token, f"{name}/{lease}")]:
+        raise Violation(f"the queue was {queue}: {response}")
 
 
-def _check_writer(event, queue):
+def _check_fenced_write(event, queue):
     value = event[VALUE]
     assert value is not None, "nobody deletes it"
     token = int(value.partition(b" ")[0])
-    if [place[0] for place in queue[:1]] != [token]:
+    if [waiter[0] for waiter in queue[:1]] != [token]:
         raise Violation(f"written with token {token}, while the queue was {queue}: {event}")

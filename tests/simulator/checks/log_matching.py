@@ -5,38 +5,38 @@ its predecessor are the same. An entry delivered to a state machine equals the e
 decrease along a log, because cluster time is monotonic.
 """
 
-from tests.simulator.checks.facts import Delivered, Issued, Violation
+from tests.simulator.checks.facts import EntriesDelivered, Violation, WriteIssued
 
 
 class LogMatching:
     """Records every entry that was ever in a log, with the term of its predecessor."""
 
-    wants = (Delivered, Issued)
+    fact_types = (EntriesDelivered, WriteIssued)
 
     def __init__(self, view):
         self._view = view
-        self._known = {}
+        self._entries = {}
 
-    def take(self, fact):
+    def observe(self, fact):
         """Compare each appended or delivered entry with the first entry seen at that index and term."""
-        if isinstance(fact, Delivered):
-            self._delivered(fact)
+        if isinstance(fact, EntriesDelivered):
+            self._check_delivered(fact)
             return
         replica = self._view.replicas[fact.node]
         for entry in fact.write.entries:
-            before = replica.term_at(entry.index - 1)
-            known = self._known.setdefault((entry.index, entry.term), (entry, before))
-            if known != (entry, before):
+            previous_term = replica.term_at(entry.index - 1)
+            first_seen = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
+            if first_seen != (entry, previous_term):
                 raise Violation(
-                    f"log matching: node {fact.node} has {entry} after term {before}, elsewhere it is {known}"
+                    f"log matching: node {fact.node} has {entry} after term {previous_term}, elsewhere it is {first_seen}"
                 )
             if entry.index > 1:
-                previous = self._known.get((entry.index - 1, before))
+                previous = self._entries.get((entry.index - 1, previous_term))
                 if previous is not None and previous[0].stamp_ms > entry.stamp_ms:
                     raise Violation(f"cluster time goes back from {previous[0]} to {entry}")
 
-    def _delivered(self, fact):
+    def _check_delivered(self, fact):
         for entry in fact.entries:
-            known = self._known.get((entry.index, entry.term))
-            if known is None or known[0] != entry:
-                raise Violation(f"log matching: node {fact.node} delivers {entry}, in the logs it is {known}")
+            first_seen = self._entries.get((entry.index, entry.term))
+            if first_seen is None or first_seen[0] != entry:
+                raise Violation(f"log matching: node {fact.node} delivers {entry}, in the logs it is {first_seen}")

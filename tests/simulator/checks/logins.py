@@ -23,9 +23,9 @@ from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION, unpac
 from danube_raft.wire.entry import KIND_BATCH
 from danube_raft.wire.records import MOD_REVISION
 from tests.simulator.checks.facts import Violation
-from tests.simulator.logins import DENIED, KEYS
+from tests.simulator.login_workload import DENIED_CODES, KEYS
 
-PROBES = tuple(key + tail for key in KEYS for tail in ("", "\0"))
+PROBE_KEYS = tuple(key + suffix for key in KEYS for suffix in ("", "\0"))
 """One key from each interval between the bounds of permissions and watches."""
 
 
@@ -44,29 +44,29 @@ class LeaseObserver(Machine):
 
     def __init__(self):
         super().__init__()
-        self.observed = []
+        self.lease_uses = []
 
     def _apply_command(self, command):
-        self.observed.append(self._lease_use(command))
+        self.lease_uses.append(self._lease_use(command))
         return super()._apply_command(command)
 
     def _lease_use(self, command):
         op, session, arguments = command[NAME], command[SESSION], command[ARGUMENTS:]
-        holder = self.users.by_key.get(session[0]) if type(session) is tuple else None
-        if holder is None or op not in ("put", "lease_keep_alive", "lease_revoke", "lease_time_to_live"):
+        key_owner = self.users.by_key.get(session[0]) if type(session) is tuple else None
+        if key_owner is None or op not in ("put", "lease_keep_alive", "lease_revoke", "lease_time_to_live"):
             return None
         lease_id = arguments[3] if op == "put" else arguments[0][0] if op == "lease_keep_alive" else arguments[0]
         lease = self.leases.get(lease_id)
         keys = None if lease is None else tuple(lease.keys)
-        return LeaseUse(op, holder.user, self.feature_level, keys) if lease_id else None
+        return LeaseUse(op, key_owner.user, self.feature_level, keys) if lease_id else None
 
 
-class Model:
+class AuthModel:
     """Users and roles. Each method with the name of an operation returns whether that operation succeeds."""
 
     def __init__(self):
-        self.enabled = False
-        self.alarmed = False
+        self.is_enabled = False
+        self.has_alarm = False
         self.passwords = {}
         self.roles = {}
         """By role and range: the access."""
@@ -93,10 +93,10 @@ class Model:
         return True
 
     def user_grant_role(self, user, role):
-        exist = user in self.passwords and (role in self.roles or role == "root")
-        if exist:
+        both_exist = user in self.passwords and (role in self.roles or role == "root")
+        if both_exist:
             self.grants.add((user, role))
-        return exist
+        return both_exist
 
     def user_revoke_role(self, user, role):
         was_granted = (user, role) in self.grants
@@ -121,18 +121,18 @@ class Model:
         return self.roles.get(role, {}).pop((key, end), None) is not None
 
     def auth_enable(self):
-        self.enabled = ("root", "root") in self.grants
-        return self.enabled
+        self.is_enabled = ("root", "root") in self.grants
+        return self.is_enabled
 
     def auth_disable(self):
-        self.enabled = False
+        self.is_enabled = False
         return True
 
     def alarm(self, _member, _kind, is_active):
-        self.alarmed = is_active
+        self.has_alarm = is_active
         return True
 
-    def permits(self, login, access, keys):
+    def is_permitted(self, login, access, keys):
         """Whether the token of this login is valid, and has `access` to all keys."""
         if not login.token or self.passwords.get(login.user) != login.password_hash:
             return False
@@ -143,16 +143,16 @@ class Model:
             bounds
             for user, role in self.grants
             if user == name
-            for bounds, granted in self.roles[role].items()
-            if access in granted
+            for bounds, granted_access in self.roles[role].items()
+            if access in granted_access
         ]
         return all(any(_covers(key.encode(), *bounds) for bounds in ranges) for key in keys)
 
-    def is_open_to(self, exchange):
-        return exchange.is_open and not self.enabled
+    def allows_anonymous(self, exchange):
+        return exchange.allows_anonymous and not self.is_enabled
 
-    def may_read(self, exchange, keys):
-        return self.is_open_to(exchange) or self.permits(exchange.login, "read", keys)
+    def can_read(self, exchange, keys):
+        return self.allows_anonymous(exchange) or self.is_permitted(exchange.login, "read", keys)
 
 
 def _covers(key, start, end):
@@ -164,15 +164,18 @@ def check_logins(exchanges, committed, archive):
     counts = Counter()
     if not exchanges:
         return counts
-    models, indexes = _check_writes(exchanges, committed, counts)
+    models, index_by_revision = _check_writes(exchanges, committed, counts)
     for exchange in exchanges:
         if exchange.op in ("get", "read_txn") and exchange.replies:
             _check_read(exchange, models, archive, counts)
         elif exchange.op == "watch_range":
-            keys = [key for key in PROBES if exchange.args[0] <= key < exchange.args[1]]
-            for at, record in exchange.events:
+            keys = [key for key in PROBE_KEYS if exchange.args[0] <= key < exchange.args[1]]
+            for received_at, record in exchange.events:
                 counts["guarded_events"] += 1
-                if not any(each.may_read(exchange, keys) for each in models[indexes[record[MOD_REVISION]] : at + 1]):
+                if not any(
+                    model.can_read(exchange, keys)
+                    for model in models[index_by_revision[record[MOD_REVISION]] : received_at + 1]
+                ):
                     raise Violation(f"a watch delivers an event without the permission: {record} to {exchange}")
     return counts
 
@@ -183,33 +186,33 @@ def _check_writes(exchanges, committed, counts):
     The replay supplies only each command's outcome.
     """
     puts = {exchange.args[:2]: exchange for exchange in exchanges if exchange.op == "put"}
-    machine, model = LeaseObserver(), Model()
-    models, indexes, compacted = [model], {}, 0
+    machine, model = LeaseObserver(), AuthModel()
+    models, index_by_revision, compaction_revision = [model], {}, 0
     for entry in committed:
         results = machine.apply(entry)
-        observed = machine.observed.copy()
-        machine.observed.clear()
+        lease_uses = machine.lease_uses.copy()
+        machine.lease_uses.clear()
         commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
-        for command, (status, revision, _), use in zip(commands, results or (), observed, strict=True):
+        for command, (status, revision, _), lease_use in zip(commands, results or (), lease_uses, strict=True):
             name, arguments = command[NAME], command[ARGUMENTS:]
             # One `expire` command takes a revision for each lease.
-            indexes |= dict.fromkeys(range(len(indexes) + 1, revision + 1), entry.index)
+            index_by_revision |= dict.fromkeys(range(len(index_by_revision) + 1, revision + 1), entry.index)
             if status == errors.StaleSerial.code:
                 continue  # the session rejects a late duplicate before any permission is checked
-            may_use_lease = use is None or _may_use_lease(model, use, status, counts)
-            if hasattr(Model, name):
+            can_use_lease = lease_use is None or _can_use_lease(model, lease_use, status, counts)
+            if hasattr(AuthModel, name):
                 model = deepcopy(model)
                 expected = getattr(model, name)(*arguments)
             elif name == "put" and arguments[:2] in puts:
-                expected = _may_write(model, puts[arguments[:2]], command[SESSION])
+                expected = _can_write(model, puts[arguments[:2]], command[SESSION])
                 counts["guarded_writes" if expected else "writes_denied_in_the_log"] += 1
-                counts["writes_during_alarms"] += expected and model.alarmed
-                expected = expected and not model.alarmed and may_use_lease
+                counts["writes_during_alarms"] += expected and model.has_alarm
+                expected = expected and not model.has_alarm and can_use_lease
             elif name == "compact":
                 is_strict = any(arguments[1:])
                 counts["strict_compactions"] += is_strict
-                expected = compacted < arguments[0] <= revision if is_strict else status == STATUS_OK
-                compacted = arguments[0] if expected else compacted
+                expected = compaction_revision < arguments[0] <= revision if is_strict else status == STATUS_OK
+                compaction_revision = arguments[0] if expected else compaction_revision
             else:
                 continue
             if expected != (status == STATUS_OK):
@@ -217,46 +220,48 @@ def _check_writes(exchanges, committed, counts):
                     f"permissions differ from the model: status {status} for {command} in entry {entry.index}"
                 )
         models.append(model)
-    return models, indexes
+    return models, index_by_revision
 
 
-def _may_use_lease(model, use, status, counts):
+def _can_use_lease(model, lease_use, status, counts):
     """Return whether the lease exists and its keys permit the command. Raises Violation if the status disagrees."""
-    if use.keys is None:
+    if lease_use.keys is None:
         return False
-    if use.user not in model.passwords or not use.keys:
+    if lease_use.user not in model.passwords or not lease_use.keys:
         return True
-    is_permitted = model.has_access(use.user, "read" if use.op == "lease_time_to_live" else "write", use.keys)
-    if use.level < 4:
+    is_permitted = model.has_access(
+        lease_use.user, "read" if lease_use.op == "lease_time_to_live" else "write", lease_use.keys
+    )
+    if lease_use.level < 4:
         # The older rule exempts some users, and `tests/kv/test_level_4.py` compares it with release 0.3.0.
         return is_permitted or status != errors.PermissionDenied.code
     counts["leases_permitted" if is_permitted else "leases_denied"] += 1
     if status == (errors.PermissionDenied.code if is_permitted else STATUS_OK) and (
-        use.op != "put" or not is_permitted
+        lease_use.op != "put" or not is_permitted
     ):
-        raise Violation(f"lease permissions differ from the model: status {status} for {use}")
+        raise Violation(f"lease permissions differ from the model: status {status} for {lease_use}")
     return is_permitted
 
 
-def _may_write(model, exchange, session):
+def _can_write(model, exchange, session):
     if type(session) is not tuple or session[0] == ANONYMOUS:
-        return model.is_open_to(exchange)
-    return model.permits(exchange.login, "write", exchange.args[:1])
+        return model.allows_anonymous(exchange)
+    return model.is_permitted(exchange.login, "write", exchange.args[:1])
 
 
 def _check_read(exchange, models, archive, counts):
-    at, status, revision, result = exchange.replies[0]
+    received_at, status, revision, result = exchange.replies[0]
     key = exchange.args[0] if exchange.op == "get" else exchange.args[1][0][1]
     if status == STATUS_OK:
         counts["guarded_reads"] += 1
-        if not any(model.may_read(exchange, (key,)) for model in models[exchange.sent : at + 1]):
+        if not any(model.can_read(exchange, (key,)) for model in models[exchange.sent_at : received_at + 1]):
             raise Violation(f"a linearizable read succeeds without the permission: {exchange}")
-        found = result[0] if exchange.op == "get" else result[1][0][0]
-        if found != archive.at(key, revision):
+        record = result[0] if exchange.op == "get" else result[1][0][0]
+        if record != archive.record_at(key, revision):
             raise Violation(f"a read returned the wrong record for its revision: {exchange}")
-    elif status in DENIED and exchange.barrier is not None:
-        during = models[exchange.barrier : at + 1]
+    elif status in DENIED_CODES and exchange.barrier is not None:
+        models_in_flight = models[exchange.barrier : received_at + 1]
         # A request that arrives while authentication is disabled stays anonymous.
-        is_steady = len({model.enabled for model in during}) == 1
-        if is_steady and all(model.may_read(exchange, (key,)) for model in during):
+        is_auth_unchanged = len({model.is_enabled for model in models_in_flight}) == 1
+        if is_auth_unchanged and all(model.can_read(exchange, (key,)) for model in models_in_flight):
             raise Violation(f"a valid token is rejected after a barrier: {exchange}")

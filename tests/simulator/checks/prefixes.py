@@ -13,49 +13,49 @@ from tests.simulator.history import OK
 
 def check_prefixes(operations, archive):
     """`operations` are in order for each client. `archive` is the history of the whole committed log."""
-    places = {}
+    page_offsets = {}
     """The number of records on earlier pages, by client and continue token."""
     for operation in operations:
         if operation.kind == "delete_prefix" and operation.outcome == OK:
             _check_delete(operation, archive)
         elif operation.kind == "range" and operation.outcome == OK:
-            _check_page(operation, archive, places)
+            _check_page(operation, archive, page_offsets)
         elif operation.kind in ("range", "get") and operation.error.startswith("Compacted"):
-            pinned = operation.past
-            if pinned is None or pinned >= max(archive.compactions, default=0):
-                raise Violation(f"the store was never compacted beyond {pinned}: {operation}")
+            requested_revision = operation.requested_revision
+            if requested_revision is None or requested_revision >= max(archive.compactions, default=0):
+                raise Violation(f"the store was never compacted beyond {requested_revision}: {operation}")
 
 
 def _check_delete(operation, archive):
-    removed, revision, prefix = operation.result[0], operation.revision, operation.key
-    if not removed:
-        left = archive.keys(prefix, revision)
-        if left:
-            raise Violation(f"a prefix delete missed keys at revision {revision}, {left}: {operation}")
+    removed_count, revision, prefix = operation.result[0], operation.revision, operation.key
+    if not removed_count:
+        remaining_keys = archive.keys_at(prefix, revision)
+        if remaining_keys:
+            raise Violation(f"a prefix delete missed keys at revision {revision}, {remaining_keys}: {operation}")
         return
-    expected = archive.keys(prefix, revision - 1)
-    changes = archive.of(revision)
-    gone = sorted(event[KEY] for event in changes if event[VALUE] is None)
-    if not len(changes) == len(gone) == removed or gone != expected:
-        raise Violation(f"revision {revision} removed {gone} of {expected}: {operation}")
+    expected = archive.keys_at(prefix, revision - 1)
+    changes = archive.events_at(revision)
+    removed_keys = sorted(event[KEY] for event in changes if event[VALUE] is None)
+    if not len(changes) == len(removed_keys) == removed_count or removed_keys != expected:
+        raise Violation(f"revision {revision} removed {removed_keys} of {expected}: {operation}")
 
 
-def _check_page(page, archive, places):
-    prefix, limit, token, pinned, *_, reverse = page.args
-    records, following, revision = page.result[:3]
+def _check_page(page, archive, page_offsets):
+    prefix, limit, token, requested_revision, *_, reverse = page.args
+    records, next_token, revision = page.result[:3]
     if revision > archive.revision:
         raise Violation(f"a listing of a revision that is not committed: {page}")
-    if pinned not in (None, revision):
-        raise Violation(f"a page of revision {revision} of a listing of {pinned}: {page}")
+    if requested_revision not in (None, revision):
+        raise Violation(f"a page of revision {revision} of a listing of {requested_revision}: {page}")
     if limit is not None and len(records) > limit:
         raise Violation(f"more than {limit} records: {page}")
-    keys = archive.keys(prefix, revision)
+    keys = archive.keys_at(prefix, revision)
     if reverse:
         keys.reverse()
-    start = 0 if token is None else places[page.client, token]
+    start = 0 if token is None else page_offsets[page.client, token]
     end = start + len(records)
-    expected = tuple(archive.at(key, revision) for key in keys[start:end])
-    if tuple(records) != expected or (following is None) != (end >= len(keys)):
+    expected = tuple(archive.record_at(key, revision) for key in keys[start:end])
+    if tuple(records) != expected or (next_token is None) != (end >= len(keys)):
         raise Violation(f"revision {revision} has {keys}, and {start} of them came before: {page}")
-    if following is not None:
-        places[page.client, following] = end
+    if next_token is not None:
+        page_offsets[page.client, next_token] = end

@@ -7,53 +7,55 @@ truncates its durable log or installs a snapshot.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import Begun, Delivered, Sent, Synced, Violation
+from tests.simulator.checks.facts import EntriesDelivered, LogStartMoved, MessageSent, Violation, WriteSynced
 
 
 class QuorumDurability:
     """Counts the durable copies at each new commit and each truncation."""
 
-    wants = (Begun, Delivered, Sent, Synced)
+    fact_types = (LogStartMoved, EntriesDelivered, MessageSent, WriteSynced)
 
     def __init__(self, view):
         self._view = view
-        self._commit = 0
-        self._ballot = view.ballots.newest(())[1]
+        self._commit_index = 0
+        self._voter_set = view.configurations.newest(())[1]
         """The newest committed configuration."""
 
-    def take(self, fact):
+    def observe(self, fact):
         """A newly committed entry is durable on a quorum, and a truncation leaves enough copies."""
-        if isinstance(fact, Delivered):
+        if isinstance(fact, EntriesDelivered):
             for entry in fact.entries:
-                self._committed(fact.node, entry.index, entry.term)
-        elif isinstance(fact, Sent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
+                self._check_commit(fact.node, entry.index, entry.term)
+        elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
             index = fact.message.commit_index
-            if index > self._commit:
+            if index > self._commit_index:
                 term = self._view.replicas[fact.header.sender].term_at(index)
-                self._committed(fact.header.sender, index, term)
-        elif isinstance(fact, Synced) and fact.write.truncate_from:
-            first = fact.write.truncate_from
-            self._keeps(first, f"node {fact.node} truncates its log from {first}")
-        elif isinstance(fact, Begun) and fact.installed:
-            self._keeps(fact.index + 1, f"node {fact.node} resets its log after {fact.index}")
+                self._check_commit(fact.header.sender, index, term)
+        elif isinstance(fact, WriteSynced) and fact.write.truncate_from:
+            first_index = fact.write.truncate_from
+            self._check_enough_copies_remain(first_index, f"node {fact.node} truncates its log from {first_index}")
+        elif isinstance(fact, LogStartMoved) and fact.installed:
+            self._check_enough_copies_remain(fact.index + 1, f"node {fact.node} resets its log after {fact.index}")
 
-    def _keeps(self, first, what):
+    def _check_enough_copies_remain(self, first_index, description):
         view = self._view
-        for entry in view.committed[first - 1 :]:
-            if self._ballot.is_won_by(view.replicas.keys() - view.holders(entry.index, entry.term)):
-                raise Violation(f"{what}, and too few disks are left with {entry}, which is committed")
+        for entry in view.committed[first_index - 1 :]:
+            if self._voter_set.is_quorum(view.replicas.keys() - view.nodes_with_entry(entry.index, entry.term)):
+                raise Violation(f"{description}, and too few disks are left with {entry}, which is committed")
 
-    def _committed(self, node, index, term):
-        if index <= self._commit:
+    def _check_commit(self, node, index, term):
+        if index <= self._commit_index:
             return
         view, log = self._view, self._view.replicas[node].log
         # The leader may have started or finished a membership change since it counted the replicas.
-        ballots = view.ballots.since(log, self._commit)
-        self._commit, self._ballot = index, view.ballots.newest(log, index)[1]
-        holders = view.holders(index, term)
-        lacking = view.replicas.keys() - holders
-        if self._ballot.is_won_by(lacking) or not any(ballot.is_won_by(holders) for ballot in ballots):
+        configurations = view.configurations.active_since(log, self._commit_index)
+        self._commit_index, self._voter_set = index, view.configurations.newest(log, index)[1]
+        holders = view.nodes_with_entry(index, term)
+        nodes_without_entry = view.replicas.keys() - holders
+        if self._voter_set.is_quorum(nodes_without_entry) or not any(
+            voter_set.is_quorum(holders) for voter_set in configurations
+        ):
             raise Violation(
-                f"node {node} treats index {index} of term {term} as committed; {len(holders & self._ballot.all)} of "
-                f"{len(self._ballot.all)} disks hold it"
+                f"node {node} treats index {index} of term {term} as committed; {len(holders & self._voter_set.all_voters)} of "
+                f"{len(self._voter_set.all_voters)} disks hold it"
             )

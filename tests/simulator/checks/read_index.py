@@ -5,31 +5,31 @@ index.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import Booted, ReadAnswered, ReadAsked, Sent, Violation
+from tests.simulator.checks.facts import MessageSent, NodeBooted, ReadIndexRequested, ReadIndexReturned, Violation
 
 
-class ReadIndexes:
+class ReadIndexFreshness:
     """Records the cluster's commit index at the time of each read index request."""
 
-    wants = (Booted, ReadAsked, ReadAnswered, Sent)
+    fact_types = (NodeBooted, ReadIndexRequested, ReadIndexReturned, MessageSent)
 
     def __init__(self, view):
         self._view = view
-        self._told = 0
-        self._asked = {}
+        self._highest_commit_index = 0
+        self._commit_index_at_request = {}
 
-    def take(self, fact):
-        if isinstance(fact, Sent):
+    def observe(self, fact):
+        if isinstance(fact, MessageSent):
             if isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
-                self._told = max(self._told, fact.message.commit_index)
-        elif isinstance(fact, ReadAsked):
-            committed = max(self._told, len(self._view.committed))
-            self._asked.setdefault(fact.node, {})[fact.number] = committed
-        elif isinstance(fact, ReadAnswered):
-            committed = self._asked[fact.node].get(fact.number, 0)
-            if 0 <= fact.upto < committed:
+                self._highest_commit_index = max(self._highest_commit_index, fact.message.commit_index)
+        elif isinstance(fact, ReadIndexRequested):
+            commit_index = max(self._highest_commit_index, len(self._view.committed))
+            self._commit_index_at_request.setdefault(fact.node, {})[fact.read_id] = commit_index
+        elif isinstance(fact, ReadIndexReturned):
+            commit_index = self._commit_index_at_request[fact.node].get(fact.read_id, 0)
+            if 0 <= fact.upto < commit_index:
                 raise Violation(
-                    f"node {fact.node} may serve a read at {fact.upto}, requested when {committed} was committed"
+                    f"node {fact.node} may serve a read at {fact.upto}, requested when {commit_index} was committed"
                 )
-        elif isinstance(fact, Booted):
-            self._asked[fact.node] = {}
+        elif isinstance(fact, NodeBooted):
+            self._commit_index_at_request[fact.node] = {}

@@ -4,23 +4,23 @@ One state machine follows the log. For an index that it has already passed, the 
 """
 
 from danube_raft.kv.machine import Machine
-from tests.simulator.digest import digest
+from tests.simulator.digest import state_digest
 
 
-class Reference:
+class ReferenceState:
     """`committed` grows during the run. `digest` is the function by which two states are compared."""
 
-    def __init__(self, committed, digest=digest):
+    def __init__(self, committed, digest=state_digest):
         self._committed = committed
         self._digest = digest
         self._machine = Machine()
-        self._known = {}
+        self._digest_cache = {}
 
     def digest_at(self, index):
-        if index not in self._known:
+        if index not in self._digest_cache:
             if index < self._machine.applied_index:
                 self._machine = Machine()
             for entry in self._committed[self._machine.applied_index : index]:
                 self._machine.apply(entry)
-            self._known[index] = self._digest(self._machine)
-        return self._known[index]
+            self._digest_cache[index] = self._digest(self._machine)
+        return self._digest_cache[index]

@@ -6,80 +6,88 @@ the keys that transactions write.
 
 from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.client import LINEARIZABLE
-from tests.simulator.brokers import SHARED
+from tests.simulator.broker_workload import BROKER_PREFIX
 from tests.simulator.checks.facts import Violation
+from tests.simulator.feature_level_workload import LEVEL_2_PREFIX
 from tests.simulator.history import OK, REJECTED, UNCERTAIN
-from tests.simulator.linearizability import CAS, DELETE, FOREVER, GET, PUT, SWAPPED, Event, is_linearizable
-from tests.simulator.pioneers import NEW
+from tests.simulator.linearizability import CAS, DELETE, FOREVER, GET, PUT, SWAPPED, RegisterOperation, is_linearizable
 
 
 def check_registers(operations):
     """Each key's history has a linearization. An operation on a prefix counts as an operation on each of its keys."""
-    changed = [each.args[0] for each in operations if each.kind in _EVENTS]
-    keys = tuple(sorted({key for key in changed if _is_register(key)}))
+    used_keys = [operation.args[0] for operation in operations if operation.kind in _REGISTER_KINDS]
+    keys = tuple(sorted({key for key in used_keys if _is_register(key)}))
     by_key = {key: [] for key in keys}
     for operation in operations:
         if operation.outcome != REJECTED:
-            for key, event in _events(operation, keys):
-                by_key[key].append((event, operation))
+            for key, register_operation in _register_operations(operation, keys):
+                by_key[key].append((register_operation, operation))
     for key, history in by_key.items():
-        if not is_linearizable([event for event, _ in history]):
-            told = "\n".join(repr(operation) for _, operation in history)
-            raise Violation(f"the history of {key} is not linearizable:\n{told}")
+        if not is_linearizable([register_operation for register_operation, _ in history]):
+            listing = "\n".join(repr(operation) for _, operation in history)
+            raise Violation(f"the history of {key} is not linearizable:\n{listing}")
 
 
-_EVENTS = {"put": PUT, "get": GET, "compare_and_swap": CAS, "delete": DELETE}
+_REGISTER_KINDS = {"put": PUT, "get": GET, "compare_and_swap": CAS, "delete": DELETE}
 
 
 def _is_register(key):
-    return not has_prefix(key, ("/ttl/", SHARED, NEW))
+    return not has_prefix(key, ("/ttl/", BROKER_PREFIX, LEVEL_2_PREFIX))
 
 
-def _events(operation, keys):
+def _register_operations(operation, keys):
     """(key, event) for each register that the operation changes, or reads linearizably."""
-    kind = _EVENTS.get(operation.kind)
+    kind = _REGISTER_KINDS.get(operation.kind)
     if kind is not None:
-        if _is_register(operation.args[0]) and (kind != GET or _reads(operation)):
-            yield operation.key, _event(operation, kind, _argument(operation), _result)
+        if _is_register(operation.args[0]) and (kind != GET or _is_linearizable_read(operation)):
+            yield (
+                operation.key,
+                _to_register_operation(operation, kind, _register_argument(operation), _register_result),
+            )
         return
-    covered = [key for key in keys if key.startswith(operation.key)]
+    covered_keys = [key for key in keys if key.startswith(operation.key)]
     if operation.kind == "delete_prefix":
-        for key in covered:
-            yield key, _event(operation, DELETE, None, lambda told: _removed(told, len(covered)))
-    elif operation.kind == "range" and operation.args[2] is None and _reads(operation):
+        for key in covered_keys:
+            yield (
+                key,
+                _to_register_operation(
+                    operation, DELETE, None, lambda delete: _was_key_removed(delete, len(covered_keys))
+                ),
+            )
+    elif operation.kind == "range" and operation.args[2] is None and _is_linearizable_read(operation):
         # Only the first page counts. Later pages have the same revision, which may be stale by then.
-        found = {record[0]: record[1] for record in operation.result[0]}
-        for key in _paged(operation, covered):
-            yield key, Event(operation.invoked, operation.returned, GET, None, found.get(key))
+        values_by_key = {record[0]: record[1] for record in operation.result[0]}
+        for key in _keys_in_page(operation, covered_keys):
+            yield key, RegisterOperation(operation.invoked_at, operation.returned_at, GET, None, values_by_key.get(key))
 
 
-def _reads(operation):
-    return operation.level == LINEARIZABLE and operation.outcome == OK
+def _is_linearizable_read(operation):
+    return operation.consistency == LINEARIZABLE and operation.outcome == OK
 
 
-def _event(operation, kind, argument, result):
+def _to_register_operation(operation, kind, argument, extract_result):
     if operation.outcome != OK:
         assert operation.outcome == UNCERTAIN, "every operation has ended"
-        return Event(operation.invoked, FOREVER, kind, argument, None, known=False)
-    return Event(operation.invoked, operation.returned, kind, argument, result(operation))
+        return RegisterOperation(operation.invoked_at, FOREVER, kind, argument, None, is_determinate=False)
+    return RegisterOperation(operation.invoked_at, operation.returned_at, kind, argument, extract_result(operation))
 
 
-def _removed(operation, covered):
+def _was_key_removed(operation, covered_count):
     """Whether a given key was removed, or None if unknown, because the response has only a count."""
-    removed = operation.result[0]
-    return None if 0 < removed < covered else removed > 0
+    removed_count = operation.result[0]
+    return None if 0 < removed_count < covered_count else removed_count > 0
 
 
-def _paged(page, covered):
+def _keys_in_page(page, covered_keys):
     """The keys within the range that the page covers."""
-    records, following = page.result[:2]
-    if following is None:
-        return covered
-    last, reverse = key_bytes(records[-1][0]), page.args[-1]
-    return [key for key in covered if (key.encode() >= last if reverse else key.encode() <= last)]
+    records, next_token = page.result[:2]
+    if next_token is None:
+        return covered_keys
+    last_key, reverse = key_bytes(records[-1][0]), page.args[-1]
+    return [key for key in covered_keys if (key.encode() >= last_key if reverse else key.encode() <= last_key)]
 
 
-def _argument(operation):
+def _register_argument(operation):
     if operation.kind == "put":
         return operation.args[1]
     if operation.kind == "compare_and_swap":
@@ -87,7 +95,7 @@ def _argument(operation):
     return None
 
 
-def _result(operation):
+def _register_result(operation):
     result = operation.result
     if operation.kind == "get":
         return None if result[0] is None else result[0][1]

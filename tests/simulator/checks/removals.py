@@ -12,37 +12,37 @@
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE
+from tests.simulator.async_store_workload import ASYNC_STORE_PREFIX
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
-from tests.simulator.holders import USER
-from tests.simulator.keepers import KEPT
-from tests.simulator.logins import USERS as LOGIN_USERS
+from tests.simulator.login_workload import USERS as LOGIN_USERS
+from tests.simulator.revocation_workload import REVOKED_USER
 
-USER_KEYS = {prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (USER, *LOGIN_USERS)}
+USER_KEYS = {prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)}
 """The records and copies that the operator of logins.py deletes."""
 
 
 def check_removals(operations, archive):
     """`archive` is the history of the whole committed log."""
     acknowledged = {}
-    unknown = []
+    indeterminate = []
     for operation in operations:
         if operation.kind not in ("delete", "delete_prefix", "txn"):
             continue
         if operation.outcome != OK:
             if operation.outcome != REJECTED:
-                unknown.append(operation)
+                indeterminate.append(operation)
             continue
         if operation.kind == "delete":
             _check_delete(operation, archive)
-        if operation.result[0] and (operation.kind != "txn" or _deletes(operation)):
-            other = acknowledged.setdefault(operation.revision, operation)
-            if other is not operation:
-                raise Violation(f"two deletes claim the same removal:\n{other}\n{operation}")
+        if operation.result[0] and (operation.kind != "txn" or _delete_steps(operation)):
+            claimant = acknowledged.setdefault(operation.revision, operation)
+            if claimant is not operation:
+                raise Violation(f"two deletes claim the same removal:\n{claimant}\n{operation}")
     unexplained = {}
     for event in archive.events:
-        if event[VALUE] is None and not _explains(acknowledged.get(event[MOD_REVISION]), event[KEY]):
-            _check_cause(event, unknown, archive, unexplained)
+        if event[VALUE] is None and not _can_delete_key(acknowledged.get(event[MOD_REVISION]), event[KEY]):
+            _check_cause(event, indeterminate, archive, unexplained)
 
 
 def _check_delete(delete, archive):
@@ -50,43 +50,43 @@ def _check_delete(delete, archive):
     if revision > archive.revision:
         raise Violation(f"a delete of a revision that is not committed: {delete}")
     if not delete.result[0]:
-        found = archive.at(key, revision)
-        if found is not None:
-            raise Violation(f"there was {found} at revision {revision}: {delete}")
+        record = archive.record_at(key, revision)
+        if record is not None:
+            raise Violation(f"there was {record} at revision {revision}: {delete}")
         return
-    changes = archive.of(revision)
+    changes = archive.events_at(revision)
     if [(event[KEY], event[VALUE]) for event in changes] != [(key, None)]:
         raise Violation(f"acknowledged but not applied: revision {revision} is {changes}: {delete}")
 
 
-def _deletes(transaction):
+def _delete_steps(transaction):
     return [step for step in transaction.steps if step[0] in ("delete", "delete_range")]
 
 
-def _explains(delete, key):
+def _can_delete_key(delete, key):
     if delete is None:
         return False
     if delete.kind == "txn":
-        return any(_covers(key, *step) for step in _deletes(delete))
+        return any(_step_covers_key(key, *step) for step in _delete_steps(delete))
     return delete.key == key or (delete.kind == "delete_prefix" and has_prefix(key, delete.key))
 
 
-def _covers(key, name, first, *rest):
+def _step_covers_key(key, name, start_key, *arguments):
     """Whether this step of a transaction deletes the key."""
     if name == "delete":
-        return key == first
-    return key_bytes(first) <= key_bytes(key) < key_bytes(rest[0])
+        return key == start_key
+    return key_bytes(start_key) <= key_bytes(key) < key_bytes(arguments[0])
 
 
-def _check_cause(event, unknown, archive, unexplained):
+def _check_cause(event, indeterminate, archive, unexplained):
     """Events arrive in revision order. `unexplained` counts the earlier unexplained removals of each key."""
-    before = archive.previous(event)
-    if before is None or before[LEASE] or has_prefix(event[KEY], KEPT) or event[KEY] in USER_KEYS:
+    previous = archive.previous_record(event)
+    if previous is None or previous[LEASE] or has_prefix(event[KEY], ASYNC_STORE_PREFIX) or event[KEY] in USER_KEYS:
         return
     key, revision = event[KEY], event[MOD_REVISION]
-    times = unexplained[key] = unexplained.get(key, 0) + 1
-    most = sum(_explains(each, key) and each.seen_before < revision for each in unknown)
-    if times > most:
+    removal_count = unexplained[key] = unexplained.get(key, 0) + 1
+    max_removals = sum(_can_delete_key(delete, key) and delete.seen_revision < revision for delete in indeterminate)
+    if removal_count > max_removals:
         raise Violation(
-            f"unexplained removal of {key}: {times} times up to revision {revision}, for {most} deletes of unknown outcome"
+            f"unexplained removal of {key}: {removal_count} times up to revision {revision}, for {max_removals} deletes of unknown outcome"
         )

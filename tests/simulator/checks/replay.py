@@ -7,7 +7,7 @@
 
 from danube_raft.kv.machine import Machine
 from tests.simulator.checks.facts import Violation
-from tests.simulator.digest import digest
+from tests.simulator.digest import state_digest
 from tests.simulator.history import OK
 
 
@@ -26,12 +26,12 @@ def replay(committed, revisions=None, archive=None, sessions=None):
     if revisions is not None:
         revisions.append(history.revision)
     for entry in committed:
-        compacted_to = history.compaction_revision
+        compaction_revision = history.compaction_revision
         machine.apply(entry)
         if revisions is not None:
             revisions.append(history.revision)
-        if archive is not None and history.compaction_revision > compacted_to:
-            archive.compacted_to(history.compaction_revision)
+        if archive is not None and history.compaction_revision > compaction_revision:
+            archive.record_compaction(history.compaction_revision)
     if archive is not None:
         archive.collect()
     return machine
@@ -41,22 +41,22 @@ def check_reads(operations, archive):
     """`archive` is the history of the whole committed log."""
     for operation in operations:
         if operation.kind == "get" and operation.outcome == OK:
-            found = operation.result[0]
+            record = operation.result[0]
             if operation.revision > archive.revision:
                 raise Violation(f"a response from a revision that is not committed: {operation}")
-            shown = operation.revision if operation.past is None else operation.past
-            expected = archive.at(operation.key, shown)
-            if found != expected:
-                raise Violation(f"at revision {shown} the key was {expected}: {operation}")
+            read_revision = operation.revision if operation.requested_revision is None else operation.requested_revision
+            expected = archive.record_at(operation.key, read_revision)
+            if record != expected:
+                raise Violation(f"at revision {read_revision} the key was {expected}: {operation}")
 
 
 def check_replicas(machines, reference):
     """Every replica has the same applied index and the same state as `reference`."""
-    wanted = digest(reference)
+    expected_digest = state_digest(reference)
     for node, machine in machines.items():
         if machine.applied_index != reference.applied_index:
             raise Violation(
                 f"node {node} has applied {machine.applied_index} of {reference.applied_index} committed entries"
             )
-        if digest(machine) != wanted:
+        if state_digest(machine) != expected_digest:
             raise Violation(f"the state of node {node} differs from the replayed log")

@@ -13,22 +13,24 @@ from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.checks.facts import Violation
 
-FIRST = 1
+FIRST_REVISION = 1
 
 
 def check_revisions(archive, transactions=()):
     """`archive` is the history of the whole committed log. `transactions` has the revisions of all transactions."""
-    last = FIRST
-    for revision, found in groupby(archive.events, itemgetter(MOD_REVISION)):
-        events = list(found)
-        if revision != last + 1:
-            raise Violation(f"revisions with a gap: {revision} comes after {last}")
+    last_revision = FIRST_REVISION
+    for revision, group in groupby(archive.events, itemgetter(MOD_REVISION)):
+        events = list(group)
+        if revision != last_revision + 1:
+            raise Violation(f"revisions with a gap: {revision} comes after {last_revision}")
         keys = [event[KEY] for event in events]
         writes = [event for event in events if event[VALUE] is not None]
-        own = sum(has_prefix(key, (*RESERVED_PREFIXES, USER_COPIES_PREFIX)) for key in keys)
-        mixed = writes and len(events) - own > 1 and revision not in transactions
-        if len(events) > 1 and (mixed or len(set(keys)) < len(keys)):
+        internal_key_count = sum(has_prefix(key, (*RESERVED_PREFIXES, USER_COPIES_PREFIX)) for key in keys)
+        has_mixed_changes = writes and len(events) - internal_key_count > 1 and revision not in transactions
+        if len(events) > 1 and (has_mixed_changes or len(set(keys)) < len(keys)):
             raise Violation(f"a revision of more than one command: {events}")
-        last = revision
-    if last != archive.revision:
-        raise Violation(f"revisions without a change: the store is at {archive.revision}, the last change at {last}")
+        last_revision = revision
+    if last_revision != archive.revision:
+        raise Violation(
+            f"revisions without a change: the store is at {archive.revision}, the last change at {last_revision}"
+        )

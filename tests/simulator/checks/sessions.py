@@ -7,27 +7,27 @@ the events of the session's watches.
 """
 
 from danube_raft.wire.client import LINEARIZABLE, SESSION
-from tests.simulator.checks.facts import Ended, Violation
+from tests.simulator.checks.facts import OperationCompleted, Violation
 from tests.simulator.history import OK
 
 
 class SessionReads:
-    wants = (Ended,)
+    fact_types = (OperationCompleted,)
 
     def __init__(self, _view):
-        self.reads = 0
+        self.read_count = 0
 
-    def take(self, fact):
+    def observe(self, fact):
         """The revision of the response is not below any revision seen before the request."""
         read = fact.operation
-        if read.outcome != OK or read.level not in (None, SESSION, LINEARIZABLE) or not _chooses(read):
+        if read.outcome != OK or read.consistency not in (None, SESSION, LINEARIZABLE) or not _is_current_read(read):
             return
-        self.reads += 1
-        shown = read.result[2] if read.kind == "range" else read.revision
-        if shown < read.seen_before:
-            raise Violation(f"a client that has seen revision {read.seen_before} read an older revision: {read}")
+        self.read_count += 1
+        read_revision = read.result[2] if read.kind == "range" else read.revision
+        if read_revision < read.seen_revision:
+            raise Violation(f"a client that has seen revision {read.seen_revision} read an older revision: {read}")
 
 
-def _chooses(read):
+def _is_current_read(read):
     """Whether the node chose the read's revision. It does not for a past listing, or for a page after the first."""
-    return read.kind == "get" or (read.kind == "range" and read.past is None)
+    return read.kind == "get" or (read.kind == "range" and read.requested_revision is None)

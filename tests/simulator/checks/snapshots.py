@@ -9,89 +9,107 @@
 - A loaded state is bit-for-bit equal to the state that the committed log produces at the snapshot's index. Snapshots of
   the same entry are identical files on all nodes.
 
-`needless` counts the snapshots sent to a follower that already had the entry at the sender's purge point.
-state_machine_safety.py checks the right-hand part of the inequality.
+`needless_transfer_count` counts the snapshots sent to a follower that already had the entry at the sender's purge
+point. state_machine_safety.py checks the right-hand part of the inequality.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import Begun, Loaded, LoadTold, PurgeIssued, Sent, SnapshotTold, Violation
-from tests.simulator.checks.reference import Reference
+from tests.simulator.checks.facts import (
+    LogStartMoved,
+    MessageSent,
+    PurgeIssued,
+    SnapshotLoaded,
+    SnapshotLoadRequested,
+    SnapshotReported,
+    Violation,
+)
+from tests.simulator.checks.reference import ReferenceState
 
 
-class SnapshotsFit:
+class SnapshotConsistency:
     """`good` returns (index, term) of a node's currently readable snapshots, newest last."""
 
-    wants = (Begun, Loaded, LoadTold, PurgeIssued, Sent, SnapshotTold)
+    fact_types = (LogStartMoved, SnapshotLoaded, SnapshotLoadRequested, PurgeIssued, MessageSent, SnapshotReported)
 
-    def __init__(self, view, good=lambda _: ()):
+    def __init__(self, view, readable_snapshots=lambda _: ()):
         self._view = view
-        self._good = good
+        self._readable_snapshots = readable_snapshots
         self._files = {}
-        self._reference = Reference(view.committed)
-        self.needless = 0
+        self._reference = ReferenceState(view.committed)
+        self.needless_transfer_count = 0
 
-    def take(self, fact):
+    def observe(self, fact):
         if isinstance(fact, PurgeIssued):
-            self._purges(fact)
-        elif isinstance(fact, Begun):
+            self._check_purge(fact)
+        elif isinstance(fact, LogStartMoved):
             if fact.installed:
-                self._begins(fact)
-        elif isinstance(fact, SnapshotTold):
-            self._done(fact)
-        elif isinstance(fact, LoadTold):
-            self._loads(fact)
-        elif isinstance(fact, Loaded):
-            self._loaded(fact)
-        elif isinstance(fact, Sent) and isinstance(fact.message, peer.SnapshotChunk):
-            self._sent(fact.header, fact.message)
+                self._check_install(fact)
+        elif isinstance(fact, SnapshotReported):
+            self._check_reported_snapshot(fact)
+        elif isinstance(fact, SnapshotLoadRequested):
+            self._check_load_request(fact)
+        elif isinstance(fact, SnapshotLoaded):
+            self._check_loaded_state(fact)
+        elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.SnapshotChunk):
+            self._count_needless_transfer(fact.header, fact.message)
 
-    def _purges(self, fact):
-        handed = self._view.replicas[fact.node].handed
-        if fact.upto > handed:
-            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, and has applied {handed}")
+    def _check_purge(self, fact):
+        state_index = self._view.replicas[fact.node].state_index
+        if fact.upto > state_index:
+            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, and has applied {state_index}")
         # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
-        enough = [point for point in fact.good if fact.upto <= point[0] <= handed]
-        if len(enough) < 2:
-            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.good}")
+        covering_snapshots = [point for point in fact.snapshots if fact.upto <= point[0] <= state_index]
+        if len(covering_snapshots) < 2:
+            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.snapshots}")
 
-    def _begins(self, fact):
-        if (fact.index, fact.term) not in self._good(fact.node):
+    def _check_install(self, fact):
+        if (fact.index, fact.term) not in self._readable_snapshots(fact.node):
             raise Violation(f"{fact}, and no such snapshot can be read there")
         committed = self._view.committed
         if fact.index > len(committed) or committed[fact.index - 1].term != fact.term:
             raise Violation(f"{fact}, which is not committed")
 
-    def _done(self, fact):
-        done = fact.done
-        handed = self._view.replicas[fact.node].handed
-        if done.index > handed:
-            raise Violation(f"node {fact.node} has a snapshot of {done.index}, and has applied {handed}: {done}")
-        if fact.node in self._view.falsified:
+    def _check_reported_snapshot(self, fact):
+        snapshot = fact.snapshot
+        state_index = self._view.replicas[fact.node].state_index
+        if snapshot.index > state_index:
+            raise Violation(
+                f"node {fact.node} has a snapshot of {snapshot.index}, and has applied {state_index}: {snapshot}"
+            )
+        if fact.node in self._view.corrupted_nodes:
             return
-        point = (done.index, done.term)
-        file = (done.chain, done.size_bytes, done.sha256, done.stamp_ms, done.configuration)
-        if self._files.setdefault(point, file) != file:
-            raise Violation(f"node {fact.node} has a different snapshot of {point} than other nodes: {done}")
+        point = (snapshot.index, snapshot.term)
+        file_identity = (
+            snapshot.chain,
+            snapshot.size_bytes,
+            snapshot.sha256,
+            snapshot.stamp_ms,
+            snapshot.configuration,
+        )
+        if self._files.setdefault(point, file_identity) != file_identity:
+            raise Violation(f"node {fact.node} has a different snapshot of {point} than other nodes: {snapshot}")
 
-    def _loads(self, fact):
+    def _check_load_request(self, fact):
         replica = self._view.replicas[fact.node]
-        if fact.index < replica.purged:
-            raise Violation(f"node {fact.node} loads snapshot {fact.index}, but its log starts after {replica.purged}")
+        if fact.index < replica.purged_index:
+            raise Violation(
+                f"node {fact.node} loads snapshot {fact.index}, but its log starts after {replica.purged_index}"
+            )
         if fact.index and replica.durable_term_at(fact.index) != fact.term:
             raise Violation(f"{fact}, which its log does not hold")
-        if fact.installed and fact.index <= replica.handed:
-            raise Violation(f"{fact}, but its state machine is already at {replica.handed}")
+        if fact.installed and fact.index <= replica.state_index:
+            raise Violation(f"{fact}, but its state machine is already at {replica.state_index}")
 
-    def _loaded(self, fact):
-        if fact.upto != self._view.replicas[fact.node].loaded:
+    def _check_loaded_state(self, fact):
+        if fact.upto != self._view.replicas[fact.node].loaded_index:
             raise Violation(f"node {fact.node} has loaded {fact.upto}, which consensus did not request")
         if fact.digest == self._reference.digest_at(fact.upto):
-            self._view.falsified.discard(fact.node)
-        elif fact.node not in self._view.falsified:
+            self._view.corrupted_nodes.discard(fact.node)
+        elif fact.node not in self._view.corrupted_nodes:
             raise Violation(f"node {fact.node} has loaded a state of {fact.upto} that does not match the log")
 
-    def _sent(self, header, message):
+    def _count_needless_transfer(self, header, message):
         if message.offset == 0:
             sender, receiver = self._view.replicas[header.sender], self._view.replicas[header.receiver]
-            first = sender.purged
-            self.needless += receiver.durable_term_at(first) == sender.term_at(first)
+            purged_index = sender.purged_index
+            self.needless_transfer_count += receiver.durable_term_at(purged_index) == sender.term_at(purged_index)

@@ -5,27 +5,27 @@ duplicates, and only after they are durable on that node (`handed ≤ min(commit
 loaded snapshot. If the leader's snapshot replaced a lost state, entries that it already covers may still be delivered.
 """
 
-from tests.simulator.checks.facts import Delivered, Violation
+from tests.simulator.checks.facts import EntriesDelivered, Violation
 
 
 class StateMachineSafety:
     """Compares every entry delivered to a state machine with the first entry delivered at that index."""
 
-    wants = (Delivered,)
+    fact_types = (EntriesDelivered,)
 
     def __init__(self, view):
         self._view = view
 
-    def take(self, fact):
+    def observe(self, fact):
         replica, committed = self._view.replicas[fact.node], self._view.committed
-        first, expected = fact.entries[0].index, replica.delivered
-        if not expected or first == replica.handed + 1:
+        first_index, expected_index = fact.entries[0].index, replica.delivered_index
+        if not expected_index or first_index == replica.state_index + 1:
             # The state machine skips the entries that its snapshot covers.
-            expected = min(first - 1, replica.handed)
+            expected_index = min(first_index - 1, replica.state_index)
         for entry in fact.entries:
-            expected += 1
-            if entry.index != expected:
-                raise Violation(f"node {fact.node} receives index {entry.index} instead of {expected}")
+            expected_index += 1
+            if entry.index != expected_index:
+                raise Violation(f"node {fact.node} receives index {entry.index} instead of {expected_index}")
             if entry.index <= len(committed) and committed[entry.index - 1] != entry:
                 raise Violation(
                     f"state machine safety: node {fact.node} applies {entry}, others {committed[entry.index - 1]}"

@@ -13,7 +13,7 @@ exists until it is deleted, unless a grant with an unknown outcome may still be 
 that it deleted.
 """
 
-from tests.simulator.checks.facts import Ended, Violation
+from tests.simulator.checks.facts import OperationCompleted, Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS
 
@@ -26,83 +26,87 @@ class TtlNeverEarly:
     The leader's clock measures the TTL, and may run fast by `drift_ppm`.
     """
 
-    wants = (Ended,)
+    fact_types = (OperationCompleted,)
 
     def __init__(self, _view, drift_ppm=0):
-        self._share = 1 - drift_ppm / 1_000_000
-        self._until = {}
+        self._drift_factor = 1 - drift_ppm / 1_000_000
+        self._deadlines = {}
         self._ttl_ms = {}
-        self._loose = set()
+        self._indeterminate_grants = set()
         """Keys with a grant of unknown outcome."""
-        self._value = {}
+        self._granted_values = {}
         """The value of each key's last acknowledged grant."""
-        self._unsure = set()
+        self._indeterminate_values = set()
         """Keys that may have a different value, now or later."""
-        self.seen_alive = 0
-        self.seen_gone = 0
-        self.seen_cleared = 0
+        self.live_read_count = 0
+        self.expired_read_count = 0
+        self.cleared_read_count = 0
 
-    def take(self, fact):
+    def observe(self, fact):
         """A key may be absent only after its deadline."""
         operation = fact.operation
         if not operation.key.startswith("/ttl/") or operation.outcome == REJECTED:
             return
         if operation.kind == "delete":
-            self._until.pop(operation.key, None)
+            self._deadlines.pop(operation.key, None)
         elif operation.kind == "get":
             if operation.outcome == OK:
-                self._see(operation)
+                self._check_read(operation)
         elif operation.outcome != OK:
-            self._not_known(operation)
+            self._record_indeterminate_write(operation)
         elif operation.kind == "compare_and_swap" and not operation.result[0]:
-            self._check_refusal(operation)
+            self._check_failed_swap(operation)
         elif operation.ttl_ms is not None:
             if operation.kind == "put_with_ttl":
                 self._check_renewal(operation)
-            self._until[operation.key] = operation.invoked + round(operation.ttl_ms * MS * self._share)
+            self._deadlines[operation.key] = operation.invoked_at + round(operation.ttl_ms * MS * self._drift_factor)
             self._ttl_ms[operation.key] = operation.ttl_ms
-            self._value[operation.key] = _written(operation)
+            self._granted_values[operation.key] = _written_value(operation)
         elif operation.kind in ("put", "compare_and_swap"):
-            self._value.pop(operation.key, None)
-            if operation.key not in self._loose:
-                self._until[operation.key] = FOREVER
+            self._granted_values.pop(operation.key, None)
+            if operation.key not in self._indeterminate_grants:
+                self._deadlines[operation.key] = FOREVER
 
-    def _not_known(self, write):
+    def _record_indeterminate_write(self, write):
         """The write may have been applied, or may still be applied."""
-        if write.ttl_ms is None or _written(write) != self._value.get(write.key):
-            self._unsure.add(write.key)
+        if write.ttl_ms is None or _written_value(write) != self._granted_values.get(write.key):
+            self._indeterminate_values.add(write.key)
         if write.ttl_ms is not None:
-            self._loose.add(write.key)
-            cleared = self._until.get(write.key) == FOREVER
-            if cleared or write.ttl_ms < self._ttl_ms.get(write.key, 0):
-                self._until.pop(write.key, None)
+            self._indeterminate_grants.add(write.key)
+            was_cleared = self._deadlines.get(write.key) == FOREVER
+            if was_cleared or write.ttl_ms < self._ttl_ms.get(write.key, 0):
+                self._deadlines.pop(write.key, None)
 
-    def _check_refusal(self, swap):
+    def _check_failed_swap(self, swap):
         """A swap that expects the current value must succeed until the deadline."""
-        until = self._until.get(swap.key, 0)
-        if swap.key in self._unsure or self._value.get(swap.key) != swap.args[1]:
+        deadline = self._deadlines.get(swap.key, 0)
+        if swap.key in self._indeterminate_values or self._granted_values.get(swap.key) != swap.args[1]:
             return
-        if swap.returned < until:
-            raise Violation(f"swap failed {(until - swap.returned) / MS} ms before its deadline: {swap}")
+        if swap.returned_at < deadline:
+            raise Violation(f"swap failed {(deadline - swap.returned_at) / MS} ms before its deadline: {swap}")
 
     def _check_renewal(self, grant):
-        until = self._until.get(grant.key, 0)
-        if grant.key in self._unsure or self._value.get(grant.key) != grant.args[1] or grant.result[3]:
+        deadline = self._deadlines.get(grant.key, 0)
+        if (
+            grant.key in self._indeterminate_values
+            or self._granted_values.get(grant.key) != grant.args[1]
+            or grant.result[3]
+        ):
             return
-        if grant.returned < until:
-            raise Violation(f"recreated {(until - grant.returned) / MS} ms before its deadline: {grant}")
+        if grant.returned_at < deadline:
+            raise Violation(f"recreated {(deadline - grant.returned_at) / MS} ms before its deadline: {grant}")
 
-    def _see(self, read):
-        gone = read.result[0] is None
-        until = self._until.get(read.key, 0)
-        self.seen_gone += gone
-        self.seen_alive += not gone
-        self.seen_cleared += until == FOREVER
-        if gone and until == FOREVER:
+    def _check_read(self, read):
+        is_absent = read.result[0] is None
+        deadline = self._deadlines.get(read.key, 0)
+        self.expired_read_count += is_absent
+        self.live_read_count += not is_absent
+        self.cleared_read_count += deadline == FOREVER
+        if is_absent and deadline == FOREVER:
             raise Violation(f"gone, though its TTL was cleared: {read}")
-        if gone and read.returned < until:
-            raise Violation(f"gone {(until - read.returned) / MS} ms before its deadline: {read}")
+        if is_absent and read.returned_at < deadline:
+            raise Violation(f"gone {(deadline - read.returned_at) / MS} ms before its deadline: {read}")
 
 
-def _written(write):
+def _written_value(write):
     return bytes(write.args[2 if write.kind == "compare_and_swap" else 1])

@@ -8,18 +8,18 @@ from tests.simulator.history import OK
 
 
 def check_unique_ids(operations):
-    by_counter = {}
+    blocks_by_counter = {}
     for operation in operations:
         if operation.kind == "allocate_id" and operation.outcome == OK:
-            by_counter.setdefault(operation.key, []).append(operation)
-    for blocks in by_counter.values():
+            blocks_by_counter.setdefault(operation.key, []).append(operation)
+    for blocks in blocks_by_counter.values():
         blocks.sort(key=lambda block: (block.result[0], block.args[1]))
-        latest_invoked = 0
-        last = None
+        latest_invoked_at = 0
+        previous_block = None
         for block in blocks:
-            if last is not None and last.result[0] + last.args[1] > block.result[0]:
-                raise Violation(f"an ID was allocated twice:\n{last}\n{block}")
-            if block.returned < latest_invoked:
+            if previous_block is not None and previous_block.result[0] + previous_block.args[1] > block.result[0]:
+                raise Violation(f"an ID was allocated twice:\n{previous_block}\n{block}")
+            if block.returned_at < latest_invoked_at:
                 raise Violation(f"a later request received a lower ID than this block:\n{block}")
-            latest_invoked = max(latest_invoked, block.invoked)
-            last = block
+            latest_invoked_at = max(latest_invoked_at, block.invoked_at)
+            previous_block = block

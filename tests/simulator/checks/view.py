@@ -11,41 +11,41 @@ containing all earlier entries. A snapshot covers them, and checks/snapshots.py 
 from collections import defaultdict
 
 from danube_raft.wire.entry import KIND_CONFIGURATION, Configuration, HardState, unpack_configuration
-from tests.simulator.checks.ballots import Ballots
 from tests.simulator.checks.facts import (
-    Begun,
-    Booted,
-    Delivered,
-    Inherited,
-    Issued,
-    LoadTold,
-    StateAwaited,
-    Synced,
-    Told,
+    DiskInherited,
+    EntriesDelivered,
+    LogStartMoved,
+    NodeBooted,
+    RoleReported,
+    SnapshotLoadRequested,
+    SnapshotRequested,
+    WriteIssued,
+    WriteSynced,
 )
+from tests.simulator.checks.voter_sets import ConfigurationHistory
 
 
-class Replica:
+class ReplicaView:
     """One node, as observed through its messages and its disk."""
 
     def __init__(self):
         self.log = []
-        self.durable = []
+        self.durable_log = []
         self.hard_state = HardState()
         """On disk."""
         self.role = "follower"
         self.term = 0
-        self.delivered = 0
+        self.delivered_index = 0
         """The last index delivered to the state machine in this boot, or 0."""
-        self.loaded = 0
+        self.loaded_index = 0
         """The index of the snapshot that the node was instructed to load in this boot, or 0."""
-        self.purged = 0
+        self.purged_index = 0
         """The durable log starts after this index."""
 
     @property
-    def handed(self):
+    def state_index(self):
         """The highest index given to the state machine, as an entry or in a snapshot."""
-        return max(self.delivered, self.loaded)
+        return max(self.delivered_index, self.loaded_index)
 
     def term_at(self, index):
         """Term of the entry at `index` in consensus' log, 0 if there is none."""
@@ -53,10 +53,10 @@ class Replica:
 
     def durable_term_at(self, index):
         """Term of the entry at `index` on disk, 0 if there is none."""
-        return self.durable[index - 1] if 0 < index <= len(self.durable) else 0
+        return self.durable_log[index - 1] if 0 < index <= len(self.durable_log) else 0
 
 
-def _write(log, write):
+def _apply_write(log, write):
     if write.truncate_from:
         del log[write.truncate_from - 1 :]
     for entry in write.entries:
@@ -64,29 +64,29 @@ def _write(log, write):
         log.append(entry.term)
 
 
-def _install(log, begun, committed):
+def _apply_install(log, log_start, committed):
     """Fill the log with the committed entries up to the snapshot's index. Keep later entries only if the log already
     has the snapshot's last entry.
     """
-    index = begun.index
-    if not (len(log) >= index and log[index - 1] == begun.term):
+    index = log_start.index
+    if not (len(log) >= index and log[index - 1] == log_start.term):
         log.clear()
     log[:index] = committed[:index]
 
 
-class View:
+class ClusterView:
     """Every node that ever existed. A node that has left counts as permanently crashed, so its votes and
     acknowledgements remain valid. `committed[i]` is the committed entry at index i + 1.
     """
 
     def __init__(self, founders):
-        self.replicas = defaultdict(Replica)
-        self.ballots = Ballots(founders)
+        self.replicas = defaultdict(ReplicaView)
+        self.configurations = ConfigurationHistory(founders)
         self._founders = founders
         self.committed = []
         self.configuration = Configuration()
         """The newest committed configuration. Empty until the first is committed."""
-        self.falsified = set()
+        self.corrupted_nodes = set()
         """Nodes whose state a test has corrupted, until they load a correct state."""
 
     @property
@@ -94,56 +94,56 @@ class View:
         """The voters of the newest committed configuration; before there is one, the founders."""
         return self.configuration.voters or self._founders
 
-    def take(self, fact):
-        if isinstance(fact, Issued):
-            _write(self.replicas[fact.node].log, fact.write)
-            self.ballots.learn(fact.write.entries)
-        elif isinstance(fact, Synced):
+    def observe(self, fact):
+        if isinstance(fact, WriteIssued):
+            _apply_write(self.replicas[fact.node].log, fact.write)
+            self.configurations.record_entries(fact.write.entries)
+        elif isinstance(fact, WriteSynced):
             replica = self.replicas[fact.node]
-            _write(replica.durable, fact.write)
+            _apply_write(replica.durable_log, fact.write)
             if fact.write.hard_state is not None:
                 replica.hard_state = fact.write.hard_state
-        elif isinstance(fact, Begun):
+        elif isinstance(fact, LogStartMoved):
             replica = self.replicas[fact.node]
-            replica.purged = fact.index
+            replica.purged_index = fact.index
             if fact.installed:
                 committed = [entry.term for entry in self.committed[: fact.index]]
-                _install(replica.durable, fact, committed)
+                _apply_install(replica.durable_log, fact, committed)
                 # Consensus appends nothing during an installation.
-                _install(replica.log, fact, committed)
-        elif isinstance(fact, StateAwaited):
-            self.replicas[fact.node].loaded = 0
-        elif isinstance(fact, Inherited):
+                _apply_install(replica.log, fact, committed)
+        elif isinstance(fact, SnapshotRequested):
+            self.replicas[fact.node].loaded_index = 0
+        elif isinstance(fact, DiskInherited):
             # The votes and acknowledgements of node `old` remain valid.
-            replica, old = self.replicas[fact.node], self.replicas[fact.old]
-            replica.purged = fact.purged_index
-            replica.durable = [*old.durable[: fact.purged_index], *fact.terms]
-        elif isinstance(fact, Told):
+            replica, predecessor = self.replicas[fact.node], self.replicas[fact.predecessor]
+            replica.purged_index = fact.purged_index
+            replica.durable_log = [*predecessor.durable_log[: fact.purged_index], *fact.terms]
+        elif isinstance(fact, RoleReported):
             replica = self.replicas[fact.node]
             replica.role, replica.term = fact.role.role, fact.role.term
-        elif isinstance(fact, Booted):
+        elif isinstance(fact, NodeBooted):
             replica = self.replicas[fact.node]
-            replica.log = replica.durable.copy()
-            replica.role, replica.term, replica.delivered, replica.loaded = (
+            replica.log = replica.durable_log.copy()
+            replica.role, replica.term, replica.delivered_index, replica.loaded_index = (
                 "follower",
                 replica.hard_state.term,
                 0,
                 0,
             )
 
-    def after(self, fact):
+    def observe_after_checks(self, fact):
         """Update the state that the checks compare a fact with, after all of them have seen it."""
-        if isinstance(fact, LoadTold):
-            self.replicas[fact.node].loaded = fact.index
-        elif isinstance(fact, Delivered):
-            self.replicas[fact.node].delivered = fact.entries[-1].index
-            known = len(self.committed)
-            new = [entry for entry in fact.entries if entry.index > known]
-            self.committed += new
-            for entry in new:
+        if isinstance(fact, SnapshotLoadRequested):
+            self.replicas[fact.node].loaded_index = fact.index
+        elif isinstance(fact, EntriesDelivered):
+            self.replicas[fact.node].delivered_index = fact.entries[-1].index
+            known_count = len(self.committed)
+            new_entries = [entry for entry in fact.entries if entry.index > known_count]
+            self.committed += new_entries
+            for entry in new_entries:
                 if entry.kind == KIND_CONFIGURATION:
                     self.configuration = unpack_configuration(entry.payload)
 
-    def holders(self, index, term):
+    def nodes_with_entry(self, index, term):
         """The nodes whose disks hold the entry."""
         return {node for node, replica in self.replicas.items() if replica.durable_term_at(index) == term}

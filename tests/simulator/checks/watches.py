@@ -17,24 +17,24 @@ from danube_raft.client.record import DELETE, PUT
 from danube_raft.kv.record import without_value
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
-from tests.simulator.checks.facts import HandedOut, Marked, Violation
+from tests.simulator.checks.facts import Violation, WatchEventsDelivered, WatchProgressReported
 
 
 class WatchOrder:
-    wants = (HandedOut, Marked)
+    fact_types = (WatchEventsDelivered, WatchProgressReported)
 
     def __init__(self, _view):
-        self.events = 0
-        self.marks = 0
+        self.event_count = 0
+        self.mark_count = 0
 
-    def take(self, fact):
+    def observe(self, fact):
         """Each delivery follows the previous one in revision order, and matches the watch's filters."""
-        if isinstance(fact, Marked):
-            self.marks += 1
+        if isinstance(fact, WatchProgressReported):
+            self.mark_count += 1
             if fact.revision < fact.watch.revision:
                 raise Violation(f"progress goes back to {fact.revision}: {fact.watch}")
             return
-        self.events += len(fact.events)
+        self.event_count += len(fact.events)
         watch, revision = fact.watch, fact.revision
         if revision <= watch.revision:
             raise Violation(f"revision {revision} comes after {watch.revision} was complete: {watch}")
@@ -42,16 +42,16 @@ class WatchOrder:
         if not keys or len(set(keys)) < len(keys):
             raise Violation(f"revision {revision} has no event, or one twice: {keys}, {watch}")
         for event in fact.events:
-            if event.revision != revision or not _wanted(watch, event.key, event.kind):
+            if event.revision != revision or not _matches_watch(watch, event.key, event.kind):
                 raise Violation(f"not an event of revision {revision} that matches the watch: {event}, {watch}")
 
 
-def _wanted(watch, key, kind):
+def _matches_watch(watch, key, kind):
     options = watch.options
     return has_prefix(key, options.prefixes) and (options.puts if kind == PUT else options.deletes)
 
 
-def _plain(record):
+def _record_fields(record):
     if record is None:
         return None
     return (
@@ -60,27 +60,27 @@ def _plain(record):
     )  # fmt: skip
 
 
-def _seen(event):
-    record = _plain(event.record)
-    return event.kind, record, _plain(event.previous)
+def _event_fields(event):
+    record = _record_fields(event.record)
+    return event.kind, record, _record_fields(event.previous)
 
 
-def _expected(watch, archive):
+def _expected_changes(watch, archive):
     """The (revision, events) pairs that the log produces for this watch."""
     events = []
-    for event in archive.since(watch.start):
+    for event in archive.events_since(watch.start_revision):
         if events and events[0][1][MOD_REVISION] != event[MOD_REVISION]:
             yield events[0][1][MOD_REVISION], tuple(events)
             events = []
         kind = DELETE if event[VALUE] is None else PUT
-        if _wanted(watch, event[KEY], kind):
-            events.append(_dressed(watch, archive, kind, event))
+        if _matches_watch(watch, event[KEY], kind):
+            events.append(_encode_event(watch, archive, kind, event))
     if events:
         yield events[0][1][MOD_REVISION], tuple(events)
 
 
-def _dressed(watch, archive, kind, event):
-    previous = archive.previous(event) if watch.options.prev else None
+def _encode_event(watch, archive, kind, event):
+    previous = archive.previous_record(event) if watch.options.prev else None
     if watch.options.keys_only:
         return kind, without_value(event), None if previous is None else without_value(previous)
     return kind, event, previous
@@ -93,45 +93,51 @@ def check_watches(watches, archive):
             raise Violation(
                 f"a watch reached a revision that is not committed, the last is {archive.revision}: {watch}"
             )
-        expected = [each for each in _expected(watch, archive) if each[0] <= watch.revision]
-        _compare([(each, tuple(map(_seen, events))) for each, events in watch.changes], expected, watch)
+        expected = [change for change in _expected_changes(watch, archive) if change[0] <= watch.revision]
+        _compare_changes(
+            [(change, tuple(map(_event_fields, events))) for change, events in watch.changes], expected, watch
+        )
         _check_marks(watch)
         if watch.error:
             _check_compacted(watch, archive)
 
 
-def _compare(found, expected, watch):
-    for place, (one, other) in enumerate(zip(found, expected, strict=False)):
-        if one != other:
-            raise Violation(f"change {place} is {one} instead of {other}: {watch}")
-    if len(found) != len(expected):
-        left = (found if len(found) > len(expected) else expected)[min(len(found), len(expected)) :]
-        what = "event not in the log" if len(found) > len(expected) else "event never delivered"
-        raise Violation(f"{what}: {left[0]}, {watch}")
+def _compare_changes(actual, expected, watch):
+    for index, (actual_change, expected_change) in enumerate(zip(actual, expected, strict=False)):
+        if actual_change != expected_change:
+            raise Violation(f"change {index} is {actual_change} instead of {expected_change}: {watch}")
+    if len(actual) != len(expected):
+        extra_changes = (actual if len(actual) > len(expected) else expected)[min(len(actual), len(expected)) :]
+        problem = "event not in the log" if len(actual) > len(expected) else "event never delivered"
+        raise Violation(f"{problem}: {extra_changes[0]}, {watch}")
 
 
 def _check_marks(watch):
     """The events are already verified, so a mark was premature only if an event at or below it came later."""
-    for before, revision in watch.marks:
-        if before < len(watch.changes) and watch.changes[before][0] <= revision:
-            raise Violation(f"{revision} was marked complete before revision {watch.changes[before][0]} came: {watch}")
+    for delivered_count, revision in watch.progress_marks:
+        if delivered_count < len(watch.changes) and watch.changes[delivered_count][0] <= revision:
+            raise Violation(
+                f"{revision} was marked complete before revision {watch.changes[delivered_count][0]} came: {watch}"
+            )
 
 
 def _check_compacted(watch, archive):
-    if not watch.compacted:
+    if not watch.compaction_revision:
         raise Violation(f"a watch failed with an unexpected error: {watch}")
-    if watch.compacted not in archive.compactions:
-        raise Violation(f"the store was never compacted to {watch.compacted}: {watch}")
-    if watch.revision >= watch.compacted:
-        raise Violation(f"a watch failed as compacted after it had reached revision {watch.compacted}: {watch}")
+    if watch.compaction_revision not in archive.compactions:
+        raise Violation(f"the store was never compacted to {watch.compaction_revision}: {watch}")
+    if watch.revision >= watch.compaction_revision:
+        raise Violation(
+            f"a watch failed as compacted after it had reached revision {watch.compaction_revision}: {watch}"
+        )
 
 
-def check_progress(watches, revision):
+def have_watches_reached(watches, revision):
     """Whether all open watches have reached `revision`."""
-    return all(watch.revision >= revision for watch in watches if watch.open)
+    return all(watch.revision >= revision for watch in watches if watch.is_open)
 
 
-def check_fed(node, watches, connections):
-    """`connections` counts those that the node still considers open. Each has at most one watch."""
-    if watches > connections:
-        raise Violation(f"node {node} serves {watches} watches over {connections} connections")
+def check_no_leaked_watches(node, watch_count, connection_count):
+    """`connection_count` counts those that the node still considers open. Each has at most one watch."""
+    if watch_count > connection_count:
+        raise Violation(f"node {node} serves {watch_count} watches over {connection_count} connections")

@@ -1,0 +1,79 @@
+"""A simulated application: one session for all its concurrent requests, and the highest revision that it has seen.
+
+- That revision is tracked here, from responses and watch events. It is never read from the session's token, because a
+  session that missed an update would then be checked against itself. A simulation has only one cluster, so revisions
+  are comparable.
+- In most simulations, each client is a separate application. In the others, two to four clients and the watches on
+  their machines form one application, like threads that share a store. Several writes of a session are then in flight
+  at once, are retried, and reach the log in any order, and watch events constrain concurrent reads. This choice has its
+  own random source, so it does not affect the other simulations.
+"""
+
+from danube_raft.client.core.session import ClientSession
+from tests.simulator.settings import FIRST_CONCURRENT_TASK, FIRST_WATCHER
+
+SHARED_SESSION_CHANCE = 0.25
+"""In so many worlds clients share a session."""
+CLIENTS_PER_APPLICATION = (2, 3, 4)
+"""How many clients are one program; the last one gets those that are left."""
+
+
+class Application:
+    """One of them; `rng` is for its session."""
+
+    def __init__(self, rng):
+        self.session = ClientSession(rng=rng)
+        self.seen_revision = 0
+        """The highest revision that it was shown."""
+        self.writes_in_flight = 0
+        """How many it has under way."""
+        self.concurrent_write_count = 0
+        """How often it began a write while another was under way."""
+
+    def observe_revision(self, revision):
+        self.seen_revision = max(self.seen_revision, revision)
+
+    def on_write_started(self):
+        self.concurrent_write_count += self.writes_in_flight > 0
+        self.writes_in_flight += 1
+
+    def on_write_completed(self):
+        self.writes_in_flight -= 1
+
+
+class Applications:
+    """All of a world; `make_rng` makes a source of random numbers of its own for each name."""
+
+    def __init__(self, settings, make_rng):
+        self._make_rng = make_rng
+        self._group_by_client = _group_clients(make_rng("programs"), settings.clients, settings.watchers)
+        self._by_number = {}
+
+    @property
+    def all(self):
+        return list(self._by_number.values())
+
+    def for_client(self, client):
+        number = self._group_by_client.get(client, min(client, FIRST_CONCURRENT_TASK))
+        if number not in self._by_number:
+            self._by_number[number] = Application(self._make_rng(f"client {number}"))
+        return self._by_number[number]
+
+    @property
+    def concurrent_write_count(self):
+        """How often a program began a write while it had another under way."""
+        return sum(application.concurrent_write_count for application in self._by_number.values())
+
+
+def _group_clients(rng, client_count, watcher_count):
+    """The first client of the program that each belongs to. None in most worlds: each client is its own."""
+    if rng.random() >= SHARED_SESSION_CHANCE:
+        return {}
+    first_clients = []
+    while len(first_clients) < client_count:
+        first_clients += [len(first_clients)] * rng.choice(CLIENTS_PER_APPLICATION)
+    first_clients = first_clients[:client_count]
+    return {
+        **dict(enumerate(first_clients)),
+        **{FIRST_WATCHER + index: first_clients[index % client_count] for index in range(watcher_count)},
+    }

@@ -1,0 +1,269 @@
+"""asyncio applications that use the real store's mirrors and locks (`client/aio/mirror.py`, `client/aio/lease.py`).
+
+- Each has a mirror. It writes a key, and waits until the mirror shows the write.
+- All compete for the same locks. The holder writes the protected key in a transaction with the lock's fence. Sometimes
+  the whole application pauses for longer than the lock's TTL, and then continues unaware.
+- Each deletes many of its own keys, which takes several revisions. The response must have the exact count, whichever
+  nodes took part, and keys written later must survive.
+
+No two applications may believe that they hold the same lock at the same time. `checks/mirrors.py` compares the mirror
+states with the log.
+"""
+
+from collections import Counter
+from contextlib import aclosing, suppress
+from functools import partial
+
+import pytest
+
+from danube_raft import AsyncMetadataStore, Key, errors, when
+from danube_raft.client.core import link
+from danube_raft.client.core.session import ClientSession
+from danube_raft.client.state import State
+from tests.simulator.checks.facts import Violation
+from tests.simulator.schedule import MS, SECOND, Schedule
+from tests.simulator.settings import DELETE_MAX_KEYS
+from tests.simulator.virtual_loop import SimulatedLink, StubContext, VirtualLoop, VirtualTimeModule
+
+ASYNC_STORE_PREFIX = "/kept/"
+"""Everything that they write is below this."""
+LOCKS_PREFIX = f"{ASYNC_STORE_PREFIX}locks/"
+FENCED_PREFIX = f"{ASYNC_STORE_PREFIX}fenced/"
+"""What the locks protect. A value is the token of its writer."""
+NAMES = ("a", "b")
+"""Of the locks, and of the keys that go together."""
+LARGE_DELETE_KEY_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
+"""Keys that one delete finds."""
+MIRROR_PREFIXES = ("/k/", "/", ASYNC_STORE_PREFIX)
+"""What the mirrors show."""
+TTL_RANGE_MS = (300, 3_000)
+MEAN_PAUSE_S = 0.2
+FINAL_POLLS, POLL_INTERVAL_S = 100, 0.05
+"""How often a mirror is compared with its reports in the end, and the pause between two looks."""
+ABANDON_S = 60
+"""More than any request or lease of theirs takes to end by itself."""
+
+
+class MirrorHistory:
+    def __init__(self, prefix):
+        self.prefix = prefix
+        self.samples = []
+        """At some moments: its revision, and the records then."""
+        self.reported_contents = {}
+        """What its reports of changes make of it."""
+        self.reported_revision = 0
+        """The last revision that it has reported."""
+
+    def on_change(self, events):
+        """The mirror reports changes. The first report may be empty."""
+        for event in events:
+            previous_revision = None if event.previous is None else event.previous.mod_revision
+            if self.reported_contents.pop(event.key, None) != previous_revision:
+                raise Violation(f"a mirror reported the wrong previous record for {event}")
+            if event.kind == "put":
+                self.reported_contents[event.key] = event.revision
+        revision = max([event.revision for event in events], default=1)
+        if revision <= self.reported_revision:
+            raise Violation(f"a mirror has reported revision {revision} after {self.reported_revision}")
+        self.reported_revision = revision
+
+    def is_fully_reported(self):
+        """Whether the reports lead to the last contents."""
+        return self.reported_contents == self.samples[-1][1]
+
+    def sample(self, mirror):
+        """Remember what the mirror shows now."""
+        mod_revisions = {key: record.mod_revision for key, record in mirror.items()}
+        self.samples.append((mirror.revision, mod_revisions))
+
+
+class AsyncStoreApplication:
+    def __init__(self, host, endpoints, schedule, connections, rng, lock_holders):
+        self.counts = Counter()
+        self.mirror_histories = []
+        self.running = True
+        self._host = host
+        self._rng = rng
+        self._lock_holders = lock_holders
+        self._loop = VirtualLoop(schedule)
+        self._store = AsyncMetadataStore(endpoints, timeout_ms=rng.choice((1_000, 5_000)), key_file="")
+        pool = self._store._pool
+        pool.session = ClientSession(rng=rng)
+        pool.channel.context.term()
+        pool.channel.context = StubContext()
+        pool.channel.connect = partial(SimulatedLink, connections, host, self._loop)
+        # The garbage collector runs at arbitrary times, so it must not schedule anything in the simulation.
+        pool.channel.abandon = lambda: False
+        self._task = None
+
+    def abandon(self, schedule):
+        """Cancel the program. What it still does happens in this schedule."""
+        self.running = False
+        self._loop.move_to(schedule)
+        if self._task is not None:
+            self._loop.call_soon(self._task.cancel)
+
+    def start(self):
+        self._loop.call_soon(self._create_task)
+
+    def _create_task(self):
+        self._task = self._loop.create_task(self._run())
+
+    @property
+    def is_finished(self):
+        if self._task is None or not self._task.done():
+            return False
+        self._task.result()
+        return True
+
+    async def _run(self):
+        async with self._store:
+            while self.running:
+                # A program starts again, as long as there are no nodes for it.
+                with suppress(errors.DanubeRaftError):
+                    await self._run_with_mirror()
+
+    async def _run_with_mirror(self):
+        history = MirrorHistory(self._rng.choice(MIRROR_PREFIXES))
+        self.mirror_histories.append(history)
+        async with self._store.mirror(history.prefix, on_change=history.on_change) as mirror:
+            self.counts["mirrors"] += 1
+            while self.running:
+                history.sample(mirror)
+                await self._loop.sleep(self._rng.expovariate(1 / MEAN_PAUSE_S))
+                with suppress(errors.DanubeRaftError):
+                    await self._rng.choice(
+                        (
+                            self._write_and_await_mirror,
+                            self._revoke_leased_keys,
+                            self._acquire_lock,
+                            self._delete_many_keys,
+                        )
+                    )(mirror)
+                if mirror.state is State.LOST:
+                    raise Violation(f"a mirror failed: {mirror._contents.error}")
+                self.counts["mirrors_suspended"] += mirror.state is State.SUSPENDED
+            await self._check_final_mirror(mirror, history)
+
+    async def _check_final_mirror(self, mirror, history):
+        """In the end every mirror shows everything, and has reported it."""
+        while not self.counts["mirrors_complete"]:
+            # A node may have little room for reads.
+            with suppress(errors.DanubeRaftError):
+                await mirror.wait(await self._store.revision(consistency="linearizable"))
+                self.counts["mirrors_complete"] += 1
+        for _ in range(FINAL_POLLS):
+            # A report comes a moment after its revision, and others may still change something.
+            history.sample(mirror)
+            if history.is_fully_reported():
+                return
+            await self._loop.sleep(POLL_INTERVAL_S)
+        raise Violation(f"a mirror reported {history.reported_contents} but contains {history.samples[-1][1]}")
+
+    async def _write_and_await_mirror(self, mirror):
+        """Write something, and find it in the mirror."""
+        key = f"{ASYNC_STORE_PREFIX}{self._host}"
+        put_result = await self._store.put(key, self.counts["mirror_waits"])
+        await mirror.wait(put_result.revision, 3_000)
+        self.counts["mirror_waits"] += 1
+        if mirror.revision < put_result.revision or (
+            mirror._contents.prefix == ASYNC_STORE_PREFIX and key not in mirror
+        ):
+            raise Violation(f"{mirror} does not show revision {put_result.revision}, after waiting for it")
+
+    async def _revoke_leased_keys(self, _mirror):
+        """Two keys end with their lease, in one revision, which a mirror reports as a whole."""
+        lease = await self._store.lease_grant(TTL_RANGE_MS[1])
+        for name in NAMES:
+            await self._store.put(f"{ASYNC_STORE_PREFIX}{self._host}/{name}", name, lease=lease)
+        await self._store.lease_revoke(lease)
+
+    async def _delete_many_keys(self, _mirror):
+        """Delete the same keys twice, each time with one request."""
+        self.counts["large_delete_rounds"] += 1
+        prefix = f"{ASYNC_STORE_PREFIX}{self._store._pool.session.client_id}/{self.counts['large_delete_rounds']}/"
+        for _ in range(2):
+            count = self._rng.randrange(*LARGE_DELETE_KEY_RANGE)
+            for number in range(count):
+                await self._store.put(f"{prefix}{number}", number)
+            await self._loop.sleep(self._rng.expovariate(1 / MEAN_PAUSE_S))
+            deleted_count = await self._store.delete_prefix(prefix)
+            if deleted_count != count:
+                raise Violation(f"{deleted_count} of {count} keys below {prefix} were deleted")
+            self.counts["large_deletes"] += 1
+
+    async def _acquire_lock(self, _mirror):
+        """Take a lock, and write what it protects."""
+        name = self._rng.choice(NAMES)
+        ttl_ms = self._rng.randrange(*TTL_RANGE_MS)
+        lock = self._store.lock(LOCKS_PREFIX + name, ttl_ms=ttl_ms, wait_ms=5_000)
+        try:
+            if self._rng.random() < 0.5:
+                async with lock:
+                    await self._use_lock(name, lock)
+            else:
+                # Nothing cancels this one. It finds out when its writes have no effect.
+                async with aclosing(await lock.open()):
+                    await self._use_lock(name, lock)
+        except errors.LeaseNotFound:
+            self.counts["store_locks_lost"] += 1
+
+    async def _use_lock(self, name, lock):
+        self._check_mutual_exclusion(name, lock)
+        self.counts["store_locks_acquired"] += 1
+        for _ in range(self._rng.randrange(5)):
+            if self._rng.random() < 0.2:
+                # The next request is made, and leaves when the program goes on.
+                self._loop.pause_for(self._rng.randrange(3 * lock.ttl_ms) * MS)
+                self.counts["lock_holders_paused"] += 1
+            await self._write_fenced(name, lock)
+            await self._loop.sleep(self._rng.random() * lock.ttl_ms / 1_000)
+
+    async def _write_fenced(self, name, lock):
+        outcome = await self._store.txn(when(lock.fence).then(Key(FENCED_PREFIX + name).put(lock.token)))
+        self.counts["store_writes_fenced_off"] += not outcome
+        if not outcome and self._lock_holders.get(name) is lock and lock.state is State.CONNECTED:
+            raise Violation(f"{lock.key} is gone, but its owner still considers the lock held")
+
+    def _check_mutual_exclusion(self, name, lock):
+        previous_holder = self._lock_holders.get(name)
+        if previous_holder is not None and previous_holder.state is not State.LOST and lock.state is not State.LOST:
+            raise Violation(f"{previous_holder.key} and {lock.key} both consider the lock held")
+        self._lock_holders[name] = lock
+
+
+class AsyncStoreWorkload:
+    def __init__(self, count, host_count, endpoints, schedule, connections, make_rng):
+        self._schedule = schedule
+        lock_holders = {}
+        self.applications = [
+            AsyncStoreApplication(
+                number % host_count, endpoints, schedule, connections, make_rng(f"keeper {number}"), lock_holders
+            )
+            for number in range(count)
+        ]
+
+    def start(self):
+        for application in self.applications:
+            application.start()
+
+    def stop(self):
+        for application in self.applications:
+            application.running = False
+
+    def is_finished(self):
+        return all(application.is_finished for application in self.applications)
+
+    def abandon(self):
+        """Let all of them end that have not, in a time of their own, in which no node answers."""
+        schedule = Schedule()
+        schedule.now = self._schedule.now
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(link, "time", VirtualTimeModule(schedule))
+            for application in self.applications:
+                application.abandon(schedule)
+            schedule.run_until(schedule.now + ABANDON_S * SECOND)
+
+    @property
+    def counts(self):
+        return sum((application.counts for application in self.applications), Counter())

@@ -1,0 +1,214 @@
+"""Applications that coordinate through shared topics, leases and locks.
+
+- Each topic is a key `TOPICS/topic/owner`. One transaction moves it to a new owner and allocates an ID for the move.
+  Another transaction increments a count: it compares the value that the broker last read, and puts the next.
+- A broker has one lease at a time, attached to some keys and to its waiter in a lock's queue. It either keeps the lease
+  alive or lets it expire.
+- A broker that holds a lock writes the protected key in a transaction that compares the fencing token. Sometimes it
+  first pauses for longer than its lease's TTL, and then attempts the write anyway.
+- Some brokers give up while waiting for a lock. They delete their queue key and ignore the response.
+
+Every value is written by only one request, as in `workload.py`. The corresponding checks are `checks/transactions.py`,
+`checks/leases.py` and `checks/locks.py`.
+"""
+
+from collections import Counter
+
+from tests.simulator.history import OK
+from tests.simulator.schedule import MS
+
+BROKER_PREFIX = "/shared/"
+"""Everything of the brokers is below this."""
+TOPICS_PREFIX = f"{BROKER_PREFIX}topics/"
+COUNT_KEY = f"{BROKER_PREFIX}count"
+LEASED_PREFIX = f"{BROKER_PREFIX}held/"
+LOCKS_PREFIX = f"{BROKER_PREFIX}locks/"
+FENCED_PREFIX = f"{BROKER_PREFIX}fenced/"
+"""What the locks protect: `FENCED/lock`. Each value begins with the token of its writer."""
+MOVES_COUNTER = "moves"
+"""A counter."""
+TOPIC_AND_LOCK_NAMES = ("a", "b")
+"""Of the topics, and of the locks."""
+KEYS_PER_LEASE = 3
+"""Keys of one lease, besides its places."""
+MEAN_PAUSE_US = 100 * MS
+TTL_RANGE_MS = (300, 2_500)
+
+
+class Broker:
+    def __init__(self, client):
+        self.client = client
+        self.owners = {}
+        """By topic: who had it last."""
+        self.count_value = b""
+        """The value of `COUNT_KEY`; empty: there was none."""
+        self.lease = 0
+        self.ttl_ms = 0
+        self.held_lock = None
+        """The lock that it has got last, its place, and the token. It may have lost it since."""
+
+
+class BrokerWorkload:
+    def __init__(self, schedule, rng, clients):
+        self.counts = Counter()
+        self._schedule = schedule
+        self._rng = rng
+        self._brokers = {client.number: Broker(client) for client in clients}
+        self._write_count = 0
+        self._running = True
+        self._result_handlers = {
+            "txn": self._on_txn_result,
+            "lease_grant": self._on_lease_granted,
+            "lease_keep_alive": self._on_keep_alive_result,
+            "lock": self._on_lock_result,
+        }
+
+    def __contains__(self, client):
+        return client in self._brokers
+
+    def start(self):
+        for broker in self._brokers.values():
+            self._schedule_next(broker)
+
+    def stop(self):
+        self._running = False
+
+    def on_complete(self, operation):
+        broker = self._brokers[operation.client]
+        if operation.error.startswith("LeaseNotFound"):
+            broker.lease = 0
+        pause_ms = 0
+        if operation.outcome == OK and operation.kind in self._result_handlers:
+            self._result_handlers[operation.kind](broker, operation)
+            if operation.kind == "lock" and self._rng.random() < 0.2:
+                pause_ms = broker.ttl_ms
+        self._schedule_next(broker, pause_ms)
+
+    def _schedule_next(self, broker, pause_ms=0):
+        delay_us = pause_ms * MS + round(self._rng.expovariate(1 / MEAN_PAUSE_US))
+        self._schedule.after(delay_us, self._send_next, broker)
+
+    def _send_next(self, broker):
+        if not self._running or broker.client.is_busy:
+            return
+        if broker.held_lock is not None and self._rng.random() < 0.5:
+            self._use_lock(broker, *broker.held_lock)
+        elif not broker.lease:
+            broker.ttl_ms = self._rng.randrange(*TTL_RANGE_MS)
+            self._send(broker, "lease_grant", broker.ttl_ms)
+        else:
+            actions = (
+                self._move_topic,
+                self._increment_count,
+                self._put_leased_key,
+                self._keep_alive,
+                self._request_lock,
+                self._revoke_lease,
+            )
+            self._rng.choices(actions, (25, 15, 20, 25, 12, 3))[0](broker)
+
+    def _send(self, broker, op, *arguments):
+        broker.client.invoke(op, arguments, None, self._rng.choice((300, 1_000, 5_000)))
+
+    def _unique_value(self, broker, prefix=b""):
+        self._write_count += 1
+        return b"%s%d.%d" % (prefix, broker.client.number, self._write_count)
+
+    # ---------------------------------------------------------------- transactions
+
+    def _move_topic(self, broker):
+        """Take a topic from its owner, or make it. If somebody else was faster, see who has it."""
+        topic = f"{TOPICS_PREFIX}{self._rng.choice(TOPIC_AND_LOCK_NAMES)}/"
+        new_owner_key = f"{topic}{self._rng.choice(list(self._brokers))}"
+        owner = broker.owners.get(topic)
+        if owner == new_owner_key:
+            self._increment_count(broker)
+            return
+        condition = ("empty", topic, True) if owner is None else ("exists", owner, True)
+        delete_steps = () if owner is None else (("delete", owner),)
+        then = (
+            ("put", new_owner_key, self._unique_value(broker)),
+            *delete_steps,
+            ("allocate_id", MOVES_COUNTER, 1),
+            ("range", topic),
+        )
+        self._send(broker, "txn", (condition,), then, (("range", topic),))
+
+    def _increment_count(self, broker):
+        previous_value = broker.count_value
+        condition = ("value", COUNT_KEY, previous_value) if previous_value else ("exists", COUNT_KEY, False)
+        new_count = int(previous_value.partition(b" ")[0] or 0) + 1
+        put = ("put", COUNT_KEY, self._unique_value(broker, b"%d " % new_count))
+        self._send(broker, "txn", (condition,), (put, ("get", COUNT_KEY)), (("get", COUNT_KEY),))
+
+    def _on_txn_result(self, broker, operation):
+        succeeded, results = operation.result
+        steps = operation.args[1 if succeeded else 2]
+        self.counts["transactions_succeeded" if succeeded else "transactions_failed"] += 1
+        last_step, result = steps[-1], results[-1]
+        if last_step[0] == "range":
+            broker.owners = {**broker.owners, last_step[1]: result[0][0][0]} if result[0] else broker.owners
+        elif last_step[1] == COUNT_KEY:
+            broker.count_value = b"" if result[0] is None else result[0][1]
+        else:
+            self.counts["fenced_writes" if succeeded else "fenced_off"] += 1
+
+    # ---------------------------------------------------------------- leases
+
+    def _on_lease_granted(self, broker, operation):
+        broker.lease = operation.result[0]
+
+    def _put_leased_key(self, broker):
+        key = f"{LEASED_PREFIX}{broker.client.number}/{self._rng.randrange(KEYS_PER_LEASE)}"
+        self._send(broker, "put", key, self._unique_value(broker), False, broker.lease)
+
+    def _keep_alive(self, broker):
+        self._send(broker, "lease_keep_alive", (broker.lease,))
+
+    def _on_keep_alive_result(self, broker, operation):
+        if not operation.result[0][0]:
+            broker.lease = 0
+
+    def _revoke_lease(self, broker):
+        lease, broker.lease = broker.lease, 0
+        self._send(broker, "lease_revoke", lease)
+
+    # ---------------------------------------------------------------- locks
+
+    def _request_lock(self, broker):
+        name = LOCKS_PREFIX + self._rng.choice(TOPIC_AND_LOCK_NAMES)
+        wait_ms = self._rng.choice((0, 500, 2_000))
+        value = self._unique_value(broker)
+        broker.client.invoke("lock", (name, broker.lease, wait_ms, value), None, 1_000)
+        if self._rng.random() < 0.3:
+            abandon_after_us = self._rng.randrange(5, 600) * MS
+            self._schedule.after(abandon_after_us, self._abandon_lock_request, broker, value)
+
+    def _abandon_lock_request(self, broker, value):
+        """Leave the queue. The lease is left to itself, so a place that comes back stays for long enough to be seen."""
+        client = broker.client
+        if not client.is_busy or client.operations[-1].args[-1] != value:
+            return
+        name, lease, *_ = client.operations[-1].args
+        broker.lease = 0
+        client.abandon_operation()
+        self.counts["lock_requests_abandoned"] += 1
+        self._send(broker, "delete", f"{name}/{lease}")
+
+    def _on_lock_result(self, broker, operation):
+        name, lease, *_ = operation.args
+        token, queue_position = operation.result
+        self.counts["queued_for_locks"] += queue_position > 0
+        if not queue_position:
+            self.counts["locks_held"] += 1
+            broker.held_lock = (name, f"{name}/{lease}", token)
+
+    def _use_lock(self, broker, name, queue_key, token):
+        """Write what it protects, or let it go."""
+        if self._rng.random() < 0.3:
+            broker.held_lock = None
+            self._send(broker, "delete", queue_key)
+            return
+        key = name.replace(LOCKS_PREFIX, FENCED_PREFIX)
+        put = ("put", key, self._unique_value(broker, b"%d " % token))
+        self._send(broker, "txn", (("create_revision", queue_key, token),), (put,), (("get", queue_key),))

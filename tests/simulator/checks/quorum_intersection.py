@@ -1,0 +1,123 @@
+"""Quorum intersection: whichever configurations are active on the nodes, no two of them can reach a decision at the
+same time without a common voter (Raft paper, §6).
+
+The check runs when a configuration is appended to or truncated from a log, and when a node starts.
+
+- A node can be elected by those voters of its newest configuration whose durable logs are not more up to date than its
+  own. A leader can commit with those voters whose durable term is not higher than its own. If two nodes can form
+  disjoint quorums from these sets, two leaders can commit different histories. A stale configuration is harmless,
+  because too many of its voters have newer state.
+- A leader appends a configuration only after the previous configuration, and an entry of its own term, are durable on a
+  quorum. Every quorum of the new configuration intersects every quorum of the previous one.
+
+Permanently lost nodes count as crashed. Their votes and acknowledgements remain valid, and no other node may issue them
+again.
+"""
+
+from itertools import combinations
+from typing import NamedTuple
+
+from danube_raft.wire.entry import KIND_CONFIGURATION
+from tests.simulator.checks.facts import NodeBooted, Violation, WriteIssued
+from tests.simulator.checks.voter_sets import VoterSet
+
+
+class _PotentialQuorum(NamedTuple):
+    """A configuration, and the voters in it (`supporters`) that could support one node."""
+
+    voter_set: VoterSet
+    supporters: frozenset[int]
+
+
+class QuorumIntersection:
+    fact_types = (NodeBooted, WriteIssued)
+
+    def __init__(self, view):
+        self._view = view
+        self._active_configurations = {}
+        """Index and term of each node's newest configuration."""
+
+    def observe(self, fact):
+        """No two active configurations have disjoint quorums."""
+        node = fact.node
+        replica = self._view.replicas[node]
+        if isinstance(fact, WriteIssued):
+            if not fact.write.truncate_from and not _configuration_entries(fact.write.entries):
+                return
+            for entry in _configuration_entries(fact.write.entries):
+                if replica.role == "leader" and entry.term == replica.term:
+                    self._check_appended_configuration(node, replica, entry)
+        configuration_index, _ = self._view.configurations.newest(replica.log)
+        if self._active_configurations.get(node) != (configuration_index, replica.term_at(configuration_index)):
+            self._active_configurations[node] = (configuration_index, replica.term_at(configuration_index))
+            self._check_all_pairs()
+
+    def _check_appended_configuration(self, node, replica, entry):
+        configurations = self._view.configurations
+        previous_index, old_voters = configurations.newest(replica.log, entry.index - 1)
+        _, new_voters = configurations.newest(replica.log, entry.index)
+        term_start_index = replica.log.index(entry.term) + 1
+        for required_index in (previous_index, term_start_index):
+            if not old_voters.is_quorum(self._view.nodes_with_entry(required_index, replica.term_at(required_index))):
+                raise Violation(
+                    f"node {node} changes the members at {entry.index}, and index {required_index} is not on the disks of a quorum"
+                )
+        if _can_be_disjoint(
+            _PotentialQuorum(old_voters, old_voters.all_voters), _PotentialQuorum(new_voters, new_voters.all_voters)
+        ):
+            raise Violation(
+                f"node {node} changes the voters from {old_voters} to {new_voters}, which allows disjoint quorums"
+            )
+
+    def _check_all_pairs(self):
+        quorums = {quorum: node for node in self._active_configurations for quorum in self._potential_quorums(node)}
+        for first, second in combinations(quorums, 2):
+            if first.voter_set != second.voter_set and _can_be_disjoint(first, second):
+                raise Violation(
+                    f"two disjoint quorums: node {quorums[first]} needs {first.voter_set} and may have {sorted(first.supporters)}, node "
+                    f"{quorums[second]} needs {second.voter_set} and may have {sorted(second.supporters)}"
+                )
+
+    def _potential_quorums(self, node):
+        """The ways in which the node could form a quorum: by winning an election with its log, or as current leader."""
+        replicas = self._view.replicas
+        replica = replicas[node]
+        configuration_index, voter_set = self._view.configurations.newest(replica.log)
+        if not configuration_index:
+            return
+        own_last_entry = _last_term_and_index(replica.log)
+        yield _PotentialQuorum(
+            voter_set,
+            frozenset(
+                voter
+                for voter in voter_set.all_voters
+                if _last_term_and_index(replicas[voter].durable_log) <= own_last_entry
+            ),
+        )
+        if replica.role == "leader":
+            yield _PotentialQuorum(
+                voter_set,
+                frozenset(voter for voter in voter_set.all_voters if replicas[voter].hard_state.term <= replica.term),
+            )
+
+
+def _configuration_entries(entries):
+    return [entry for entry in entries if entry.kind == KIND_CONFIGURATION]
+
+
+def _last_term_and_index(log):
+    """What an election compares: term and index of the last entry."""
+    return (log[-1], len(log)) if log else (0, 0)
+
+
+def _can_be_disjoint(first, second):
+    """Whether the two sides can form quorums with no voter in common."""
+    if not (first.voter_set.is_quorum(first.supporters) and second.voter_set.is_quorum(second.supporters)):
+        return False
+    shared = first.supporters & second.supporters
+    return any(
+        first.voter_set.is_quorum(first.supporters - set(subset))
+        and second.voter_set.is_quorum(second.supporters - (shared - set(subset)))
+        for count in range(len(shared) + 1)
+        for subset in combinations(sorted(shared), count)
+    )

@@ -1,0 +1,52 @@
+"""No replica applies a write whose access key was revoked earlier in the log.
+
+The check compares the committed log, which names the access key of each command, with the changes that it produces.
+Between two changes to a user, only the access keys in the user's record may write, and only if the user has write
+permission. All replicas equal the replay (replay.py), so the result holds for each of them.
+"""
+
+import json
+
+from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.commands import ARGUMENTS, NAME, SESSION, unpack_batch
+from danube_raft.wire.entry import KIND_BATCH
+from danube_raft.wire.records import KEY, VALUE
+from tests.simulator.checks.facts import Violation
+from tests.simulator.revocation_workload import REVOCATION_PREFIX, REVOKED_USER
+
+USER_RECORD_KEYS = (USERS_PREFIX + REVOKED_USER, USER_COPIES_PREFIX + REVOKED_USER)
+"""The user's record and its copy. At feature level 1, only the copy exists."""
+
+
+def check_revocations(committed, events):
+    """`events` are all changes of the store, in order of revision."""
+    permitted_keys = {}
+    """By key owner: the access key that may currently write."""
+    senders = _access_keys_by_value(committed) if any(event[KEY] in USER_RECORD_KEYS for event in events) else {}
+    for event in events:
+        name, value = event[KEY], event[VALUE]
+        if name in USER_RECORD_KEYS:
+            if value is None:
+                assert name.startswith(USER_COPIES_PREFIX), "the user stays"
+                continue
+            user = json.loads(value)
+            permitted_keys = user["keys"] if user["write"] else {}
+        elif has_prefix(name, REVOCATION_PREFIX):
+            assert value is not None, "nobody deletes it"
+            permitted_key = permitted_keys.get(name.removeprefix(REVOCATION_PREFIX))
+            if senders[value] != permitted_key:
+                raise Violation(
+                    f"written with key {senders[value]}, while {permitted_key or 'no key'} had write permission: {event}"
+                )
+
+
+def _access_keys_by_value(committed):
+    """By written value: the access key that its command names, or "" if it names none."""
+    access_keys = {}
+    for entry in committed:
+        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+            if command is not None and command[NAME] == "put" and has_prefix(command[ARGUMENTS], REVOCATION_PREFIX):
+                session = command[SESSION]
+                access_keys[command[ARGUMENTS + 1]] = session[0] if type(session) is tuple else ""
+    return access_keys

@@ -1,0 +1,127 @@
+"""The invariants that hold even after a reverted disk has split the cluster's history.
+
+- No two serving nodes differ at one applied index. A node serves from the moment a leader has confirmed a read for it,
+  and is compared with all nodes for which the same leader has done so. A node that has not reached that leader yet
+  cannot have detected anything.
+- A node never loses a write that its own disk has recorded as committed, unless that disk is the reverted one.
+
+Clients only create keys, each with a unique name, so the set of keys identifies a history.
+"""
+
+from itertools import combinations
+from typing import NamedTuple
+
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.restorer import restore
+from danube_raft.wire import peer
+from tests.simulator.checks.facts import MessageSent, NodeBooted, ReadIndexReturned, Violation
+from tests.simulator.memory_files import MemorySnapshots
+from tests.simulator.memory_log import MemoryLog
+
+WRITTEN_PREFIX = "/written/"
+
+
+class KeySetState(NamedTuple):
+    applied_index: int
+    keys: frozenset[str]
+
+
+EMPTY_STATE = KeySetState(0, frozenset())
+
+
+def key_set_state(machine):
+    return KeySetState(
+        machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(WRITTEN_PREFIX))
+    )
+
+
+def stored_keys(disk, cluster_id):
+    """The keys that `node recover` would find on the disk of a stopped node."""
+    log = MemoryLog(disk.database.copy_at(disk.database.durable_batch_count))
+    last_index = log.open().last.index
+    snapshots = MemorySnapshots(disk.folder, cluster_id)
+    usable_snapshots = [
+        meta for meta in snapshots.list_snapshots().candidates if log.chain_at(meta.index) == meta.chain
+    ]
+    machine = restore(snapshots.read(usable_snapshots[0])) if usable_snapshots else Machine()
+    for entry in log.read(machine.applied_index + 1, last_index, 1 << 40):
+        machine.apply(entry)
+    return key_set_state(machine).keys
+
+
+class SplitHistoryChecks:
+    """Receives the facts of `nodes`, a mapping by node ID. `check` compares their current states."""
+
+    def __init__(self, nodes):
+        self._nodes = nodes
+        self._start_counts = {}
+        """By node ID: the number of starts. Unlike the boot epoch, a reverted disk does not repeat it."""
+        self._read_leaders = {}
+        """By read ID: the leadership that has confirmed it."""
+        self._serving_under = {}
+        self._applied_states = {}
+        """By disk: the oldest applied state that the durable mark does not cover yet."""
+        self._committed_states = {}
+        """By disk: the newest state that the durable mark covers."""
+        self.comparisons = 0
+
+    def report_fact(self, fact):
+        if isinstance(fact, NodeBooted):
+            self._start_counts[fact.node] = self._start_counts.get(fact.node, 0) + 1
+            self._serving_under.pop(fact.node, None)
+            self._applied_states.pop(self._nodes[fact.node].disk, None)
+        elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.ForwardReadReply):
+            self._read_leaders[fact.message.id] = self._leadership(fact.header.sender, fact.header.term)
+        elif isinstance(fact, ReadIndexReturned) and fact.upto >= 0:
+            node = self._nodes[fact.node]
+            own_leadership = self._leadership(fact.node, node.role.term)
+            self._serving_under[fact.node] = self._read_leaders.pop(
+                (fact.node, node.boot_epoch, fact.read_id), own_leadership
+            )
+
+    def _leadership(self, leader_id, term):
+        return leader_id, term, self._start_counts.get(leader_id)
+
+    def on_disk_reverted(self, disk):
+        self._committed_states.pop(disk, None)
+
+    def check(self):
+        states = {node: key_set_state(node.machine) for node in self._nodes.values() if node.is_up}
+        serving_nodes = [
+            node
+            for node in states
+            if node.is_ready
+            and self._serving_under.get(node.node_id) == self._leadership(node.role.leader_id, node.role.term)
+        ]
+        for first, second in combinations(serving_nodes, 2):
+            if self._serving_under[first.node_id] == self._serving_under[second.node_id]:
+                self._compare(first.node_id, second.node_id, states[first], states[second])
+        for node, state in states.items():
+            self._check_committed(node, state)
+
+    def _compare(self, first, second, *states):
+        self.comparisons += 1
+        older, newer = sorted(states, key=lambda state: state.applied_index)
+        differing_keys = (
+            older.keys - newer.keys if older.applied_index < newer.applied_index else older.keys ^ newer.keys
+        )
+        if differing_keys:
+            raise Violation(
+                f"two serving nodes differ: nodes {first} and {second}, at index {older.applied_index}, in {min(differing_keys)}"
+            )
+
+    def _check_committed(self, node, state):
+        committed = self._committed_states.get(node.disk, EMPTY_STATE)
+        if state.applied_index >= committed.applied_index:
+            self._require_keys(node, state.keys)
+            applied = self._applied_states.setdefault(node.disk, state)
+            if not node.disk.is_busy and node.disk.mark.read_mark().commit_index >= applied.applied_index:
+                self._committed_states[node.disk] = self._applied_states.pop(node.disk)
+
+    def check_stopped(self, node, cluster_id):
+        """Check that the disk of a stopped node still has its committed writes."""
+        self._require_keys(node, stored_keys(node.disk, cluster_id))
+
+    def _require_keys(self, node, keys):
+        if lost_keys := self._committed_states.get(node.disk, EMPTY_STATE).keys - keys:
+            raise Violation(f"a node has discarded committed writes: node {node.node_id} lacks {min(lost_keys)}")

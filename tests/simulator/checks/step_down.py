@@ -1,0 +1,110 @@
+"""A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (check-quorum, thesis
+§6.2). Until it does, no other node can take over.
+
+The check runs whenever a leader sends a heartbeat, or attempts to. The bound is two maximum election timeouts plus one
+heartbeat interval: one timeout to detect the failure, and one because detection may run late. The time restarts after a
+period in which the leader sent nothing, because its process may have been paused, and after a configuration change.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from danube_raft.wire import peer
+from tests.simulator.checks.facts import (
+    MessageNotSent,
+    MessageReceived,
+    MessageSent,
+    NodeBooted,
+    RoleReported,
+    Violation,
+    WriteIssued,
+    WriteSynced,
+)
+from tests.simulator.schedule import MS
+
+MAX_ELECTION_TIMEOUTS = 2
+SILENT_HEARTBEATS = 4
+"""A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
+
+
+class Timings(NamedTuple):
+    """`now`: virtual microseconds."""
+
+    now: Callable[[], int]
+    election_max_ms: int
+    heartbeat_ms: int
+
+
+class _LeaderContacts:
+    """The last contact with each peer during a leader's term."""
+
+    def __init__(self, elected_at):
+        self.counted_from = elected_at
+        """Time before this moment does not count towards the bound."""
+        self.last_heartbeat_at = elected_at
+        self.last_contact_at = {}
+        self.voter_set = None
+        """The configuration that has been active since `counted_from`."""
+
+
+class LeaderStepsDown:
+    """Records when each leader last heard from each peer, and when each pending write was issued."""
+
+    fact_types = (NodeBooted, WriteIssued, MessageReceived, MessageNotSent, MessageSent, WriteSynced, RoleReported)
+
+    def __init__(self, view, timings):
+        self._view = view
+        self._now = timings.now
+        self._limit_us = (MAX_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms) * MS
+        self._pause_us = SILENT_HEARTBEATS * timings.heartbeat_ms * MS
+        self._leaders = {}
+        self._pending_writes = {}
+        """Writes that are not on the disk yet: when each was issued, by node."""
+
+    def observe(self, fact):
+        """An active leader has recently heard from a quorum, and has no overdue write."""
+        if isinstance(fact, WriteIssued):
+            self._pending_writes.setdefault(fact.node, {})[fact.write.seq] = self._now()
+        elif isinstance(fact, WriteSynced):
+            self._pending_writes.get(fact.node, {}).pop(fact.write.seq, None)
+        elif isinstance(fact, NodeBooted):
+            self._pending_writes.pop(fact.node, None)
+            self._leaders.pop(fact.node, None)
+        elif isinstance(fact, RoleReported):
+            if fact.role.role != "leader":
+                self._leaders.pop(fact.node, None)
+            elif fact.node not in self._leaders:
+                self._leaders[fact.node] = _LeaderContacts(self._now())
+        elif isinstance(fact, MessageReceived):
+            self._record_contact(fact)
+        elif isinstance(fact, MessageSent | MessageNotSent) and isinstance(fact.message, peer.Heartbeat):
+            self._check_heartbeat(fact.header.sender)
+
+    def _record_contact(self, fact):
+        leader = self._leaders.get(fact.node)
+        if leader is not None and fact.header.term == self._view.replicas[fact.node].term:
+            leader.last_contact_at[fact.header.sender] = fact.received_at
+
+    def _check_heartbeat(self, node):
+        leader, now = self._leaders.get(node), self._now()
+        if leader is None:
+            return
+        if now - leader.last_heartbeat_at > self._pause_us:
+            leader.counted_from = now
+        leader.last_heartbeat_at = now
+        _, voter_set = self._view.configurations.newest(self._view.replicas[node].log)
+        if voter_set != leader.voter_set:
+            leader.voter_set, leader.counted_from = voter_set, now
+        quorum_contact_at = voter_set.quorum_value({**leader.last_contact_at, node: now})
+        if now - max(leader.counted_from, quorum_contact_at) > self._limit_us:
+            raise Violation(
+                f"node {node} is still leader {self._format_age(quorum_contact_at)} after a quorum was last heard"
+            )
+        oldest_write_at = min(self._pending_writes.get(node, {}).values(), default=now)
+        if now - max(leader.counted_from, oldest_write_at) > self._limit_us:
+            raise Violation(
+                f"node {node} is still leader {self._format_age(oldest_write_at)} after an unfinished disk write began"
+            )
+
+    def _format_age(self, time):
+        return f"{(self._now() - time) // MS} ms"

@@ -1,0 +1,188 @@
+"""Applications that use the features of level 2 from the start, even while a rolling upgrade is incomplete.
+
+Until the feature level rises, each such request fails with the error that reports this. Afterwards, it works on every
+node. The applications use:
+
+- Keys that are not valid UTF-8, and keys under `/users/`, which is no longer reserved.
+- Relational and range conditions, nested transactions, range deletes, and ranges with a sort order.
+- Leases with client-chosen IDs, and puts that keep the key's lease or value.
+
+`checks/transactions.py` defines what each transaction must do, and `checks/feature_levels.py` what the log may contain
+before the level rises.
+"""
+
+from collections import Counter
+
+from tests.simulator.history import OK
+from tests.simulator.schedule import MS
+
+LEVEL_2_PREFIX = "/new/"
+"""Everything that they write is below this, but for `FORMERLY_RESERVED_KEY`."""
+PUT_KEYS = (f"{LEVEL_2_PREFIX}k/a", f"{LEVEL_2_PREFIX}k/\u00e9", b"/new/k/\x80", b"/new/k/\xff")
+"""Each transaction that changes anything puts one of these."""
+NESTED_TXN_PREFIX = f"{LEVEL_2_PREFIX}inner/"
+"""What transactions in transactions write."""
+RANGE_DELETE_PREFIX = f"{LEVEL_2_PREFIX}swept/"
+"""What is deleted by ranges."""
+FORMERLY_RESERVED_KEY = "/users/taken"
+"""A key that was reserved."""
+MEAN_PAUSE_US = 100 * MS
+TTL_RANGE_MS = (300, 2_500)
+LEASE_ID_BASES = (1 << 60, 1 << 63)
+"""Lease IDs from these on need feature levels 2 and 3."""
+REJECTED_EFFECT = "rejected_below_level"
+
+
+class FeatureLevelWorkload:
+    """All of them. Without clients nothing happens."""
+
+    def __init__(self, schedule, rng, clients):
+        self.counts = Counter()
+        self.successful_clients = set()
+        """Whose new requests have worked since somebody has emptied this."""
+        self._schedule = schedule
+        self._rng = rng
+        self._clients = {client.number: client for client in clients}
+        self._leases = dict.fromkeys(self._clients, 0)
+        self._write_count = 0
+        self._running = True
+
+    def __contains__(self, client):
+        return client in self._clients
+
+    def start(self):
+        for client in self._clients.values():
+            self._schedule_next(client)
+
+    def stop(self):
+        self._running = False
+
+    def have_all_succeeded(self):
+        """Whether all of them are in `successful_clients`."""
+        return self.successful_clients == self._clients.keys()
+
+    def on_complete(self, operation):
+        number = operation.client
+        if operation.outcome == OK:
+            self.counts["level_2_requests"] += 1
+            self.successful_clients.add(number)
+            if operation.kind == "lease_grant":
+                self._leases[number] = operation.result[0]
+        elif operation.error.startswith("LeaseNotFound"):
+            self._leases[number] = 0
+        self.counts[REJECTED_EFFECT] += operation.error.startswith("ProtocolVersion")
+        self._schedule_next(self._clients[number])
+
+    def _schedule_next(self, client):
+        self._schedule.after(round(self._rng.expovariate(1 / MEAN_PAUSE_US)), self._send_next, client)
+
+    def _send_next(self, client):
+        if self._running and not client.is_busy:
+            request_builders = (
+                self._conditional_txn,
+                self._range_delete_txn,
+                self._put_for_range_delete,
+                self._use_formerly_reserved_key,
+                self._grant_lease_with_id,
+            )
+            op, *arguments = self._rng.choices(request_builders, (40, 15, 15, 15, 15))[0](client)
+            client.invoke(op, tuple(arguments), None, self._rng.choice((300, 1_000, 5_000)))
+
+    def _unique_value(self, client):
+        self._write_count += 1
+        return b"%d.%d" % (client.number, self._write_count)
+
+    # ---------------------------------------------------------------- requests
+
+    def _conditional_txn(self, client):
+        """Put a key if it, or a range, is as expected.
+
+        In the same revision, another transaction changes or keeps what is below `NESTED_TXN_PREFIX`.
+        """
+        choice = self._rng.choice
+        start, end = sorted(self._rng.sample(PUT_KEYS, 2), key=_key_bytes)
+        relation, version = choice(("<", ">", "!=", "=")), self._rng.randrange(20)
+        condition = choice(
+            (
+                ("version", relation, choice(PUT_KEYS), None, version),
+                ("version", relation, start, choice((end, "")), version),
+                ("value", choice(("!=", "<")), start, end, self._unique_value(client)),
+            )
+        )
+        range_step = (
+            "range",
+            LEVEL_2_PREFIX,
+            choice((None, 2)),
+            choice((False, True)),
+            start,
+            choice((None, end)),
+            None,
+        )
+        range_step = (
+            *range_step,
+            choice(("key", "version", "mod_revision")),
+            choice((False, True)),
+            0,
+            None,
+            0,
+            None,
+            True,
+        )
+        key, lease = f"{NESTED_TXN_PREFIX}{client.number}", self._leases[client.number]
+        keeping_put = (
+            "put",
+            key,
+            self._unique_value(client),
+            False,
+            0,
+            *choice(((True, False), (False, True), (True, True))),
+        )
+        nested_txn = (
+            "txn",
+            (("exists", key, True), ("version", "<", key, None, 4)),
+            (keeping_put,),
+            (("put", key, self._unique_value(client), False, lease),),
+        )
+        return (
+            "txn",
+            (condition,),
+            (("put", choice(PUT_KEYS), self._unique_value(client)), nested_txn, range_step),
+            (range_step,),
+        )
+
+    def _put_for_range_delete(self, client):
+        return "put", _choose_key(self._rng, RANGE_DELETE_PREFIX), self._unique_value(client)
+
+    def _range_delete_txn(self, client):
+        """Delete some or all keys below `RANGE_DELETE_PREFIX`."""
+        start = self._rng.choice((RANGE_DELETE_PREFIX, _choose_key(self._rng, RANGE_DELETE_PREFIX)))
+        end = self._rng.choice((f"{LEVEL_2_PREFIX}t", _choose_key(self._rng, RANGE_DELETE_PREFIX)))
+        put = ("put", self._rng.choice(PUT_KEYS), self._unique_value(client))
+        return (
+            "txn",
+            (),
+            (put, ("delete_range", start, end, self._rng.random() < 0.5), ("range", RANGE_DELETE_PREFIX)),
+            (),
+        )
+
+    def _use_formerly_reserved_key(self, client):
+        return self._rng.choice(
+            (("get", FORMERLY_RESERVED_KEY), ("put", FORMERLY_RESERVED_KEY, self._unique_value(client)))
+        )
+
+    def _grant_lease_with_id(self, client):
+        self._write_count += 1
+        return (
+            "lease_grant",
+            self._rng.randrange(*TTL_RANGE_MS),
+            LEASE_ID_BASES[self._write_count % 2] + self._write_count,
+        )
+
+
+def _choose_key(rng, prefix):
+    """One of a few keys with this prefix. Some are no UTF-8."""
+    return rng.choice((f"{prefix}a", f"{prefix}\u0394", prefix.encode() + b"\x80", prefix.encode() + b"\xce\xff"))
+
+
+def _key_bytes(key):
+    return key.encode() if isinstance(key, str) else key

@@ -1,0 +1,47 @@
+"""Subclasses of the real handlers that let the simulator inspect their state and send administrative requests.
+
+They do not change the handlers' behaviour.
+"""
+
+from collections.abc import Callable
+
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.sessions import Sessions
+from danube_raft.node.consensus.handler import Consensus
+from danube_raft.node.kv_server.handler import KvServer
+
+
+class ObservedKvServer(KvServer):
+    """The real handler; its state may be looked at."""
+
+    on_snapshot_loaded: Callable[[Machine], None]
+    """Hears of a state that comes out of a snapshot, before anything is applied to it."""
+
+    def _replace_state(self, machine, now):
+        self.on_snapshot_loaded(machine)
+        super()._replace_state(machine, now)
+
+    @property
+    def machine(self):
+        return self.replica.machine
+
+
+class ObservedConsensus(Consensus):
+    """The real handler; it can be asked to hand leadership over, as an administrator does."""
+
+    def transfer_leadership(self, target_id, now):
+        """Whether it begins to."""
+        return self._core is not None and self._core.transfer_leadership(target_id, now) is None
+
+
+class ObservedSessions(Sessions):
+    """The real table; it counts the writes that had happened before."""
+
+    def __init__(self):
+        super().__init__()
+        self.duplicate_count = 0
+
+    def deduplicate(self, owner, serial, low_water, now_ms):
+        cached_result = super().deduplicate(owner, serial, low_water, now_ms)
+        self.duplicate_count += cached_result is not None
+        return cached_result

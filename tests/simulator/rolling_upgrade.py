@@ -1,0 +1,65 @@
+"""A rolling upgrade: nodes that support only an earlier feature level are replaced one at a time.
+
+Such a node exits if it encounters anything from a higher level. That must never happen to a member, whatever faults
+occur during the upgrade.
+"""
+
+from danube_raft.kv import limits
+from tests.simulator.observed_handlers import ObservedKvServer
+from tests.simulator.schedule import SECOND
+from tests.simulator.snapshot_faults import NO_TARGET
+
+DOWN_MAX_US = SECOND
+
+
+class OldKvServer(ObservedKvServer):
+    """The kv-server of the older version, as far as its feature level goes. No other process ends because of it."""
+
+    max_feature_level: int
+
+    def start(self, now):
+        _call_at_feature_level(self.max_feature_level, super().start, now)
+
+    def receive(self, edge, message, now):
+        _call_at_feature_level(self.max_feature_level, super().receive, edge, message, now)
+
+    def tick(self, now):
+        _call_at_feature_level(self.max_feature_level, super().tick, now)
+
+
+def _call_at_feature_level(level, method, *arguments):
+    current_level, limits.FEATURE_LEVEL = limits.FEATURE_LEVEL, level
+    try:
+        method(*arguments)
+    finally:
+        limits.FEATURE_LEVEL = current_level
+
+
+class RollingUpgrade:
+    """Brings one node after the other to the newest version."""
+
+    def __init__(self, schedule, nodes):
+        self._schedule = schedule
+        self._nodes = nodes
+
+    def upgrade_one(self, rng):
+        """Update a node. Returns what was done."""
+        old_nodes = [node for node in self._nodes if node.old_feature_level and not node.removal_reason]
+        if not old_nodes:
+            return NO_TARGET
+        node = rng.choice(old_nodes)
+        self._upgrade(node)
+        self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
+        return f"node {node.node_id} is updated, {len(old_nodes) - 1} are left"
+
+    def upgrade_remaining(self):
+        """Update all that are left. Somebody else starts them."""
+        for node in self._nodes:
+            if node.old_feature_level:
+                self._upgrade(node)
+
+    @staticmethod
+    def _upgrade(node):
+        node.crash()
+        node.old_feature_level = 0
+        node.counts["upgraded"] += 1

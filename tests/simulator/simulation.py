@@ -1,0 +1,616 @@
+"""One simulation (a *world*): nodes, network, disks, clients and faults, all derived from one seed, with every check
+enabled.
+
+A run has a fault phase, followed by a liveness phase without faults. In the second phase, a leader must be elected
+within `LEADER_TIMEOUTS` election timeouts, clients must make progress, every node must serve, all replicas must match
+the committed log, and every lease must expire soon after its deadline. The checks of the whole history run last.
+Nothing here reads the host's clock or random source.
+
+The seed enables these variations:
+
+- Snapshots (a third of all runs). Nodes take snapshots constantly and keep very little log. Logs are purged, followers
+  receive snapshots in chunks, nodes restart from their own snapshots, and nodes and processes crash at every step.
+  Snapshots are corrupted while their node is down, one at a time and never the last intact one.
+- Digests (a quarter). Nodes compare their states constantly, and must find no difference.
+- Shared sessions (a quarter, independently). Clients and watches share sessions.
+- High concurrency (a tenth). One more application has hundreds of tasks that write concurrently
+  (`concurrent_workload.py`).
+- Coordination (a quarter). Applications use transactions, leases and locks (`broker_workload.py`).
+- The real store (a quarter). Applications use its mirrors and locks (`async_store_workload.py`).
+- Authentication (a quarter). A user's clients write while an admin revokes and restores their access keys and
+  permissions. No write may be applied after its revocation.
+- Rolling upgrade (a quarter). Some nodes start with a version that supports only an earlier feature level, and are
+  upgraded one at a time. Some applications use level 2 features from the start (`feature_level_workload.py`).
+- Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles
+  (`login_workload.py`).
+- Membership changes (a third). Nodes join, move to other hosts, and are removed, promoted and demoted. Disks are lost,
+  lose votes or acknowledged entries, or return after their node was replaced (`member_changes.py`). At the end, the
+  running nodes must be exactly the members.
+
+The simulator does not cover bootstrapping, the forked snapshot writer (snapshots are written in slices within the
+process), long polls for watches and leadership, sockets, or the supervisor. Each of these has its own tests.
+"""
+
+import random
+from dataclasses import replace
+from functools import partial
+from zlib import crc32
+
+import pytest
+
+from danube_raft.client.core import link
+from danube_raft.kv import limits
+from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
+from tests.simulator.application import Applications
+from tests.simulator.async_store_workload import AsyncStoreWorkload
+from tests.simulator.broker_workload import BrokerWorkload
+from tests.simulator.checks.archive import Archive
+from tests.simulator.checks.exactly_once import check_exactly_once
+from tests.simulator.checks.expiries import check_expiries
+from tests.simulator.checks.facts import OperationCompleted, Violation
+from tests.simulator.checks.feature_levels import check_level_1, check_level_2, check_level_3
+from tests.simulator.checks.key_lifetimes import check_key_lifetimes
+from tests.simulator.checks.leases import check_leases
+from tests.simulator.checks.locks import check_locks
+from tests.simulator.checks.logins import check_logins
+from tests.simulator.checks.mirrors import check_mirrors
+from tests.simulator.checks.online import OnlineChecks
+from tests.simulator.checks.prefixes import check_prefixes
+from tests.simulator.checks.registers import check_registers
+from tests.simulator.checks.removals import check_removals
+from tests.simulator.checks.replay import check_reads, check_replicas, replay
+from tests.simulator.checks.revisions import check_revisions
+from tests.simulator.checks.revocation import check_revocations
+from tests.simulator.checks.step_down import Timings
+from tests.simulator.checks.transactions import check_transactions
+from tests.simulator.checks.unique_ids import check_unique_ids
+from tests.simulator.checks.watches import check_no_leaked_watches, check_watches, have_watches_reached
+from tests.simulator.client import Client
+from tests.simulator.concurrent_workload import ConcurrentWorkload
+from tests.simulator.connections import Connections
+from tests.simulator.digest import state_digest
+from tests.simulator.environment import NodeEnvironment
+from tests.simulator.feature_level_workload import FeatureLevelWorkload
+from tests.simulator.fleet import SPARE_HOSTS, Fleet, make_member
+from tests.simulator.history import OK
+from tests.simulator.login_workload import LoginWorkload
+from tests.simulator.member_changes import EFFECT_PREFIX, MemberChanges
+from tests.simulator.nemesis import Nemesis
+from tests.simulator.network import Network
+from tests.simulator.node import Node
+from tests.simulator.observed_handlers import ObservedSessions
+from tests.simulator.operator import REQUEST_TIMEOUT_MS, Operator
+from tests.simulator.revocation_workload import NODE_KEYS, RevocationWorkload, public_key_for
+from tests.simulator.rolling_upgrade import RollingUpgrade
+from tests.simulator.schedule import MS, SECOND, Schedule
+from tests.simulator.sessionless_client import SessionlessClient
+from tests.simulator.settings import (
+    FEATURE_CLIENT_COUNT,
+    FIRST_BROKER,
+    FIRST_CONCURRENT_TASK,
+    FIRST_FEATURE_CLIENT,
+    FIRST_LIVENESS_CLIENT,
+    FIRST_OPERATOR,
+    FIRST_WATCHER,
+    KEY_OWNER_COUNT,
+    REVOKING_ADMIN,
+    SESSIONLESS_CLIENT,
+    choose_settings,
+)
+from tests.simulator.trace import Trace
+from tests.simulator.virtual_loop import VirtualTimeModule
+from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_profile
+from tests.simulator.workload import TTL_MAX_MS, Workload
+
+CLUSTER_ID = 77
+LEADER_TIMEOUTS = 5
+WATCH_TIMEOUT_MS = 60_000
+"""More than a watch takes to notice that its node is dead, to find another, and to be told how far it is; also where a
+queue of three messages ends it again after every ten revisions."""
+FIRST_FAULT_MS = 100
+"""After the first node has started: before, there is nothing to disturb."""
+OPERATIONS_MIN = 10
+"""What clients have to bring to an end in a world, however little they could do while there were faults."""
+OPERATIONS_TIMEOUT_MS = 15_000
+"""More than that takes at the lowest rate, with clients that still wait for nodes that are gone."""
+TASK_LATENCY_US = 300
+STRAGGLER_CHANCE = 1 / 1_000
+STRAGGLER_DELAY_US = 1_500 * MS
+"""Longer than its first attempt is waited for."""
+WRITE_TIMEOUT_MS = 2_000
+"""An attempt that waits for a node that is gone, and one more."""
+CATCH_UP_TIMEOUT_MS = 60_000
+"""More than the largest state of these worlds takes in the smallest chunks over the slowest links. No client waits for
+a node that is being helped back; that it ends is demanded here."""
+MESSAGE_ALLOWANCE_MS = 1_000
+"""More than an election and a commit take beside their timeouts: messages, syncs, turns."""
+PROBE_TTL_MS = 2_500
+LEASE_PROBE_ATTEMPTS = 3
+"""How often a lease is granted whose end is waited for, where leaders change meanwhile."""
+LOCAL_MESSAGE_MS = 20
+"""More than a message takes between two processes of a node."""
+MEMBER_CHANGES_TIMEOUT_MS = 60_000
+"""More than it takes to bring a few nodes up to date, one after the other, and to tell those that were removed."""
+FEATURE_LEVEL_TIMEOUT_MS = 120_000
+"""More than it takes to hash the largest state of these worlds on the slowest node. In its first minute, a cluster makes so many digests that
+such a node reports none of them in time."""
+ASYNC_STORES_TIMEOUT_MS = 60_000
+"""More than it takes to wait for a lock behind others, which may be lost, and for a mirror."""
+NEW_ID_RESTART_MS = 50
+POLL_INTERVAL_MS = 10
+"""Between two looks at whether a demand is met."""
+
+
+class Simulation:
+    """A cluster from its first boot to the last check."""
+
+    def __init__(self, options, echo=None):
+        self.options = options
+        self.settings = settings = choose_settings(options)
+        self.schedule = Schedule()
+        self.trace = Trace(echo)
+        ids = tuple(range(1, settings.nodes + 1))
+        config = settings.config
+        timings = Timings(lambda: self.schedule.now, config.election_max_ms, config.heartbeat_ms)
+        self.checks = OnlineChecks(
+            ids, settings.drift_ppm, timings, lambda node_id: self.nodes[node_id].disk.readable_snapshots()
+        )
+        self.network = Network(
+            self.schedule, self._make_rng("network"), ids, self._deliver_to_node, self._on_link_closed
+        )
+        self._env = NodeEnvironment(
+            self.schedule,
+            self.trace,
+            self.network,
+            self.checks.report_fact,
+            self._send_to_client,
+            self._node_id_at,
+            self._on_node_stopped,
+            self._public_key_for,
+            NODE_KEYS if settings.access_keys else None,
+            self._assign_new_id if settings.member_changes else None,
+        )
+        members = tuple(make_member(node_id, node_id) for node_id in ids)
+        self._founding = FoundingRecord(CLUSTER_ID, ids[0], pack_configuration(Configuration(members)), 1)
+        spare_hosts = SPARE_HOSTS if settings.member_changes else 0
+        self._config = config
+        if settings.member_changes:
+            seed_nodes = tuple(make_member(host, host).raft_addr for host in range(1, len(ids) + spare_hosts + 1))
+            self._config = replace(config, seed_nodes=seed_nodes)
+        self.fleet = Fleet(len(ids), spare_hosts, self._new_node)
+        self.nodes = self.fleet.nodes
+        change_rng = self._make_rng("kinds of changes")
+        self.member_changes = MemberChanges(
+            self.fleet, self.schedule, self.checks.view, CLUSTER_ID, change_rng, self._start_operator
+        )
+        self._client_rng = self._make_rng("clients")
+        self.workload = Workload(
+            self.schedule, self._make_rng("workload"), settings.keys, settings.operations_per_s, settings.padding_bytes
+        )
+        self.nemesis = Nemesis(
+            self.schedule,
+            lambda name: self._make_rng(f"nemesis/{name}"),
+            self.fleet.participants,
+            self.network,
+            settings,
+            options.faults,
+            self.trace,
+            self.member_changes,
+            self._revoke_access,
+            RollingUpgrade(self.schedule, self.fleet.participants),
+        )
+        if settings.rolling_upgrade:
+            version_rng = self._make_rng("versions")
+            for node in version_rng.sample(self.fleet.participants, version_rng.randint(1, len(ids))):
+                node.old_feature_level = settings.old_feature_level
+        self._clients = {}
+        self.applications = Applications(settings, self._make_rng)
+        self.connections = Connections(
+            self.schedule, self._make_rng("connections"), self.fleet.by_endpoint, self.nemesis.client_cuts,
+            settings.config.client_queue_max_messages,
+        )  # fmt: skip
+        self.expired_ttl_keys = 0
+        """Keys with a TTL that ended by themselves, as far as that was looked at."""
+        self.expired_leases = 0
+        """The same of granted leases."""
+        self.deduplicated_writes = 0
+        """Writes whose result was not made but remembered, since they had happened before."""
+        self.concurrent_write_count = 0
+        """Writes that clients of one program began beside another one while there were faults."""
+        self.watchers = {FIRST_WATCHER + index: self._new_watcher(index) for index in range(settings.watchers)}
+        tasks = [self._new_client(FIRST_CONCURRENT_TASK + task) for task in range(settings.concurrent_tasks)]
+        self.concurrent_workload = ConcurrentWorkload(self.schedule, self._make_rng("crowd"), tasks)
+
+        broker_clients = [self._new_client(FIRST_BROKER + number) for number in range(settings.brokers)]
+        self.broker_workload = BrokerWorkload(self.schedule, self._make_rng("brokers"), broker_clients)
+        numbers = (
+            range(FIRST_FEATURE_CLIENT, FIRST_FEATURE_CLIENT + FEATURE_CLIENT_COUNT) if settings.rolling_upgrade else ()
+        )
+        feature_clients = [self._new_client(number) for number in numbers]
+        self.feature_level_workload = FeatureLevelWorkload(self.schedule, self._make_rng("pioneers"), feature_clients)
+        self.async_store_workload = AsyncStoreWorkload(
+            settings.async_stores,
+            settings.clients,
+            tuple(self.fleet.by_endpoint),
+            self.schedule,
+            self.connections,
+            self._make_rng,
+        )
+        numbers = range(REVOKING_ADMIN, REVOKING_ADMIN + 1 + KEY_OWNER_COUNT) if settings.access_keys else ()
+        self.revocation_workload = RevocationWorkload(
+            self.schedule, self._make_rng("holders"), [self._new_client(each) for each in numbers]
+        )
+        self.login_workload = LoginWorkload(
+            self.schedule, self._make_rng("logins"), self.fleet, self.checks, settings.access_keys
+        )
+
+    def _make_rng(self, name):
+        """Each part has its own numbers, so that a change to one leaves the others' as they were."""
+        return random.Random(f"{self.options.seed}/{name}")
+
+    def _new_node(self, member, predecessor):
+        node_id = member.node_id
+        if node_id > self.settings.nodes:
+            self.network.add_node(node_id)
+        return Node(
+            member,
+            self._config,
+            self._founding,
+            self._env,
+            self._make_rng(f"node {node_id}"),
+            self.settings.drift_ppm,
+            predecessor,
+        )
+
+    def _assign_new_id(self, node_id):
+        """As the supervisor does at once: the disk gets a new node id."""
+        successor = self.fleet.assign_new_id(self.nodes[node_id])
+        self.schedule.after(NEW_ID_RESTART_MS * MS, successor.boot_if_down, 0)
+
+    @property
+    def members(self):
+        """Those that belong to the cluster now: all of them, unless members change."""
+        member_ids = {member.node_id for member in self.checks.view.configuration.members}
+        return [node for node in self.fleet.active_nodes if not member_ids or node.node_id in member_ids]
+
+    @property
+    def clients(self):
+        return list(self._clients.values())
+
+    @property
+    def operations(self):
+        return [operation for client in self._clients.values() for operation in client.operations]
+
+    @property
+    def watches(self):
+        return [watch for watcher in self.watchers.values() for watch in watcher.watches]
+
+    # ---------------------------------------------------------------- running
+
+    def run(self):
+        """All of it. Raises Violation, or whatever the product raises."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(link, "time", VirtualTimeModule(self.schedule))
+            try:
+                self._run()
+            finally:
+                self.async_store_workload.abandon()
+
+    def _run(self):
+        start_rng = self._make_rng("starts")
+        delays = [
+            round(start_rng.choice((0.001, 0.1, 3.0)) * start_rng.random() * SECOND) for _ in self.fleet.participants
+        ]
+        for node, delay in zip(self.fleet.participants.copy(), delays, strict=True):
+            self.schedule.after(delay, node.boot_if_down, 0)
+        for number in range(self.settings.clients):
+            self.workload.add_client(self._new_client(number))
+        sessionless_client = SessionlessClient(
+            SESSIONLESS_CLIENT, tuple(self.fleet.by_endpoint), self.schedule, self._transmit, self._on_complete
+        )
+        self._clients[sessionless_client.envelope] = sessionless_client
+        self.workload.add_sessionless_client(sessionless_client)
+        self.concurrent_workload.write_burst()
+        self.revocation_workload.start()
+        self.broker_workload.start()
+        self.feature_level_workload.start()
+        self.async_store_workload.start()
+        if self.settings.logins:
+            self.login_workload.start()
+        for watcher in self.watchers.values():
+            self.schedule.after(self._client_rng.randrange(3 * SECOND), watcher.start)
+        self.nemesis.start(round(self.options.seconds * SECOND), min(delays) + FIRST_FAULT_MS * MS)
+        self.schedule.run_until(round(self.options.seconds * SECOND))
+        self._heal()
+        self._check_liveness()
+        for node in self.members:
+            open_connections = self.connections.count_open_on_node(node.node_id) + self.login_workload.count_watches(
+                node.node_id
+            )
+            check_no_leaked_watches(node.node_id, node.watch_count, open_connections)
+        self._check_history()
+        self.trace.add(self.schedule.now, "state", state_digest(self.members[0].machine))
+
+    def _heal(self):
+        self.trace.add(self.schedule.now, "heal")
+        self.concurrent_write_count = self.applications.concurrent_write_count
+        # A sync that hangs ends when the disk says so.
+        hung_until = max(node.disk.busy_until for node in self.nodes.values())
+        self.nemesis.stop()
+        self.member_changes.stop()
+        self.revocation_workload.stop()
+        self.login_workload.heal()
+        self.connections.heal()
+        for watcher in self.watchers.values():
+            watcher.heal()
+        # A disk that was measured just before is still reported as full.
+        self.schedule.run_until(max(self.schedule.now, hung_until) + LOCAL_MESSAGE_MS * MS)
+        if self.settings.member_changes:
+            # A node repeats what an operator has requested last.
+            self.schedule.run_until(self.schedule.now + 2 * REQUEST_TIMEOUT_MS * MS)
+
+    def _check_liveness(self):
+        config = self.settings.config
+        self._wait_for("a leader that all know", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
+        if self.settings.member_changes:
+            self._wait_for(
+                "nodes that run to be the members", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
+            )
+            self._wait_for("a leader that all know", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
+        self._wait_for(
+            "room on every disk to be seen", 10_000, lambda: not any(node.low_space for node in self.members)
+        )
+        self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_disarmed)
+        self._require_writes()
+        self._wait_for(f"{OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._has_enough_successes)
+        if self.settings.concurrent_tasks:
+            # Long enough for one of its writes to be late, and for hundreds of others meanwhile.
+            self.schedule.run_until(self.schedule.now + 2 * STRAGGLER_DELAY_US)
+            self._require_writes()
+        self.workload.stop()
+        self.concurrent_workload.stop()
+        self.broker_workload.stop()
+        self.async_store_workload.stop()
+        self._wait_for(
+            "every program to end its mirrors and locks", ASYNC_STORES_TIMEOUT_MS, self.async_store_workload.is_finished
+        )
+        if self.settings.rolling_upgrade:
+            # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
+            for node in self.members:
+                node.has_slow_jobs = config.snapshot_max_ms >= FEATURE_LEVEL_TIMEOUT_MS
+            self._wait_for("the feature level to rise", FEATURE_LEVEL_TIMEOUT_MS, self._is_at_newest_feature_level)
+            self.feature_level_workload.successful_clients.clear()
+            self._wait_for(
+                "what the new feature level brings",
+                OPERATIONS_TIMEOUT_MS,
+                self.feature_level_workload.have_all_succeeded,
+            )
+            self.feature_level_workload.stop()
+        self.login_workload.stop()
+        self._wait_for("the last response to a user", 10_000, self.login_workload.is_finished)
+        self._wait_for(
+            "every client's last answer", 10_000, lambda: not any(client.is_busy for client in self._clients.values())
+        )
+        self._wait_for("every node to catch up", CATCH_UP_TIMEOUT_MS, self._are_replicas_caught_up)
+        for index, node in enumerate(self.members):
+            self._probe_node(index, node)
+        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
+        self._wait_for("no lease left", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
+        self._probe_lease()
+        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
+        self._wait_for("progress of a watch, one is silent", WATCH_TIMEOUT_MS, self._are_watches_caught_up)
+        # An entry may have come meanwhile, such as a compaction, which changes no key.
+        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
+
+    def _require_writes(self):
+        """A write in the session of each program, beside all that the program has in flight, succeeds soon."""
+        first_number = FIRST_LIVENESS_CLIENT + len(self._clients)
+        clients = [
+            self._new_client(first_number + index, application)
+            for index, application in enumerate(self.applications.all)
+        ]
+        for client in clients:
+            client.invoke("put", (f"/again/{client.number}", b"%d" % client.number), None, 5_000)
+        unused_hosts = len(self.fleet.by_endpoint) - len(self.members)
+        self._wait_for(
+            "a write of every program",
+            WRITE_TIMEOUT_MS * (1 + unused_hosts),
+            lambda: all(client.operations[-1].outcome == OK for client in clients),
+        )
+
+    def _wait_for(self, description, limit_ms, is_met):
+        deadline = self.schedule.now + limit_ms * MS
+        while not is_met():
+            if self.schedule.now >= deadline:
+                raise Violation(f"no progress after the faults, missing {description}: waited {limit_ms} ms")
+            self.schedule.run_until(self.schedule.now + POLL_INTERVAL_MS * MS)
+
+    def _has_leader(self):
+        """A node without a state learns of the leader when it has got one, which may take longer."""
+        roles = [node.role for node in self.members if node.disk.has_state]
+        return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
+
+    def _is_at_newest_feature_level(self):
+        return all(node.machine.feature_level == limits.FEATURE_LEVEL for node in self.members)
+
+    def _has_enough_successes(self):
+        return sum(operation.outcome == OK for operation in self.operations) >= OPERATIONS_MIN
+
+    def _are_replicas_caught_up(self):
+        committed = len(self.checks.view.committed)
+        return all(node.machine.applied_index == committed for node in self.members)
+
+    def _are_watches_caught_up(self):
+        revision = self.members[0].machine.revision
+        open_watches = [watch for watch in self.watches if watch.is_open]
+        return len(open_watches) == len(self.watchers) and have_watches_reached(open_watches, revision)
+
+    def _are_all_leases_expired(self):
+        return all(len(node.machine.leases) == 0 for node in self.members)
+
+    def _probe_node(self, index, node):
+        """This node takes a write, and reads every key as it is now."""
+        client = self._new_client(self.settings.clients + index)
+        writes = [("put", (key, self.workload.unique_value(client)), None) for key in self.workload.keys[:1]]
+        reads = [("get", (key,), LINEARIZABLE) for key in self.workload.keys]
+        for op, args, consistency in [*writes, *reads]:
+            endpoint = list(self.fleet.by_endpoint).index(node.client_address)
+            client.invoke(op, args, consistency, 5_000, endpoint=endpoint)
+            self._wait_for(f"{op} at node {node.node_id}", 6_000, lambda: not client.is_busy)
+            if client.operations[-1].outcome != OK:
+                raise Violation(f"node {node.node_id} does not serve: {client.operations[-1]}")
+
+    def _probe_lease(self):
+        """With all leases gone, a new one ends when it is due and not much later. A change of leader, for which cluster time
+        stands still, means another attempt."""
+        config = self.settings.config
+        ttl_ms = PROBE_TTL_MS + PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
+        client = self._new_client(self.settings.clients + len(self.members))
+        limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_ALLOWANCE_MS
+        for number in range(LEASE_PROBE_ATTEMPTS):
+            is_over = partial(self._is_lease_probe_over, self._highest_term())
+            client.invoke("put_with_ttl", (f"/ttl/probe/{number}", b"", PROBE_TTL_MS), None, 5_000)
+            self._wait_for("an answer to a grant", 6_000, lambda: not client.is_busy)
+            self._wait_for("the end of a lease that was due", limit_ms, is_over)
+            if self._are_all_leases_expired():
+                return
+
+    def _is_lease_probe_over(self, term):
+        return self._are_all_leases_expired() or self._highest_term() != term
+
+    def _highest_term(self):
+        return max(node.role.term for node in self.members)
+
+    def _check_history(self):
+        operations, committed = self.operations, self.checks.view.committed
+        revisions = []
+        archive, sessions = Archive(), ObservedSessions()
+        reference = replay(committed, revisions, archive, sessions)
+        self.deduplicated_writes = sessions.duplicate_count
+        check_replicas({node.node_id: node.machine for node in self.members}, reference)
+        check_reads(operations, archive)
+        check_exactly_once(operations, archive.events)
+        check_removals(operations, archive)
+        check_revocations(committed, archive.events)
+        self.login_workload.counts += check_logins(self.login_workload.exchanges, committed, archive)
+        check_level_1(committed)
+        check_level_2(committed)
+        check_level_3(committed)
+        check_key_lifetimes(archive.events)
+        check_revisions(archive, check_transactions(operations, archive))
+        check_locks(operations, archive)
+        check_mirrors(self.async_store_workload.applications, archive)
+        timing_arguments = revisions, self.checks.delivery_times.by_index, self.settings.drift_ppm
+        self.expired_ttl_keys = check_expiries(operations, archive, *timing_arguments)
+        self.expired_leases = check_leases(operations, archive, *timing_arguments)
+        check_unique_ids(operations)
+        check_prefixes(operations, archive)
+        check_registers(operations)
+        check_watches(self.watches, archive)
+
+    # ---------------------------------------------------------------- messages
+
+    def _deliver_to_node(self, receiver, frame):
+        self.nodes[receiver].receive_from_peer(frame)
+
+    def _node_id_at(self, address):
+        return self.fleet.node_id_at(address)
+
+    def _on_link_closed(self, sender, receiver):
+        self.nodes[sender].link_down(receiver)
+
+    def _start_operator(self, action, node):
+        operator = Operator(
+            FIRST_OPERATOR + len(self._clients),
+            tuple(self.fleet.by_endpoint),
+            self.schedule,
+            self._client_rng,
+            self._transmit,
+            self._on_operator_complete,
+        )
+        self._clients[operator.envelope] = operator
+        operator.request_change(action, node)
+        return operator
+
+    def _on_operator_complete(self, outcome):
+        self.member_changes.counts[EFFECT_PREFIX + outcome] += 1
+        self.trace.add(self.schedule.now, "operator", outcome)
+
+    def _new_client(self, number, application=None):
+        rng = self._client_rng
+        endpoints = list(self.fleet.by_endpoint)
+        if number < self.settings.clients:
+            rng.shuffle(endpoints)
+        application = application or self.applications.for_client(number)
+        client = Client(number, tuple(endpoints), self.schedule, application, self._transmit, self._on_complete)
+        self._clients[client.envelope] = client
+        return client
+
+    def _new_watcher(self, index):
+        """It runs beside a client, on the same machine."""
+        client = self._new_client(FIRST_WATCHER + index)
+        rng = self._make_rng(f"watcher {index}")
+        env = WatcherEnvironment(self.schedule, self.trace, self.connections, self.checks.report_fact)
+        client_host = index % self.settings.clients
+        return Watcher(client, client_host, tuple(self.fleet.by_endpoint), choose_profile(rng), env, rng)
+
+    def _transmit(self, number, endpoint, body):
+        node = self.fleet.by_endpoint[endpoint]
+        if not node.is_serving:
+            return False
+        if (min(number, FIRST_CONCURRENT_TASK), node.node_id) not in self.nemesis.client_cuts:
+            self.schedule.after(
+                self._draw_latency_us(number), node.receive_from_client, (b"client-%d" % number, b""), body
+            )
+        else:
+            self.nemesis.counts["client_messages_dropped"] += 1
+        return True
+
+    def _send_to_client(self, node_id, envelope, body, sent_at):
+        name = envelope[0].decode()
+        self.trace.add(self.schedule.now, "response", node_id, name, crc32(body), payload=body)
+        if envelope in self.login_workload:
+            return self.login_workload.receive_response(envelope, body)
+        client = self._clients.get(envelope)
+        if client is None:
+            return self.connections.send_to_client(envelope, body)
+        if (min(client.number, FIRST_CONCURRENT_TASK), node_id) not in self.nemesis.client_cuts:
+            self.schedule.after(self._draw_latency_us(client.number), client.receive_reply, body, node_id, sent_at)
+        else:
+            self.nemesis.counts["client_messages_dropped"] += 1
+        return None
+
+    def _draw_latency_us(self, client):
+        """Of one message, in microseconds. What the tasks of a crowd send together arrives together, but for a task that does
+        not get to send for a while."""
+        if client < FIRST_CONCURRENT_TASK:
+            return 100 + int(self._client_rng.expovariate(1 / 200))
+        return STRAGGLER_DELAY_US if self._client_rng.random() < STRAGGLER_CHANCE else TASK_LATENCY_US
+
+    def _revoke_access(self, rng):
+        return self.revocation_workload.revoke(rng)
+
+    def _public_key_for(self, envelope):
+        return public_key_for(envelope) if self.settings.access_keys else ""
+
+    def _on_node_stopped(self, node_id):
+        self.connections.on_node_stopped(node_id)
+
+    def _on_complete(self, operation):
+        self.trace.add(
+            self.schedule.now, "client", operation.client, operation.kind, operation.key, operation.outcome,
+            operation.revision, payload=operation,
+        )  # fmt: skip
+        self.checks.report_fact(OperationCompleted(operation))
+        watcher = self.watchers.get(operation.client)
+        if operation.client in self.revocation_workload.clients_by_number:
+            self.revocation_workload.on_complete(operation)
+        elif operation.client in self.feature_level_workload:
+            self.feature_level_workload.on_complete(operation)
+        elif operation.client in self.broker_workload:
+            self.broker_workload.on_complete(operation)
+        elif watcher is None:
+            self.workload.on_complete(operation)
+        else:
+            watcher.on_complete(operation)

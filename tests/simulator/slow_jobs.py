@@ -1,0 +1,36 @@
+"""Runs background jobs in many small steps with pauses, so that many other events can interleave with them.
+
+This is the product's own in-thread mechanism, with smaller steps and longer pauses.
+"""
+
+from danube_raft.kv.snapshot import encode
+from danube_raft.node.system.forked_job import SlicedJob
+
+
+def split_chunks(chunks, chunk_bytes):
+    """In parts of at most so many bytes."""
+    for chunk in chunks:
+        for start in range(0, len(chunk), chunk_bytes):
+            yield chunk[start : start + chunk_bytes]
+
+
+def make_job_starter(rng, started_jobs, is_slow=lambda: True):
+    """Begins such work: some KB a second, or some hundred. Unless `is_slow()`, it runs at the product's speed.
+
+    It stays in the list `started_jobs`. Otherwise the garbage collector would let the work of a crashed node delete its
+    file, at a time that no seed decides.
+    """
+
+    def start_job(name, work):
+        if not is_slow():
+            started_jobs.append(SlicedJob(name, work))
+            return started_jobs[-1]
+        chunk_bytes = rng.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
+
+        def encode_in_small_chunks(machine):
+            return split_chunks(encode(machine), chunk_bytes)
+
+        started_jobs.append(SlicedJob(name, work, encode_in_small_chunks, rng.choice((1, 5, 40))))
+        return started_jobs[-1]
+
+    return start_job

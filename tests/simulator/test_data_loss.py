@@ -1,0 +1,63 @@
+"""Data loss beyond what a crash causes: a node always detects it, and a node with a new ID starts with an intact log.
+
+The tests use the simulator's disks, in many random states.
+"""
+
+import random
+
+import pytest
+
+from danube_raft.errors import RaftStateLost
+from danube_raft.storage.mark_keeper import MarkKeeper
+from danube_raft.wire import local
+from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
+from tests.simulator.disk import Disk
+
+OLD_NODE_ID, NEW_NODE_ID, CLUSTER_ID = 7, 8, 4711
+
+
+def disk_after_random_writes(seed):
+    """The disk of a node that has stopped after some writes; some have replaced the end of its log."""
+    rng = random.Random(seed)
+    disk = Disk(rng, lambda _: None)
+    keeper = MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID)
+    term = keeper.open(0).last.term
+    for now in range(1, 20):
+        last_index = disk.last.index
+        term += rng.random() < 0.3
+        first_index = max(last_index + 1 - rng.choice((0, 0, 2)), 1)
+        entry = Entry(first_index, term, KIND_BATCH, 0, 0, NO_ORIGIN, b"%d" % now)
+        writes = [
+            local.Write(now, first_index if first_index <= last_index else 0, (entry,), HardState(term, OLD_NODE_ID))
+        ]
+        keeper.before_write(writes)
+        disk.write(writes)
+        keeper.after_write(writes)
+        keeper.tick(now)
+        disk.finish_sync()
+    keeper.close()
+    disk.close()
+    return disk
+
+
+@pytest.mark.parametrize("loss", ["roll_back_log", "corrupt_mark"])
+def test_data_loss_forces_new_id_and_keeps_the_intact_log(loss):
+    detected_count = 0
+    for seed in range(60):
+        disk = disk_after_random_writes(seed)
+        remaining = getattr(disk, loss)()
+        if remaining is None:
+            continue
+        detected_count += 1
+        with pytest.raises(RaftStateLost):
+            MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID).open(0, (1, 2))
+        known_mark = disk.mark.read_mark()
+        if known_mark is None:
+            continue
+        recovered = MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,))
+        assert recovered.last == remaining.last
+        assert recovered.hard_state == max(remaining.hard_state, known_mark.hard_state)
+        disk.finish_sync()
+        disk.close()
+        assert MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,)) == recovered
+    assert detected_count > 30

@@ -1,0 +1,428 @@
+"""The simulated disks, links and processes fail as real ones do: disks lose writes, links drop frames and processes
+stop.
+
+A simulator whose disks kept everything, or whose cut links delivered frames, would pass every seed and prove nothing.
+"""
+
+import itertools
+import random
+from collections import Counter
+from functools import partial
+
+import pytest
+from kv_snapshots import populated_machine
+
+from danube_raft.config import NEVER
+from danube_raft.errors import Corrupt, DiskFailed
+from danube_raft.node.handler import Handler
+from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
+from danube_raft.node.system.forked_job import SlicedJob
+from danube_raft.storage.durable_mark import DurableMark, decode, encode
+from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.recovery import LogBase
+from danube_raft.wire import local
+from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry, HardState
+from tests.simulator.disk import Disk, LogStartChange
+from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
+from tests.simulator.memory_log import AFTER, BEFORE
+from tests.simulator.network import Network
+from tests.simulator.process import MonotonicClock, Process
+from tests.simulator.schedule import MS, SECOND, Schedule
+from tests.simulator.settings import Options
+from tests.simulator.simulation import Simulation
+from tests.simulator.slow_jobs import make_job_starter
+
+
+def log_write(seq):
+    entry = Entry(seq, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"")
+    return local.Write(seq, 0, (entry,), HardState(1, 0) if seq == 1 else None)
+
+
+# ---------------------------------------------------------------- disk
+
+
+def test_disk_reports_writes_durable_only_after_fsync():
+    synced = []
+    disk = Disk(random.Random(1), lambda change: synced.append(change[0]))
+    disk.open()
+    disk.write((log_write(1), log_write(2)))
+    assert synced == []
+    assert len(disk.read(1, 2, 1_000)) == 2, "it can be read at once"
+    disk.finish_sync()
+    assert synced == [1, 2]
+
+
+def test_disk_crash_keeps_and_reports_a_prefix_of_unsynced_writes():
+    surviving_counts = set()
+    for seed in range(40):
+        synced = []
+        disk = Disk(random.Random(seed), lambda change, synced=synced: synced.append(change.seq))
+        disk.open()
+        disk.write((log_write(1),))
+        disk.finish_sync()
+        for seq in (2, 3, 4):
+            disk.write((log_write(seq),))
+        disk.crash()
+        assert disk.open().last.index == len(synced)
+        assert synced == list(range(1, len(synced) + 1))
+        surviving_counts.add(len(synced))
+    assert surviving_counts == {1, 2, 3, 4}
+
+
+def test_disk_crash_can_tear_a_group_of_writes():
+    surviving_counts = set()
+    for seed in range(40):
+        disk = Disk(random.Random(seed), lambda change: None)
+        disk.open()
+        disk.write((log_write(1), log_write(2), log_write(3)))
+        disk.crash()
+        last_index = disk.open().last.index
+        surviving_counts.add(last_index)
+        assert disk.counts["unsynced_torn"] == (last_index in (1, 2))
+    assert surviving_counts == {0, 1, 2, 3}
+
+
+def test_failed_log_write_may_or_may_not_survive_a_crash():
+    outcomes = set()
+    for seed in range(40):
+        disk = Disk(random.Random(seed), lambda change: None)
+        disk.open()
+        disk.fail_next_write()
+        with pytest.raises(DiskFailed):
+            disk.write((log_write(1),))
+        disk.crash()
+        outcomes.add(disk.open().last.index)
+    assert outcomes == {0, 1}
+
+
+@pytest.mark.parametrize(("when", "surviving_counts"), [(BEFORE, {0}), (AFTER, {0, 1})])
+def test_failed_mark_write_may_or_may_not_survive_a_crash(when, surviving_counts):
+    outcomes = set()
+    for seed in range(40):
+        disk = Disk(random.Random(seed), lambda change: None)
+        disk.open()
+        disk.write((log_write(1),))
+        disk.fail_next_write(when)
+        with pytest.raises(DiskFailed):
+            disk.mark.write(0, encode(7, DurableMark()))
+        assert disk.has_failed()
+        disk.crash()
+        slots = disk.mark.read_slots()
+        has_survived = decode(slots[0]) == (7, DurableMark())
+        assert not has_survived or disk.open().last.index == 1, "the log was written before"
+        outcomes.add(int(has_survived))
+    assert outcomes == surviving_counts
+
+
+# ---------------------------------------------------------------- network
+
+
+class TwoNodeNetwork:
+    """Two nodes and what arrived where."""
+
+    def __init__(self, seed=1):
+        self.schedule = Schedule()
+        self.delivered = []
+        self.closed_links = []
+        self.network = Network(
+            self.schedule,
+            random.Random(seed),
+            (1, 2),
+            lambda receiver, frame: self.delivered.append((receiver, frame)),
+            lambda sender, receiver: self.closed_links.append((sender, receiver)),
+        )
+
+    def send(self, count, lane=0):
+        return [self.network.send(1, 2, b"%d" % number, lane) for number in range(count)]
+
+    def drain(self):
+        self.schedule.run_until(self.schedule.now + 10 * SECOND)
+        delivered, self.delivered = self.delivered, []
+        return [int(frame) for _, frame in delivered]
+
+
+def test_cut_link_silently_drops_new_and_in_flight_frames():
+    net = TwoNodeNetwork()
+    net.send(5)
+    net.network.isolate(2, inward=True, outward=False, reset=False)
+    assert all(net.send(5))
+    assert net.drain() == []
+    assert net.network.send(2, 1, b"0"), "the other direction is sound"
+    assert net.drain() == [0]
+    net.network.heal()
+    net.send(1)
+    assert net.drain() == [0]
+
+
+def test_closed_connection_is_reported_until_it_heals():
+    """As ZeroMQ does: at once, and then with every refused attempt."""
+    net = TwoNodeNetwork()
+    net.network.cut(1, 2, reset=True)
+    net.schedule.run_until(SECOND)
+    assert 5 < len(net.closed_links) < 10
+    assert set(net.closed_links) == {(1, 2)}
+    net.network.heal()
+    net.closed_links.clear()
+    net.drain()
+    assert net.closed_links == []
+    net.network.cut(1, 2, reset=False)
+    net.drain()
+    assert net.closed_links == [], "no packet tells of it"
+    net.network.heal()
+    net.network.interrupt([(2, 1)], 30 * MS)
+    net.drain()
+    assert set(net.closed_links) == {(2, 1)}
+    assert net.send(1) == [True]
+
+
+def test_vanished_host_does_not_close_its_connections():
+    vanished_count = 0
+    for seed in range(50):
+        net = TwoNodeNetwork(seed)
+        net.network.stop(2)
+        net.drain()
+        vanished_count += not net.closed_links
+    assert 0 < vanished_count < 25
+
+
+# ---------------------------------------------------------------- process
+
+
+class EchoHandler(Handler):
+    """A handler that says what it hears, and wants a turn at `wake_at`."""
+
+    def __init__(self):
+        self.outbox = []
+        self.received = []
+        self.iteration_times = []
+        self.wake_at = NEVER
+
+    def start(self, now):
+        self.wake_at = now + 100
+
+    def receive(self, edge, message, now):
+        self.received.append((now, message))
+        self.outbox.append((edge, message))
+
+    def tick(self, now):
+        self.iteration_times.append(now)
+        if now >= self.wake_at:
+            self.wake_at = NEVER
+
+    def next_timer(self):
+        return self.wake_at
+
+
+class ProcessHarness:
+    def __init__(self):
+        self.schedule = Schedule()
+        self.sent = []
+        self.send_failures = []
+        self.echo = EchoHandler()
+        clock = MonotonicClock(self.schedule, random.Random(1))
+        self.process = Process(self.schedule, random.Random(1), clock, self.echo, "echo", self._emit)
+        self.process.start(0)
+
+    def _emit(self, name, outbox):
+        self.sent += [message for _, message in outbox]
+        send_failures, self.send_failures = self.send_failures, []
+        return send_failures
+
+    def run_for(self, ms):
+        self.schedule.run_until(self.schedule.now + ms * MS)
+
+
+def test_resumed_process_handles_queued_messages_before_timers():
+    harness = ProcessHarness()
+    harness.run_for(50)
+    harness.process.pause()
+    harness.process.deliver([("edge", "a")])
+    harness.run_for(5_000)
+    assert (harness.sent, len(harness.echo.iteration_times)) == ([], 1)
+    harness.process.resume()
+    harness.run_for(1)
+    assert harness.sent == ["a"]
+    assert len(harness.echo.iteration_times) == 2
+    assert harness.echo.wake_at == NEVER
+
+
+def test_process_output_waits_for_fsync_and_is_lost_on_exit():
+    harness = ProcessHarness()
+    sync_times = []
+    harness.process.iteration_duration_us = lambda now: 500 * MS
+    harness.process.finish_sync = lambda: sync_times.append(harness.schedule.now)
+    harness.run_for(1)
+    harness.process.deliver([("edge", "a")])
+    harness.run_for(400)
+    assert (harness.sent, sync_times) == ([], [])
+    harness.run_for(200)
+    assert harness.sent == ["a"]
+    assert len(sync_times) == 1
+    harness.process.deliver([("edge", "b")])
+    harness.run_for(100)
+    harness.process.is_alive = False
+    harness.run_for(1_000)
+    assert harness.sent == ["a"]
+    assert len(sync_times) == 1
+
+
+@pytest.mark.parametrize("method_name", ["turn", "receive"])
+@pytest.mark.parametrize("error", [DiskFailed("worn out"), Corrupt("bad bytes")])
+def test_handler_error_fails_the_run_unless_it_was_injected(error, method_name):
+    def raise_error(*_):
+        raise error
+
+    harness = ProcessHarness()
+    exits = []
+    harness.run_for(1)
+    setattr(harness.echo, method_name, raise_error)
+    harness.process.on_exit = lambda: exits.append(True)
+    harness.process.deliver([("edge", "a")])
+    with pytest.raises(type(error)):
+        harness.run_for(1)
+    harness.process.is_failure_expected = lambda: True
+    harness.process.deliver([("edge", "b")])
+    if isinstance(error, DiskFailed):
+        harness.run_for(1)
+        assert exits == [True]
+        assert not harness.process.is_alive
+    else:
+        with pytest.raises(Corrupt):
+            harness.run_for(1)
+
+
+# ---------------------------------------------------------------- snapshots
+
+
+def disk_with_entries(entry_count, seed=1):
+    durable_changes = []
+    disk = Disk(random.Random(seed), durable_changes.append)
+    disk.open()
+    log_entries = tuple(Entry(index, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"") for index in range(1, entry_count + 1))
+    disk.write((local.Write(1, 0, log_entries, HardState(1, 0)),))
+    disk.finish_sync()
+    durable_changes.clear()
+    return disk, durable_changes
+
+
+def write_test_snapshot(disk, index):
+    writer = MemorySnapshots(disk.folder, 77).writer(index, 1, ZERO_CHAIN)
+    writer.write(b"state" * 50)
+    return writer.commit()
+
+
+def test_disk_crash_can_revert_a_purge():
+    """Nobody waits for its sync; who took it for done would miss the entries that come back."""
+    outcomes = set()
+    for seed in range(20):
+        disk, durable_changes = disk_with_entries(5, seed)
+        disk.purge(3, LogBase())
+        assert disk.log_bounds == (3, 5)
+        assert durable_changes == []
+        disk.crash()
+        purged = disk.open().purged.index
+        assert durable_changes == ([LogStartChange(3, 0, installed=False)] if purged else [])
+        outcomes.add(purged)
+    assert outcomes == {0, 3}
+
+
+def test_snapshot_install_point_is_durable_only_after_fsync():
+    outcomes = set()
+    for seed in range(20):
+        disk, durable_changes = disk_with_entries(5, seed)
+        disk.install_snapshot(9, 2, ZERO_CHAIN, LogBase())
+        assert durable_changes == []
+        if seed % 2:
+            disk.finish_sync()
+            assert durable_changes == [LogStartChange(9, 2, installed=True)]
+        disk.crash()
+        last_index = disk.open().last.index
+        assert last_index == 9 or not seed % 2
+        outcomes.add(last_index)
+    assert outcomes == {5, 9}
+
+
+def loadable_snapshot_indexes(disk):
+    """Which snapshots can be read by a node that starts."""
+    store = MemorySnapshots(disk.folder, 77)
+    store.open()
+    return [meta.index for meta in store.list_snapshots().candidates]
+
+
+def test_read_fault_spares_the_only_usable_snapshot():
+    """One from before the log begins is none, nor one of an entry that the log does not hold."""
+    disk, _ = disk_with_entries(9)
+    write_test_snapshot(disk, 4)
+    write_test_snapshot(disk, 8)
+    disk.purge(6, LogBase())
+    disk.finish_sync()
+    writer = MemorySnapshots(disk.folder, 77).writer(9, 2, ZERO_CHAIN)
+    writer.write(b"of another log")
+    writer.commit()
+    for successes_first in range(3):
+        disk.fail_snapshot_read(successes_first)
+        assert loadable_snapshot_indexes(disk) == [9, 8, 4]
+    assert not disk.has_failed()
+    write_test_snapshot(disk, 9)
+    disk.fail_snapshot_read(0)
+    assert loadable_snapshot_indexes(disk) == [9, 8, 4]
+    assert disk.has_failed()
+
+
+def test_slow_job_writes_the_same_snapshot_in_more_steps():
+    """A world that made other files than a node would show nothing of them."""
+    machine = populated_machine()
+
+    def run_job(start_job):
+        job = start_job(
+            SNAPSHOT_CHILD,
+            partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryFolder(), 77), Counter()), machine),
+        )
+        job.send_input(ZERO_CHAIN)
+        for polls in itertools.count(1):
+            outcome = job.poll()
+            if outcome is not None:
+                return decode_snapshot_meta(outcome), polls
+        raise AssertionError
+
+    expected, _ = run_job(SlicedJob)
+    poll_counts = set()
+    for seed in range(20):
+        outcome, polls = run_job(make_job_starter(random.Random(seed), []))
+        assert outcome == expected
+        poll_counts.add(polls)
+    assert max(poll_counts) > 1
+
+
+# ---------------------------------------------------------------- shapes of partitions
+
+
+def reachable_senders(links, node):
+    return {
+        sender for (sender, receiver), link in links.items() if receiver == node and not (link.is_cut or link.is_down)
+    }
+
+
+@pytest.mark.parametrize("nodes", [4, 5, 6, 7])
+def test_ring_partition_gives_each_node_a_different_majority(nodes):
+    """With less it would be cut off like anybody else, and with everybody there would be no ring."""
+    simulation = Simulation(Options(1, nodes))
+    assert simulation.nemesis._ring()
+    senders = {node: reachable_senders(simulation.network.links, node) | {node} for node in simulation.nodes}
+    assert all(nodes < 2 * len(group) < 2 * nodes for group in senders.values())
+    assert len({frozenset(group) for group in senders.values()}) == nodes
+    assert all(node in senders[other] for node in senders for other in senders[node])
+
+
+@pytest.mark.parametrize("nodes", [3, 4, 5, 7])
+def test_bridge_partition_joins_two_sides_through_one_node(nodes):
+    simulation = Simulation(Options(1, nodes))
+    assert simulation.nemesis._bridge()
+    senders = {node: reachable_senders(simulation.network.links, node) for node in simulation.nodes}
+    (bridge_node,) = [node for node in senders if len(senders[node]) == nodes - 1]
+    for node in senders.keys() - {bridge_node}:
+        assert bridge_node in senders[node]
+        assert all(
+            senders[other] - {other, node} == senders[node] - {node, other} for other in senders[node] - {bridge_node}
+        )

@@ -1,0 +1,89 @@
+"""A simulation that never terminates is reported promptly, like any other failure, and an aborted run leaves no process
+behind.
+
+Without these limits, a run that finds an infinite loop would hang without reporting its seed.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.simulator.run import Failure, run_seed
+from tests.simulator.settings import Options
+from tests.simulator.shrink import format_failure
+from tests.simulator.simulation import Simulation
+
+ROOT = Path(__file__).parent.parent.parent
+
+
+def reschedule_forever(schedule, delay):
+    schedule.after(delay, reschedule_forever, schedule, delay)
+
+
+class LivelockedSimulation(Simulation):
+    """A world whose events go round in circles after its last fault."""
+
+    def _heal(self):
+        super()._heal()
+        reschedule_forever(self.schedule, 0)
+
+
+class HungSimulation(Simulation):
+    """A world in which one call does not come back."""
+
+    def _heal(self):
+        while True:
+            pass
+
+
+@pytest.mark.parametrize(
+    ("simulation_class", "signature", "limit_s"),
+    # The circle is told by its events, however long a busy machine takes for them.
+    [(LivelockedSimulation, "Livelock: events", 30.0), (HungSimulation, "EventTimeout: one event", 0.5)],
+)
+def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, limit_s, monkeypatch):
+    monkeypatch.setattr("tests.simulator.run.Simulation", simulation_class)
+    monkeypatch.setattr("tests.simulator.run.CPU_LIMIT_S", limit_s)
+    monkeypatch.setattr("tests.simulator.shrink.BUDGET_S", 5.0)
+    failure = run_seed(Options(1, 3, 0.5))
+    assert isinstance(failure, Failure)
+    assert failure.signature.startswith(signature)
+    assert "repeat with: scripts/simulate --seed 1" in format_failure(failure)
+
+
+# ---------------------------------------------------------------- workers
+
+
+def child_pids(pid):
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
+def eventually(is_met):
+    deadline = time.monotonic() + 30.0
+    while not is_met():
+        assert time.monotonic() < deadline
+        os.sched_yield()
+
+
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
+def test_workers_exit_when_the_parent_is_killed(signal_number):
+    """Else they would keep the cores busy with worlds that nobody hears of, as long as such a world takes."""
+    arguments = [sys.executable, "-m", "tests.simulator", "--seeds", "2", "--seconds", "20000"]
+    with subprocess.Popen(arguments, cwd=ROOT, stdout=subprocess.DEVNULL) as parent:
+        eventually(lambda: len(child_pids(parent.pid)) == 2)
+        workers = child_pids(parent.pid)
+        parent.send_signal(signal_number)
+        parent.wait(30.0)
+    eventually(lambda: not any(is_running(worker) for worker in workers))
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except FileNotFoundError:
+        return False

@@ -1,0 +1,35 @@
+"""A mixed-version simulation detects a feature level that rises too early."""
+
+from dataclasses import replace
+
+import pytest
+
+from danube_raft.errors import NewerFormat
+from danube_raft.kv.digests import Digests
+from danube_raft.kv.limits import FEATURE_LEVEL
+from tests.simulator.settings import Options, choose_settings
+from tests.simulator.simulation import Simulation
+
+
+def upgrade_settings(options):
+    """The settings of this world, with an update and a digest every 200 ms, whichever version leads."""
+    settings = choose_settings(options)
+    return settings._replace(rolling_upgrade=True, old_feature_level=1, config=replace(settings.config, digest_ms=200))
+
+
+def test_old_node_exits_if_the_feature_level_rises_early(monkeypatch):
+    """Otherwise the worlds would say nothing about when it may."""
+    monkeypatch.setattr(Digests, "supported_level", lambda *_: 2)
+    monkeypatch.setattr("tests.simulator.simulation.choose_settings", upgrade_settings)
+    with pytest.raises(NewerFormat):
+        Simulation(Options(1, 3, 6.0, faults=())).run()
+
+
+@pytest.mark.timeout(600)
+def test_level_rises_although_slow_digests_time_out():
+    """With this seed, seven nodes each exceed `snapshot_max_ms` in about half of their digests."""
+    options = Options(9222)
+    assert choose_settings(options).config.snapshot_max_ms == 1_000
+    simulation = Simulation(options)
+    simulation.run()
+    assert {node.machine.feature_level for node in simulation.members} == {FEATURE_LEVEL}
