@@ -303,7 +303,7 @@ def with_node_settings(*names: str) -> Callable[[Callable[..., None]], Callable[
 
 def _setting_annotation(name: str) -> Any:
     """Return the annotated type that declares the flag of a setting."""
-    metavar = SETTING_FLAGS[name][0]
+    metavar, _ = SETTING_FLAGS[name]
     annotation: Any = bool if metavar is None else list[str] if "," in metavar else str
     return Annotated[annotation | None, setting_option(name)]
 

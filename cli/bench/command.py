@@ -241,7 +241,7 @@ class Benchmark:
         preload = self._put([list(range(writer, len(self._keys), writers)) for writer in range(writers)])
         if preload.first_error is not None:
             raise preload.first_error
-        reply = self._load.request("get", self._path)
+        reply = self._load.get(self._path)
         token = (reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
         templates = get_templates(len(self._key_indexes), self._keys, consistency, token, self._timeout_ms)
         with self._cpu_meter:

@@ -31,8 +31,12 @@ from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.net import describe_dns_failures, is_ip_address, resolve
 from danube_raft.wire import client as wire
+from danube_raft.wire.client import R_REQUEST_ID, R_STATUS, WireReply
 from danube_raft.wire.codec import pack
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import DeleteOp, GetOp
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.watch_operations import WatchCreditOp, WatchOp
 
 from ..progress import ProgressBar
 
@@ -65,12 +69,17 @@ class RequestTemplates(NamedTuple):
 
 
 def _encode_header(
-    op: str, field_count: int, timeout_ms: int, consistency: str | None, token: Any
+    op: str, field_count: int, timeout_ms: int, consistency: str | None, token: tuple[int, int] | None
 ) -> tuple[bytes, bytes]:
     """The bytes before and after the request id, up to the client id."""
     # The length of the array is the low half of its first byte.
     array_start = bytes([0x90 | field_count, wire.VERSION])
     return array_start + pack(op) + _UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(token)
+
+
+def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
+    """Pack a request without its trailing default arguments, like the requests of a run."""
+    return wire.pack_request(op.declaration.name, request_id, *op.to_wire(0), timeout_ms=timeout_ms)
 
 
 def put_templates(clients: int, keys: list[str], value: bytes, timeout_ms: int) -> RequestTemplates:
@@ -100,20 +109,20 @@ class Watchers:
         self.last_event_at = 0.0
         self._used_credit = [0] * (count + 1)
 
-    def handle_frame(self, reply: tuple[Any, ...], size_bytes: int, now: float) -> bytes:
+    def handle_frame(self, reply: WireReply, size_bytes: int, now: float) -> bytes:
         """Process one watch frame and return the credit to send, if any. Raises the error that closed the watch."""
-        watch_id = reply[wire.R_REQUEST_ID]
-        if reply[wire.R_STATUS] != wire.STATUS_OK:
+        watch_id = reply[R_REQUEST_ID]
+        if reply[R_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
-        frame = reply[wire.R_RESULT :]
-        if frame[0] == wire.FRAME_PROGRESS:
+        frame = wire.read_frame(reply[wire.R_RESULT :])
+        if isinstance(frame, wire.ProgressFrame):
             self.open_count += self.revisions[watch_id] == 0
-            self.revisions[watch_id] = max(self.revisions[watch_id], frame[1])
+            self.revisions[watch_id] = max(self.revisions[watch_id], frame.revision)
             return b""
-        if frame[2] <= self.revisions[watch_id]:
-            raise DanubeRaftError(f"a watch went back from revision {self.revisions[watch_id]} to {frame[2]}")
-        self.revisions[watch_id] = frame[2] - 1 if frame[3] else frame[2]
-        self.events[watch_id] += len(frame[1])
+        if frame.revision <= self.revisions[watch_id]:
+            raise DanubeRaftError(f"a watch went back from revision {self.revisions[watch_id]} to {frame.revision}")
+        self.revisions[watch_id] = frame.revision - 1 if frame.has_more else frame.revision
+        self.events[watch_id] += len(frame.events)
         self.last_event_at = now
         self._used_credit[watch_id] += size_bytes
         return self.credit_request(watch_id) if self._used_credit[watch_id] >= CREDIT_BYTES // 4 else b""
@@ -124,7 +133,7 @@ class Watchers:
         It also keeps the watch alive, even with 0 bytes.
         """
         credit, self._used_credit[watch_id] = self._used_credit[watch_id], 0
-        return wire.pack_request("watch_credit", 0, watch_id, credit)
+        return wire.pack_operation(WatchCreditOp(watch=watch_id, credit_bytes=credit), 0)
 
 
 class RunResult(NamedTuple):
@@ -170,14 +179,14 @@ class LoadGenerator:
                 raise NoConnection(f"no connection to {endpoint} within {self._timeout_ms} ms")
             self._poller.register(socket, zmq.POLLIN)
 
-    def request(self, op: str, *args: Any) -> tuple[Any, ...]:
-        """Send one request outside of a run; returns the whole reply. Raises the error in it, or Timeout."""
+    def get(self, key: str) -> WireReply:
+        """Read one key outside of a run, and return the whole reply. Raises the error in it, or Timeout."""
         socket = self.sockets[0]
-        socket.send(wire.pack_request(op, 0, *args, timeout_ms=self._timeout_ms))
+        socket.send(_pack_request(GetOp(key=key), 0, self._timeout_ms))
         if not socket.poll(self._timeout_ms):
-            raise Timeout(f"no response to {op} within {self._timeout_ms} ms")
+            raise Timeout(f"no response to get within {self._timeout_ms} ms")
         (reply,) = wire.unpack_replies(socket.recv())
-        if reply[wire.R_STATUS] != wire.STATUS_OK:
+        if reply[R_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
         return reply
 
@@ -185,23 +194,26 @@ class LoadGenerator:
         """Wait for all puts to finish by deleting `key`, which need not exist. Raises Timeout or NoConnection."""
         request_id = self._next_request_id
         for socket in self.sockets:
-            self._send(socket, wire.pack_request("delete", request_id, key, timeout_ms=timeout_ms))
+            self._send(socket, _pack_request(DeleteOp(key=key), request_id, timeout_ms))
         deadline = time.monotonic() * 1000 + timeout_ms
         for socket in self.sockets:
             has_reply = False
             while not has_reply:
                 if not socket.poll(poll_timeout_ms(deadline - time.monotonic() * 1000)):
                     raise Timeout(f"no response within {timeout_ms} ms")
-                has_reply = any(reply[wire.R_REQUEST_ID] == request_id for reply in wire.unpack_replies(socket.recv()))
+                has_reply = any(reply[R_REQUEST_ID] == request_id for reply in wire.unpack_replies(socket.recv()))
 
     def watch(self, prefixes: Sequence[str]) -> Watchers:
         """Open a watch for each prefix, from the next revision on. Raises Timeout if one is not open in time."""
         count = len(prefixes)
         self.watchers = Watchers(count)
-        start = self.request("get", prefixes[0])[wire.R_REVISION] + 1
+        start = self.get(prefixes[0])[wire.R_REVISION] + 1
         for socket_index, socket in enumerate(self.sockets):
             requests = [
-                wire.pack_request("watch", watch_id, (prefixes[watch_id - 1],), start, CREDIT_BYTES)
+                _pack_request(
+                    WatchOp(prefixes=(prefixes[watch_id - 1],), from_revision=start, credit_bytes=CREDIT_BYTES),
+                    watch_id,
+                )
                 for watch_id in self._watch_ids(socket_index)
             ]
             if requests:
@@ -253,7 +265,7 @@ class LoadGenerator:
         except zmq.Again:
             raise NoConnection("a connection was lost while requests were in flight") from None
 
-    def _handle_frame(self, reply: tuple[Any, ...], now: float) -> bytes:
+    def _handle_frame(self, reply: WireReply, now: float) -> bytes:
         end = self._unpacker.tell()
         size, self._frame_offset = end - self._frame_offset, end
         return self.watchers.handle_frame(reply, size, now)
@@ -337,22 +349,18 @@ class ClientGroup:
 
     def handle_replies(
         self,
-        replies: Iterable[tuple[Any, ...]],
-        on_frame: Callable[[tuple[Any, ...], float], bytes],
+        replies: Iterable[WireReply],
+        on_frame: Callable[[WireReply, float], bytes],
         now: float,
     ) -> bytes:
         """Process responses and return the next requests of their clients. This is the hot loop of a run."""
         head, middles, is_write, _ = self._templates
-        in_flight_ids, sent_at, tails, record_latency = (
-            self._in_flight_ids,
-            self._sent_at,
-            self._tails,
-            self.latencies.append,
-        )
+        in_flight_ids, sent_at, tails = self._in_flight_ids, self._sent_at, self._tails
+        record_latency = self.latencies.append
         first_request_id, clients = self._first_request_id, len(in_flight_ids)
         parts: list[bytes] = []
         for reply in replies:
-            request_id = reply[1]
+            request_id = reply[R_REQUEST_ID]
             if request_id < first_request_id:
                 parts.append(on_frame(reply, now))
                 continue
@@ -362,7 +370,7 @@ class ClientGroup:
                     f"received a response to request {request_id}, but client {client} is waiting for request "
                     f"{in_flight_ids[client]}"
                 )
-            if reply[2]:
+            if reply[R_STATUS]:
                 self._record_error(reply)
             else:
                 record_latency(now - sent_at[client])
@@ -381,7 +389,7 @@ class ClientGroup:
                 parts += (head, id_bytes, middles[client], tail)
         return b"".join(parts)
 
-    def _record_error(self, reply: tuple[Any, ...]) -> None:
+    def _record_error(self, reply: WireReply) -> None:
         self.error_count += 1
         if self.first_error is None:
             self.first_error = decode_error(reply)

@@ -75,7 +75,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
         known_reports, quiet_since = 0, time.monotonic()
         while True:
             for index, reports in digests.items():
-                rows = store.digest_reports(index)[1]
+                _, rows = store.digest_reports(index)
                 reports.update({row.node_id: Report(row.format, row.sha256) for row in rows})
             progress.done = max(len(reports.keys() & members.keys()) for reports in digests.values())
             now, report_count = time.monotonic(), sum(map(len, digests.values()))

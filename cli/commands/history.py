@@ -91,7 +91,9 @@ def _show_summaries(summaries: list[RevisionSummary], output_format: Format) -> 
         for summary in summaries:
             show_json(summary._asdict() | {"first_key": key_to_json(summary.first_key)})
     elif summaries:
-        rows = [(*summary[:3], format_key(summary.first_key)) for summary in summaries]
+        rows = [
+            (summary.revision, summary.puts, summary.deletes, format_key(summary.first_key)) for summary in summaries
+        ]
         for text in format_table(column_headers(RevisionSummary._fields), rows):
             print_line(text)
     return len(summaries)

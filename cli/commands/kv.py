@@ -252,7 +252,7 @@ def put(
         else:
             written = store.put_with_ttl(key, data, ttl_ms, prev=prev)
     fields: dict[str, Any] = {"key": key_to_json(key), "revision": written.revision, "version": written.version}
-    header, row, lines = ["KEY", "REVISION", "VERSION"], [format_key(key), *written[:2]], ["OK"]
+    header, row, lines = ["KEY", "REVISION", "VERSION"], [format_key(key), written.revision, written.version], ["OK"]
     if ttl_ms is not None:
         fields["renewed"] = written.renewed
     if prev:

@@ -57,12 +57,12 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
             if time.monotonic() >= deadline:
                 raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")
             time.sleep(POLL_INTERVAL_S)
-            remote_meta = store.snapshot_take(index)[1]
+            _, remote_meta = store.snapshot_take(index)
         progress.start_phase("fetching the snapshot", remote_meta.size_bytes, "MiB")
         meta = _download(store, remote_meta, file, progress)
         if meta is not None:
             return meta
-        remote_meta = store.snapshot_take(index)[1]
+        _, remote_meta = store.snapshot_take(index)
     raise Timeout(f"the node replaced its snapshot during each of {MAX_ATTEMPTS} download attempts: try again")
 
 

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -25,10 +26,21 @@ from .kv import encode_json, parse_user_json, read_stdin
 if TYPE_CHECKING:
     from danube_raft.client.transaction import Condition, Outcome, Step, Txn
     from danube_raft.client.value import Codec
+    from danube_raft.wire.codec import WireArray
 
 Item = dict[str, Any]
 _KEY_FIELDS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
 """The fields of an item whose value is a key or a prefix."""
+
+
+class _StepOutput(NamedTuple):
+    """The result of one step, formatted for printing."""
+
+    key: str | bytes
+    fields: Item
+    """The result as JSON."""
+    rows: list[tuple[str, str]]
+    """The result as pairs of key and text."""
 
 
 @with_settings()
@@ -203,23 +215,10 @@ def _parse_step(item: Item) -> Step[Any]:
     step: Step[Any] = Step(
         name,
         (item[name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
-        _returned,
+        partial(_format_result, name, item[name]),
     )
     transactions.check_branch("this step", (step.to_wire(RAW),))
     return step
-
-
-def _returned(result: tuple[Any, ...], codec: Codec) -> tuple[Any, ...]:
-    """Return the wire result of a step, with its records decoded."""
-    from danube_raft.client.record import Record
-
-    def decoded(value: Any) -> Any:
-        if not isinstance(value, tuple):
-            return value
-        is_record = len(value) > 0 and isinstance(value[0], (str, bytes))
-        return Record.of(value, codec) if is_record else tuple(map(decoded, value))
-
-    return tuple(map(decoded, result))
 
 
 def _print_outcome(transaction: Txn, outcome: Outcome, settings: Settings) -> None:
@@ -235,11 +234,9 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tupl
     results: list[Item] = []
     rows: list[tuple[str, str, str]] = []
     for step, result in zip(transaction.steps if outcome else transaction.else_steps, outcome.results, strict=True):
-        if isinstance(result, tuple):
-            key = step.arguments[0]
-            fields, cells = _format_result(step.name, key if isinstance(key, str) else format_key(key), result)
-            results.append({step.name: key_to_json(key), **fields})
-            rows += [(step.name, *line) for line in cells]
+        if isinstance(result, _StepOutput):
+            results.append({step.name: key_to_json(result.key), **result.fields})
+            rows += [(step.name, key, text) for key, text in result.rows]
         else:
             # Only a Nested returns an Outcome.
             nested_fields, nested_rows = _format_outcome(step.txn, result)  # type: ignore[attr-defined]
@@ -248,29 +245,58 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tupl
     return {"held": outcome.held, "results": results}, rows
 
 
-def _format_result(name: str, key: str, result: tuple[Any, ...]) -> tuple[Item, list[tuple[str, str]]]:
-    """Format the result of a step as JSON, and as pairs of key and text."""
-    first, *others = result
+def _format_result(name: str, key: str | bytes, values: WireArray, codec: Codec) -> _StepOutput:
+    """Format the wire result of the step `name`, whose first argument is `key`."""
+    from danube_raft.client.record import Record
+    from danube_raft.wire.key_operations import AllocateIdOp
+    from danube_raft.wire.transactions import GetStep, PutStep, RangeStep
+
+    def output(fields: Item, text: str) -> _StepOutput:
+        return _StepOutput(key, fields, [(key if isinstance(key, str) else format_key(key), text)])
+
+    fields: Item
     if name == "put":
-        version, previous = others
-        fields = {"revision": first, "version": version}
-        if previous is not None:
-            fields["previous"] = record_to_json(previous)
-        return fields, [(key, f"version {version}")]
+        put = PutStep.read_result(values)
+        fields = {"revision": put.mod_revision, "version": put.version}
+        if put.previous is not None:
+            fields["previous"] = record_to_json(Record.of(put.previous, codec))
+        return output(fields, f"version {put.version}")
     if name == "get":
-        text = "absent" if first is None else format_value(first.raw)
-        return {"record": None if first is None else record_to_json(first)}, [(key, text)]
+        if (wire_record := GetStep.read_result(values).record) is None:
+            return output({"record": None}, "absent")
+        record = Record.of(wire_record, codec)
+        return output({"record": record_to_json(record)}, format_value(record.raw))
     if name == "range":
-        fields = {"records": list(map(record_to_json, first)), "more": others[0]}
-        if others[1:]:
-            fields["total"] = others[1]
-        return fields, [(format_key(record.key), format_value(record.raw)) for record in first]
+        page = RangeStep.read_result(values)
+        records = [Record.of(each, codec) for each in page.records]
+        fields = {"records": list(map(record_to_json, records)), "more": page.has_more}
+        if page.total is not None:
+            fields["total"] = page.total
+        return _StepOutput(key, fields, [(format_key(record.key), format_value(record.raw)) for record in records])
     if name == "allocate_id":
-        return {"first": first}, [(key, str(first))]
-    fields = {"removed": first}
-    if others and others[0] is not None:
-        previous = others[0]
-        fields["previous"] = (
-            list(map(record_to_json, previous)) if isinstance(previous, tuple) else record_to_json(previous)
-        )
-    return fields, [(key, f"{first} removed")]
+        first_id = AllocateIdOp.read_result(values).first_id
+        return output({"first": first_id}, str(first_id))
+    fields = _delete_result_to_json(name, values, codec)
+    return output(fields, f"{fields['removed']} removed")
+
+
+def _delete_result_to_json(name: str, values: WireArray, codec: Codec) -> Item:
+    """Convert the wire result of `delete`, `delete_range` or `delete_prefix`."""
+    from danube_raft.client.record import Record
+    from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
+    from danube_raft.wire.transactions import DeleteRangeStep
+
+    fields: Item
+    if name == "delete":
+        result = DeleteOp.read_result(values)
+        fields = {"removed": result.removed_count}
+        if result.previous is not None:
+            fields["previous"] = record_to_json(Record.of(result.previous, codec))
+    elif name == "delete_range":
+        range_result = DeleteRangeStep.read_result(values)
+        fields = {"removed": range_result.removed_count}
+        if range_result.previous_records is not None:
+            fields["previous"] = [record_to_json(Record.of(each, codec)) for each in range_result.previous_records]
+    else:
+        fields = {"removed": DeletePrefixOp.read_result(values).removed_count}
+    return fields

@@ -159,14 +159,14 @@ def add(
 def _add_without_key(
     settings: Settings, name: str, has_password: bool, read: list[str], write: list[str], admin: bool
 ) -> None:
-    from danube_raft.client.core.operation import user_set
     from danube_raft.wire.client import check_call
+    from danube_raft.wire.user_operations import UserSetOp
 
     has_paths = bool(read or write or admin)
     if has_paths:
         # A bad path must not leave a user behind.
-        request = user_set(name, read, write, admin)
-        check_call(request.op, request.args)
+        op = UserSetOp(name=name, read=tuple(read), write=tuple(write), admin=admin)
+        check_call(op.declaration.name, op.to_wire())
     password = _read_password(name) if has_password else None
     with settings.store() as store:
         store.create_user(name, password)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from danube_raft.config import MIB
 from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
+from danube_raft.wire.codec import read_as
 
 from ..output import format_bytes, format_duration
 from .availability import check_nodes, check_quorum
@@ -29,10 +30,6 @@ SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
 RECENT_MS = 900_000
 """How long an election or a restart is reported as a warning."""
-FSYNC_THRESHOLDS_MS = (25, 100)
-"""The warning and problem thresholds for mean fsync latency."""
-WRITE_THRESHOLDS_MS = (100, 500)
-ROUND_TRIP_THRESHOLDS_MS = (50, 250)
 FSYNC_STALL_MS = 1_000
 MAX_CLOCK_SKEW_MS = 1_000
 MAX_LAG_ENTRIES = 1_000
@@ -41,6 +38,55 @@ EXPIRY_DAYS = 14
 """A certificate that expires within this time is a warning."""
 MIN_FREE_MEMORY_BYTES = 100 * MIB
 """Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
+
+
+class _Thresholds(NamedTuple):
+    """The latencies above which a check reports a warning and a problem."""
+
+    warning_ms: int
+    problem_ms: int
+
+
+FSYNC_THRESHOLDS = _Thresholds(warning_ms=25, problem_ms=100)
+WRITE_THRESHOLDS = _Thresholds(warning_ms=100, problem_ms=500)
+ROUND_TRIP_THRESHOLDS = _Thresholds(warning_ms=50, problem_ms=250)
+
+
+class _LatencySample(NamedTuple):
+    """The durations that a node measured in one interval: a row of `syncs` in its diagnostics."""
+
+    age_ms: float
+    sample_count: float
+    sum_ms: float
+    max_ms: float
+
+
+class _RequestSample(NamedTuple):
+    """A row of `requests` in a node's diagnostics."""
+
+    age_ms: float
+    requests: float
+    errors: float
+    write_count: float
+    write_sum_ms: float
+    write_max_ms: float
+
+
+class _Latency(NamedTuple):
+    mean_ms: float
+    max_ms: float
+
+    def describe(self) -> str:
+        """The latency as text for a finding."""
+        return f"{format_duration(self.mean_ms)} on average (max {format_duration(self.max_ms)})"
+
+
+class _Clock(NamedTuple):
+    """A node's clock, as measured from this host."""
+
+    offset_ms: float
+    round_trip_ms: float
+    node_name: str
 
 
 class CheckResult(NamedTuple):
@@ -52,8 +98,8 @@ class CheckResult(NamedTuple):
     step: str
 
 
-def _severity_level(value: float, thresholds: tuple[int, int]) -> str:
-    return PROBLEM if value > thresholds[1] else WARNING if value > thresholds[0] else OK
+def _severity_level(latency_ms: float, thresholds: _Thresholds) -> str:
+    return PROBLEM if latency_ms > thresholds.problem_ms else WARNING if latency_ms > thresholds.warning_ms else OK
 
 
 def _nodes_with_diagnostics(survey: Survey) -> list[SurveyedNode]:
@@ -107,15 +153,14 @@ def check_lag(survey: Survey) -> list[Finding]:
 # ---------------------------------------------------------------- latency
 
 
-def _recent_latency(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
-    """Return the recent mean and maximum duration, or None without samples. Rows end with count, sum and maximum."""
-    samples = [row for row in rows if row[-3]]
-    recent = [row for row in samples if row[0] <= SAMPLE_WINDOW_MS] or samples[-1:]
-    return (
-        (sum(row[-2] for row in recent) / sum(row[-3] for row in recent), max(row[-1] for row in recent))
-        if recent
-        else None
-    )
+def _recent_latency(samples: Sequence[_LatencySample]) -> _Latency | None:
+    """Return the recent mean and maximum duration, or None if nothing was measured."""
+    samples = [sample for sample in samples if sample.sample_count]
+    recent = [sample for sample in samples if sample.age_ms <= SAMPLE_WINDOW_MS] or samples[-1:]
+    if not recent:
+        return None
+    mean_ms = sum(sample.sum_ms for sample in recent) / sum(sample.sample_count for sample in recent)
+    return _Latency(mean_ms, max(sample.max_ms for sample in recent))
 
 
 def check_disk(survey: Survey) -> list[Finding]:
@@ -123,7 +168,8 @@ def check_disk(survey: Survey) -> list[Finding]:
     findings, means = [], []
     advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in _nodes_with_diagnostics(survey):
-        pending_ms, latency = node.diagnostics["sync_waits_ms"], _recent_latency(node.diagnostics["syncs"])
+        pending_ms = node.diagnostics["sync_waits_ms"]
+        latency = _recent_latency([read_as(_LatencySample, tuple(row)) for row in node.diagnostics["syncs"]])
         if pending_ms > FSYNC_STALL_MS:
             findings.append(
                 Finding(
@@ -131,13 +177,10 @@ def check_disk(survey: Survey) -> list[Finding]:
                 )
             )
         elif latency is not None:
-            means.append(latency[0])
-            level = _severity_level(latency[0], FSYNC_THRESHOLDS_MS)
-            if level != OK or latency[1] > FSYNC_STALL_MS:
-                text = (
-                    f"fsync on {node.name} takes {format_duration(latency[0])} on average (max "
-                    f"{format_duration(latency[1])})"
-                )
+            means.append(latency.mean_ms)
+            level = _severity_level(latency.mean_ms, FSYNC_THRESHOLDS)
+            if level != OK or latency.max_ms > FSYNC_STALL_MS:
+                text = f"fsync on {node.name} takes {latency.describe()}"
                 findings.append(Finding(WARNING if level == OK else level, text, advice))
     ok_text = (
         f"mean fsync latency is {format_duration(max(means))} on the slowest node" if means else "no fsync measured yet"
@@ -158,7 +201,7 @@ def check_round_trips(survey: Survey) -> list[Finding]:
             "check the network link and the load on both hosts",
         )
         for node_id, ms in round_trip_times
-        if (level := _severity_level(ms, ROUND_TRIP_THRESHOLDS_MS)) != OK
+        if (level := _severity_level(ms, ROUND_TRIP_THRESHOLDS)) != OK
     ]
     return findings_or_ok(
         findings, f"round trips from the leader take at most {max(1, *(ms for _, ms in round_trip_times))} ms"
@@ -169,15 +212,19 @@ def check_writes(survey: Survey) -> list[Finding]:
     """Check the write latency that clients experience."""
     findings, rate = [], 0.0
     for node in _nodes_with_diagnostics(survey):
-        rows = node.diagnostics["requests"]
-        if len(rows) > 1:
-            rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
-        latency = _recent_latency([row for row in rows if row[0] <= SAMPLE_WINDOW_MS])
-        if latency is not None and (level := _severity_level(latency[0], WRITE_THRESHOLDS_MS)) != OK:
-            text = (
-                f"a write on {node.name} takes {format_duration(latency[0])} on average (max "
-                f"{format_duration(latency[1])})"
-            )
+        samples = [read_as(_RequestSample, tuple(row)) for row in node.diagnostics["requests"]]
+        if len(samples) > 1:
+            previous, latest = samples[-2:]
+            rate += 1_000 * latest.requests / max(1, previous.age_ms - latest.age_ms)
+        latency = _recent_latency(
+            [
+                _LatencySample(sample.age_ms, sample.write_count, sample.write_sum_ms, sample.write_max_ms)
+                for sample in samples
+                if sample.age_ms <= SAMPLE_WINDOW_MS
+            ]
+        )
+        if latency is not None and (level := _severity_level(latency.mean_ms, WRITE_THRESHOLDS)) != OK:
+            text = f"a write on {node.name} takes {latency.describe()}"
             findings.append(
                 Finding(
                     level,
@@ -261,24 +308,18 @@ def check_descriptors(survey: Survey) -> list[Finding]:
 
 def check_clocks(survey: Survey) -> list[Finding]:
     """Check clock skew between the nodes. Correctness does not depend on their wall clocks."""
-    offsets = sorted(
-        [
-            (node.clock_offset_ms, node.round_trip_ms, node.name)
-            for node in survey.nodes
-            if node.clock_offset_ms is not None
-        ]
-    )
-    if len(offsets) < 2:
+    clocks = [
+        _Clock(node.clock_offset_ms, node.round_trip_ms, node.name)
+        for node in survey.nodes
+        if node.clock_offset_ms is not None
+    ]
+    if len(clocks) < 2:
         return []
-    (min_offset_ms, earliest_rtt_ms, earliest_node), (max_offset_ms, latest_rtt_ms, latest_node) = (
-        offsets[0],
-        offsets[-1],
-    )
-    uncertainty_ms = (earliest_rtt_ms + latest_rtt_ms) / 2
-    if max_offset_ms - min_offset_ms - uncertainty_ms > MAX_CLOCK_SKEW_MS:
-        text = (
-            f"the clock of {latest_node} is {format_duration(max_offset_ms - min_offset_ms)} ahead of {earliest_node}"
-        )
+    earliest, latest = min(clocks), max(clocks)
+    skew_ms = latest.offset_ms - earliest.offset_ms
+    uncertainty_ms = (earliest.round_trip_ms + latest.round_trip_ms) / 2
+    if skew_ms - uncertainty_ms > MAX_CLOCK_SKEW_MS:
+        text = f"the clock of {latest.node_name} is {format_duration(skew_ms)} ahead of {earliest.node_name}"
         return [
             Finding(
                 WARNING,
@@ -286,7 +327,7 @@ def check_clocks(survey: Survey) -> list[Finding]:
                 "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
             )
         ]
-    return [Finding(OK, f"clock skew is below {format_duration(max_offset_ms - min_offset_ms + uncertainty_ms + 1)}")]
+    return [Finding(OK, f"clock skew is below {format_duration(skew_ms + uncertainty_ms + 1)}")]
 
 
 def check_versions(survey: Survey) -> list[Finding]:
@@ -434,10 +475,8 @@ def check_backups(survey: Survey) -> list[Finding]:
                 "if this persists, check that backup_dir is responsive",
             )
         ]
-    return findings_or_ok(
-        findings,
-        f"the latest backup is {format_duration(min(latest_backups)[0])} old ({format_bytes(min(latest_backups)[1])})",
-    )
+    age_ms, size_bytes = min(latest_backups)
+    return findings_or_ok(findings, f"the latest backup is {format_duration(age_ms)} old ({format_bytes(size_bytes)})")
 
 
 def check_alarms(survey: Survey) -> list[Finding]:

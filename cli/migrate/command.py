@@ -173,8 +173,10 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
         for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
             leases[lease] = store.lease_grant(ttl_ms)
         steps = [
-            Key(to_key(key)).delete() if value is None else Key(to_key(key)).put(value, lease=leases.get(lease, 0))
-            for key, value, lease, *_ in batch
+            Key(to_key(change.key)).delete()
+            if change.value is None
+            else Key(to_key(change.key)).put(change.value, lease=leases.get(change.lease, 0))
+            for change in batch
         ]
         store.txn(when().then(*steps))
         progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))

@@ -161,7 +161,7 @@ class KeyCopy:
 
     def _to_writable(self, change: KeyChange) -> KeyChange | None:
         """The change to write. An unwritable put becomes a delete, so that clients do not read a stale value."""
-        key, value, lease, *_ = change
+        key, value, lease = change.key, change.value, change.lease
         if key.startswith(_RECORDS):
             self.keys.discard(key)
             return None

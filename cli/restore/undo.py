@@ -37,12 +37,13 @@ def undo_limits(plan: RestorePlan, history: HistoryLimits) -> list[UndoLimit]:
     """List the reasons why `plan` cannot be undone, assuming that no other client writes."""
     changes = plan.changes
     event_bytes = sum(
-        OVERHEAD_BYTES + len(key) + (0 if target is None else len(target.value)) for key, target, _ in changes
+        OVERHEAD_BYTES + len(change.key) + (0 if change.target is None else len(change.target.value))
+        for change in changes
     )
     applies = {
         UndoLimit.HISTORY: len(changes) > history.max_events or event_bytes > history.max_bytes,
         UndoLimit.LEASE: any(change.detaches_lease for change in changes),
-        UndoLimit.TOO_LARGE: any(current is not None and is_too_large(current) for _, _, current in changes),
+        UndoLimit.TOO_LARGE: any(change.current is not None and is_too_large(change.current) for change in changes),
         UndoLimit.COUNTER: bool(plan.counters),
     }
     return [limit for limit in UndoLimit if applies[limit]]

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
@@ -90,6 +90,14 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
     }
 
 
+class _Caller(NamedTuple):
+    """The user whose access key the web UI uses."""
+
+    identity: dict[str, Any]
+    """The result of `whoami`."""
+    permissions: EffectivePermissions
+
+
 class UiApi:
     """The API handlers, backed by a store opened with `raw=True`. All are thread-safe and may raise store errors."""
 
@@ -108,25 +116,27 @@ class UiApi:
         self._endpoints = endpoints
         self._surveyor = Surveyor(store, endpoints)
         self._survey_lock = threading.Lock()
-        self._cached_survey: tuple[float, Survey] | None = None
+        self._cached_survey: Survey | None = None
+        self._surveyed_at = 0.0
 
     def _survey(self, max_age_s: float = SURVEY_MAX_AGE_S) -> Survey:
         with self._survey_lock:
-            if self._cached_survey is None or time.monotonic() - self._cached_survey[0] > max_age_s:
-                survey = self._surveyor.collect()
-                self._cached_survey = time.monotonic(), survey
-            return self._cached_survey[1]
+            if self._cached_survey is None or time.monotonic() - self._surveyed_at > max_age_s:
+                self._cached_survey = self._surveyor.collect()
+                self._surveyed_at = time.monotonic()
+            return self._cached_survey
 
-    def _load_permissions(self) -> tuple[dict[str, Any], EffectivePermissions]:
+    def _load_caller(self) -> _Caller:
         identity = self._store.whoami()
         roles = {role: [Permission(*each) for each in granted] for role, granted in identity.get("roles", {}).items()}
-        return identity, EffectivePermissions(
+        user_permissions = EffectivePermissions(
             identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles
         )
+        return _Caller(identity, user_permissions)
 
     def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
-        identity, user_permissions = self._load_permissions()
+        identity, user_permissions = self._load_caller()
         if user_permissions.find_missing(permissions.read_prefix(to_key(prefix))) is None:
             return None
         paths = {path.removesuffix("*").encode() for path in (*identity["read"], *identity["write"])}
@@ -141,7 +151,7 @@ class UiApi:
         paths = self._granted_paths(prefix)
         if paths is None:
             return [to_key(prefix)]
-        user_permissions = self._load_permissions()[1]
+        user_permissions = self._load_caller().permissions
         readable_prefixes = [
             path for path in paths if user_permissions.find_missing(permissions.read_prefix(to_key(path))) is None
         ]
@@ -256,7 +266,7 @@ class UiApi:
         record = self._store.get(key)
         response: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._load_permissions()[1].find_missing(
+            "may_write": self._load_caller().permissions.find_missing(
                 (permissions.RequiredPermission(permissions.WRITE, key),)
             )
             is None,
@@ -271,7 +281,7 @@ class UiApi:
 
     def search(self, query: Query) -> dict[str, Any]:
         """The next keys below `prefix` whose name contains `text`."""
-        return search_page(self._store, self._load_permissions()[1], query)
+        return search_page(self._store, self._load_caller().permissions, query)
 
     def deleted(self, query: Query) -> dict[str, Any]:
         """The deleted keys below `prefix` whose name contains `text`."""

@@ -125,7 +125,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
                 {"error": "the value is too large: the request size limit is 1.5 MiB"},
             )
         else:
-            self._dispatch(self.server.api.write_handlers.get(route[0]), self.rfile.read(int(size)))
+            name, _ = route
+            self._dispatch(self.server.api.write_handlers.get(name), self.rfile.read(int(size)))
 
     def _dispatch(self, handler: Any, payload: dict[str, str] | bytes) -> None:
         if handler is None:

@@ -99,10 +99,10 @@ def encode_auth_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
 
 def encode_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authUsers`."""
-    for name, (password_hash, _, roles) in sorted(accounts.by_name.items()):
-        options = protobuf.encode(password_hash is None)
-        names = [role.encode() for role in roles]
-        yield name.encode(), protobuf.encode(name.encode(), password_hash or b"", names, [options])
+    for name, account in sorted(accounts.by_name.items()):
+        options = protobuf.encode(account.password_hash is None)
+        names = [role.encode() for role in account.roles]
+        yield name.encode(), protobuf.encode(name.encode(), account.password_hash or b"", names, [options])
 
 
 def encode_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
@@ -158,7 +158,8 @@ def _truncate(items: list[T], limit: int, description: str, unsupported: list[st
 
 def _decode_permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permission, ...]:
     owner, permissions = f"of role {quote_name(role.encode())}", []
-    for packed in protobuf.decode(data, b"", [])[1]:
+    _, packed_permissions = protobuf.decode(data, b"", [])
+    for packed in packed_permissions:
         kind, key, end = protobuf.decode(packed, 0, b"", b"")
         if kind >= len(ACCESS_TYPES):
             unsupported.append(f"permission {quote_name(key)} {owner}: its type is unknown")

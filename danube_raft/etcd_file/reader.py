@@ -132,7 +132,8 @@ class _MachineBuilder:
         self._attach_keys_to_leases(leases)
         if self._is_original:
             machine.sessions = Sessions.restore(
-                (owner, used_ms, low, dict(results)) for owner, used_ms, low, results in saved_state.sessions
+                (session.id, session.used_ms, session.low_water, dict(session.results))
+                for session in saved_state.sessions
             )
         self._fit_quota(compaction_revision)
         cluster_id = saved_state.cluster_id if self._is_original else 0

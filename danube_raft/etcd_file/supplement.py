@@ -22,6 +22,8 @@ from zlib import crc32
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.etcd_file.auth import RecordedUser
+from danube_raft.kv.results import Result
+from danube_raft.kv.sessions import SessionId
 from danube_raft.wire import codec
 
 BUCKET: Final = b"danube-raft"
@@ -53,6 +55,16 @@ def hash_key(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()
 
 
+class SavedSession(NamedTuple):
+    """A client session, which deduplicates retries after a restore."""
+
+    id: SessionId
+    used_ms: int
+    low_water: int
+    results: Sequence[tuple[int, Result]]
+    """(serial, result). The results have no records."""
+
+
 class Supplement(NamedTuple):
     """The content of the bucket. The defaults stand for a file that has none."""
 
@@ -67,8 +79,7 @@ class Supplement(NamedTuple):
     """(name, last id)"""
     leases: Sequence[LeaseDetails] = ()
     users: Sequence[RecordedUser] = ()
-    sessions: Sequence[Any] = ()
-    """(owner, used_ms, floor, (serial, result) pairs). The results have no records."""
+    sessions: Sequence[SavedSession] = ()
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
@@ -98,7 +109,8 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
         return Supplement(
             cluster_id, revision, compaction_revision, cluster_ms, next_lease_id,
             list(dict(created_ms).items()), list(dict(counters).items()),
-            list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)), sessions,
+            list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)),
+            list(starmap(SavedSession, sessions)),
         )  # fmt: skip
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(f"the bucket {BUCKET.decode()} is corrupt: {error}") from None

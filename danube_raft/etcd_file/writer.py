@@ -17,10 +17,11 @@ from typing import Final
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
 from danube_raft.etcd_file.revisions import encode_revisions, etcd_compaction_revision
-from danube_raft.etcd_file.supplement import LeaseDetails, Supplement, hash_key
+from danube_raft.etcd_file.supplement import LeaseDetails, SavedSession, Supplement, hash_key
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, iter_records, without_records
+from danube_raft.kv.sessions import SessionId
 from danube_raft.kv.users import LOGIN_KEY_PREFIX
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes, prefix_range
@@ -77,7 +78,15 @@ def _redact(result: Result) -> Result:
 
     A retry gets the same response as if the result had been too large to cache.
     """
-    return without_records(result) if any(iter_records(result[2])) else result
+    _, _, fields = result
+    return without_records(result) if any(iter_records(fields)) else result
+
+
+def _is_token_session(session_id: SessionId) -> bool:
+    if not isinstance(session_id, tuple):
+        return False
+    sender_key, _ = session_id
+    return sender_key.startswith(LOGIN_KEY_PREFIX)
 
 
 def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
@@ -90,13 +99,21 @@ def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.Record
         if machine.reserved.covers(history, key)
     ]
     leases = list(map(_lease_details, machine.leases.all()))
-    # The owner of a session with a token is derived from the token secret, and cannot return after a restore.
+    # The ID of a session with a token is derived from the token secret, and cannot return after a restore.
     sessions = [
-        (owner, used_ms, floor, [(serial, _redact(results[serial])) for serial in sorted(results)])
-        for owner, used_ms, floor, results in machine.sessions.export()
-        if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN_KEY_PREFIX))
+        SavedSession(session_id, used_ms, low_water, [(serial, _redact(results[serial])) for serial in sorted(results)])
+        for session_id, used_ms, low_water, results in machine.sessions.export()
+        if not _is_token_session(session_id)
     ]
     return Supplement(
-        cluster_id, history.revision, history.compaction_revision, machine.cluster_ms, machine.leases.next_id,
-        list(created_ms.items()), counters, leases, users, sessions,
-    )  # fmt: skip
+        cluster_id=cluster_id,
+        revision=history.revision,
+        compaction_revision=history.compaction_revision,
+        cluster_ms=machine.cluster_ms,
+        next_lease_id=machine.leases.next_id,
+        created_ms=list(created_ms.items()),
+        counters=counters,
+        leases=leases,
+        users=users,
+        sessions=sessions,
+    )

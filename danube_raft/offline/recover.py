@@ -141,7 +141,8 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
     if identity is None:
         raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_ALTERNATIVES}")
     omissions: list[str] = []
-    machine, point, time, *_ = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
+    snapshot = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
+    machine, point, time = snapshot.machine, snapshot.point, snapshot.time
     if is_directory(path / "log"):
         try:
             for entry, entry_point in entries_after(path / "log", point):
@@ -193,7 +194,8 @@ def create_cluster(
         new_dir = DataDir(path)
         new_dir.acquire()
         try:
-            node_id, *_, key = new_dir.load_or_create_identity(random_below)
+            identity = new_dir.load_or_create_identity(random_below)
+            node_id, key = identity.node_id, identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
             members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
             new_dir.save_founding(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))

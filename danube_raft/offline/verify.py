@@ -178,9 +178,8 @@ class _Verifier:
             except DiskFailed:
                 self._unreadable_snapshot = self._unreadable_snapshot or path.name
                 raise
-            self._max_logged_boot_epoch = max(
-                self._max_logged_boot_epoch, machine.origins.get(self._node_id, (0, 0))[0]
-            )
+            boot_epoch, _ = machine.origins.get(self._node_id, (0, 0))
+            self._max_logged_boot_epoch = max(self._max_logged_boot_epoch, boot_epoch)
             keys, revision = len(machine.history.records), machine.revision
             self._report_ok(
                 part,
@@ -246,10 +245,11 @@ class _Verifier:
         loss = describe_loss(mark, recovery, log)
         if loss:
             raise Corrupt(loss)
-        (index, term, _), (current_term, vote) = mark.position, mark.hard_state
+        point, hard_state = mark.position, mark.hard_state
         self._report_ok(
             "mark",
-            f"covers entries up to {index} of term {term}; records term {current_term} and vote {vote or 'none'}",
+            f"covers entries up to {point.index} of term {point.term}; "
+            f"records term {hard_state.term} and vote {hard_state.vote or 'none'}",
         )
 
     def _describe_startup(self, recovery: LogSummary, log: InspectedLog) -> str:

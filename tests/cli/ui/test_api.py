@@ -221,7 +221,7 @@ def test_search_scans_only_readable_ranges_once_each(api, store, monkeypatch):
         Permission(b"/ui/g", b"", READ_ACCESS),
     ]
     monkeypatch.setattr(
-        api, "_load_permissions", lambda: ({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
+        api, "_load_caller", lambda: api_module._Caller({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
     )
     results, pages = search_all(api, text="ui")
     assert results == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
