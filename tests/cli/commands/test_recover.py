@@ -105,7 +105,7 @@ def test_recovered_log_starts_after_the_snapshot(run, tmp_path):
     assert (recovery.last.index, recovery.last.term) == (40, 3)
     assert (recovery.hard_state.term, recovery.hard_state.vote) == (3, 0)
     assert recovery.last_stamp_ms == machine.cluster_ms
-    index, payload = recovery.started_configs[-1]
+    index, payload = recovery.configurations[-1]
     assert (index, unpack_configuration(payload)) == (40, read_configuration(machine))
 
 

@@ -130,7 +130,7 @@ class Scenario:
             self.transact({key: None if key in self.model.state else (b"", lease)})
 
     def compact(self):
-        revision = self.rng.randint(self.model.oldest_revision, self.model.revision)
+        revision = self.rng.randint(self.model.oldest, self.model.revision)
         self.store.compact(revision)
         self.model.compact(revision)
 
@@ -144,7 +144,7 @@ class Scenario:
         # Release 0.3.0 recorded no gap, so only an update or a delete at the compaction revision reveals it.
         is_release_0_3 = rng.random() < 0.5 and not all(new and new.version == 1 for new in changes)
         model.migrate(path, compaction, drops_deletes=not is_release_0_3 and rng.random() < 0.5)
-        self.backups.append(SavedBackup(path, model.oldest_revision, model.revision, 0))
+        self.backups.append(SavedBackup(path, model.oldest, model.revision, 0))
         state, directory = read_snapshot(path), RecoveredDir(self._directory / f"node{self.migration_count}")
         if is_release_0_3:
             state.machine.set_feature_level(3)
@@ -154,12 +154,12 @@ class Scenario:
         finally:
             directory.release()
         self._start_node()
-        self.read(max(1, model.oldest_revision - 1))
+        self.read(max(1, model.oldest - 1))
 
     def save_backup(self):
         path = self._directory / f"backup{next(self._numbers)}.snap"
         assert self._run_command("snapshot", "save", path).code == 0
-        self.backups.append(SavedBackup(path, self.model.oldest_revision, self.model.revision, self.migration_count))
+        self.backups.append(SavedBackup(path, self.model.oldest, self.model.revision, self.migration_count))
 
     # ---------------------------------------------------------------- reads of the past
 
@@ -172,10 +172,10 @@ class Scenario:
         """The options that name a past state, the state (None: compacted), and whether it is from this cluster."""
         model = self.model
         if self.rng.random() < 0.7:
-            revision = self._random_revision(model.oldest_revision, model.revision)
+            revision = self._random_revision(model.oldest, model.revision)
             return (
                 ("--revision", revision),
-                model.states[revision] if revision >= model.oldest_revision else None,
+                model.states[revision] if revision >= model.oldest else None,
                 True,
             )
         path, oldest, revision, migration_count = self.rng.choice(self.backups[-3:])
@@ -187,7 +187,7 @@ class Scenario:
 
     def read(self, revision=None):
         store, model = self.store, self.model
-        revision = revision or self._random_revision(model.oldest_revision, model.revision)
+        revision = revision or self._random_revision(model.oldest, model.revision)
         readers = (
             lambda: store.get_prefix("/", revision=revision),
             lambda: filter(None, store.get_many(sorted({*KEYS, *model.lock_keys}), revision=revision)),
@@ -197,8 +197,8 @@ class Scenario:
                 actual = records_to_dict(reader())
             except Compacted:
                 actual = None
-            expected = contents(model.states[revision]) if revision >= model.oldest_revision else None
-            assert actual == expected, f"read at revision {revision}; the oldest is {model.oldest_revision}"
+            expected = contents(model.states[revision]) if revision >= model.oldest else None
+            assert actual == expected, f"read at revision {revision}; the oldest is {model.oldest}"
         if revision < model.revision:
             self._check_previous_records(revision)
 
@@ -209,10 +209,10 @@ class Scenario:
             with self.store.watch("/", from_revision=revision + 1, prev=True) as watch:
                 event = next(watch)
         except Compacted:
-            assert revision < model.oldest_revision
+            assert revision < model.oldest
             return
-        assert revision >= model.oldest_revision, (
-            f"watch after revision {revision}; the oldest is {model.oldest_revision}"
+        assert revision >= model.oldest, (
+            f"watch after revision {revision}; the oldest is {model.oldest}"
         )
         previous = model.states[revision].get(key_bytes(event.key))
         assert (event.previous and event.previous.raw) == (previous and previous.value)

@@ -315,4 +315,4 @@ def test_restore_does_not_move_a_counter_back(api, store):
 def test_quorum_loss_is_the_first_finding(api, monkeypatch):
     results = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
     monkeypatch.setattr(api_module, "run_checks", lambda _: [CheckResult(*each, "", "") for each in results])
-    assert [each["check"] for each in api.migration_count({})["checks"]] == ["majority", "nodes", "disk", "space"]
+    assert [each["check"] for each in api.cluster({})["checks"]] == ["majority", "nodes", "disk", "space"]
