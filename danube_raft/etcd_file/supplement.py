@@ -23,8 +23,8 @@ from zlib import crc32
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.etcd_file.auth import RecordedUser
 from danube_raft.kv.results import Result
-from danube_raft.kv.sessions import SessionId
 from danube_raft.wire import codec
+from danube_raft.wire.commands import SessionId
 
 BUCKET: Final = b"danube-raft"
 FORMAT: Final = 1

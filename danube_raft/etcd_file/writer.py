@@ -21,10 +21,10 @@ from danube_raft.etcd_file.supplement import LeaseDetails, SavedSession, Supplem
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, iter_records, without_records
-from danube_raft.kv.sessions import SessionId
 from danube_raft.kv.users import LOGIN_KEY_PREFIX
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes, prefix_range
+from danube_raft.wire.commands import SessionId
 from danube_raft.wire.records import CREATE_REVISION, CREATED_AT_MS, VALUE
 
 MAX_TTL_S: Final = 9_000_000_000

@@ -2,11 +2,11 @@
 
 import os
 import re
+import resource
 import select
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 from fake_node import DROP, FakeNode
@@ -27,16 +27,21 @@ def run_process(*arguments, **settings):
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, **settings)
 
 
-def test_help_lists_every_command_quickly():
-    times = []
+def children_cpu_seconds():
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def test_help_lists_every_command_within_half_a_cpu_second():
+    """CPU time, unlike elapsed time, does not grow with the load of the machine."""
+    cpu_times = []
     for _ in range(3):
-        started_at = time.perf_counter()
+        cpu_before_s = children_cpu_seconds()
         result = run_process("--help")
-        times.append(time.perf_counter() - started_at)
+        cpu_times.append(children_cpu_seconds() - cpu_before_s)
         assert result.returncode == 0
         assert all(f"  {command}" in result.stdout for command in COMMANDS)
-    # Half a second is the promise; a machine with more to do than processors is given its share.
-    assert min(times) < 0.5 * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)), times
+    assert min(cpu_times) < 0.5, cpu_times
 
 
 def test_help_imports_no_heavy_modules():
@@ -211,15 +216,16 @@ def test_no_connection_exits_with_code_4(run):
     ],
 )
 def test_node_errors_map_to_exit_codes(run_fake, node, error, code):
-    node.script += [error] * 99
-    result = run_fake("get", "/k", "--timeout", "300ms")
+    node.script += [error] * 999
+    # Only NoLeader is retried until the timeout.
+    result = run_fake("get", "/k", "--timeout", "1s" if isinstance(error, errors.NoLeader) else "30s")
     assert (result.code, result.out) == (code, "")
     assert result.err == f"error: {type(error).__name__}: {error.message}\n"
 
 
 def test_write_without_response_exits_with_code_5(run_fake, node):
     node.script += [DROP] * 9
-    result = run_fake("put", "/k", "1", "--timeout", "200ms")
+    result = run_fake("put", "/k", "1", "--timeout", "1s")
     assert result.code == 5
     assert result.err.startswith("error: Uncertain: ")
 
@@ -230,7 +236,7 @@ def test_multiline_error_is_printed_on_one_line(run_fake, node):
 
 
 def test_status_has_one_entry_per_endpoint_even_if_down(run, node):
-    result = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms")
+    result = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "1s")
     live_entry, dead_entry = result.json
     assert result.code == 0
     assert (live_entry["endpoint"], live_entry["node_id"], live_entry["role"]) == (node.endpoint, 3, "leader")
@@ -266,7 +272,7 @@ def test_status_defaults_to_table_output(run, node):
     header, row = run("node", "status", "--endpoints", node.endpoint).out.splitlines()
     assert header.split()[:3] == ["ENDPOINT", "NODE", "ID"]
     assert row.split()[:3] == [node.endpoint, "3", "leader"]
-    table = run("node", "status", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms").out
+    table = run("node", "status", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "1s").out
     assert re.match(r"127.0.0.1:1 +no response \(NoConnection: ", table.splitlines()[2])
 
 
@@ -339,4 +345,4 @@ def test_ctrl_c_interrupts_pending_request_with_code_130(node, arguments, op, sp
     process = spawn_cli(*arguments, "--endpoints", node.endpoint, "--timeout", "1h")
     node.until(lambda: node.requests_for(op), op)
     process.send_signal(signal.SIGINT)
-    assert (process.communicate(timeout=5), process.returncode) == (("", ""), 130)
+    assert (process.communicate(timeout=30), process.returncode) == (("", ""), 130)

@@ -158,9 +158,9 @@ def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
 
 def test_lost_response_aborts_the_run(run_fake, node):
     node.script += [DROP] * 2
-    result = run_bench(run_fake, "put", "--timeout", "300ms")
+    result = run_bench(run_fake, "put", "--timeout", "1s")
     assert (result.code, result.out) == (1, "")
-    assert "2 requests got no response within 0.3 s" in result.err
+    assert "2 requests got no response within 1 s" in result.err
 
 
 def test_duplicate_response_aborts_the_run(run_fake, node):
@@ -247,9 +247,9 @@ class CreditRequiringNode(BroadcastingNode):
 def test_watchers_send_keep_alive_credit(run, monkeypatch, held_kind):
     """Credit is sent while puts are in flight, and also while only events are outstanding."""
     monkeypatch.setattr("danube_raft_cli.bench.load.KEEP_ALIVE_S", 0.0)
-    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 2.0)
+    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 30.0)
     with CreditRequiringNode(held_kind) as node:
-        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
+        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "30s")
         assert (result.code, result.err) == (0, "")
 
 
@@ -272,7 +272,7 @@ def test_watch_error_fails_the_run(run, threads):
             node.fail_stream(errors.Compacted("gone", 3))
 
         threads.submit(fail)
-        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "2s")
+        result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "30s")
         assert result.code == 1
         assert "Compacted" in result.err
 

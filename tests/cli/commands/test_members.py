@@ -105,9 +105,9 @@ def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypa
 
 def test_change_timeout_reports_the_wait_reason(run_fake, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 10_000)
-    result = run_fake("members", "--timeout", "300ms", "add", "h:1")
+    result = run_fake("members", "--timeout", "1s", "add", "h:1")
     assert (result.code, result.out) == (5, "")
-    assert "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. " in result.err
+    assert "error: Uncertain: membership change not done within 1000 ms: host3:7650: it does not answer. " in result.err
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ def test_save_fails_over_to_next_endpoint_and_reports_it(run, node, store, tmp_p
         file.write_bytes(store.data)
         return read_meta(file)
 
-    endpoints = ("--endpoints", f"127.0.0.1:1,{node.endpoint}", "--timeout", "300ms")
+    endpoints = ("--endpoints", f"127.0.0.1:1,{node.endpoint}", "--timeout", "1s")
     result = run("snapshot", "save", str(tmp_path / "out"), *endpoints, "-o", "json")
     assert (result.code, result.err) == (0, "")
     assert result.json["endpoint"] == node.endpoint

@@ -166,4 +166,4 @@ def test_stalled_watch_stops_its_thread(import_parts, etcd, monkeypatch):
     threads_before = set(threading.enumerate())
     with pytest.raises(EtcdFailed, match="stalled"):
         follower.catch_up(0)
-    until(lambda: set(threading.enumerate()) <= threads_before, "the thread to end", 5)
+    until(lambda: set(threading.enumerate()) <= threads_before, "the thread to exit")

@@ -211,9 +211,7 @@ class Scenario:
         except Compacted:
             assert revision < model.oldest
             return
-        assert revision >= model.oldest, (
-            f"watch after revision {revision}; the oldest is {model.oldest}"
-        )
+        assert revision >= model.oldest, f"watch after revision {revision}; the oldest is {model.oldest}"
         previous = model.states[revision].get(key_bytes(event.key))
         assert (event.previous and event.previous.raw) == (previous and previous.value)
 
