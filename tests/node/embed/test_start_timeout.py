@@ -49,14 +49,14 @@ def test_progress_lines_extend_start_timeout(fake_supervisor):
     with pytest.raises(errors.PortInUse, match="taken"):
         Node._await_ready(fake_supervisor(PROGRESS_LINE, f'[{errors.PortInUse.code}, "taken"]'), 0)
     with pytest.raises(errors.Fatal, match="exited before it was ready"):
-        Node._await_ready(fake_supervisor(PROGRESS_LINE, ended=True), 0)
+        Node._await_ready(fake_supervisor(PROGRESS_LINE, has_exited=True), 0)
 
 
 def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
     nodes = [LocalNode(tmp_path, number, ClusterPlan(2, 20_000)) for number in (1, 2)]
     with selectors.DefaultSelector() as selector:
         for node, lines in zip(nodes, ((READY_LINE,), (PROGRESS_LINE, READY_LINE)), strict=True):
-            node._supervisor = fake_supervisor(*lines, ended=True)
+            node._supervisor = fake_supervisor(*lines, has_exited=True)
             selector.register(node.stdout, selectors.EVENT_READ, node)
         assert cluster._supervise(selector, nodes, "data") == FAILED
     out, err = capsys.readouterr()
