@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import zmq
 
@@ -37,8 +37,16 @@ _resolver_ids = itertools.count()
 
 _HOST_NAME = re.compile(r"[a-z0-9][a-z0-9._-]*", re.IGNORECASE | re.ASCII)
 
-_dns_failures: dict[str, tuple[float, str]] = {}
-"""Resolution failures by host name: (monotonic time from which to report it, reason). Shared by the whole process."""
+
+class _DnsFailure(NamedTuple):
+    """Why a host name did not resolve, and the monotonic time from which to report it."""
+
+    report_at: float
+    reason: str
+
+
+_dns_failures: dict[str, _DnsFailure] = {}
+"""Resolution failures by host name. Shared by the whole process."""
 
 
 def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
@@ -68,7 +76,9 @@ def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
     failures = {host: _dns_failures.get(host) for host in map(_parse_host, addresses)}
     names = [
-        f"{host!r} ({failure[1]})" for host, failure in failures.items() if failure and failure[0] <= time.monotonic()
+        f"{host!r} ({failure.reason})"
+        for host, failure in failures.items()
+        if failure and failure.report_at <= time.monotonic()
     ]
     if not names:
         return ""
@@ -151,11 +161,11 @@ def resolve(address: str, preferred: str = "") -> str:
 def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
     """Map each literal address of `host:port` to its address family and socket address."""
     host, port = _parse_host(address), address.rpartition(":")[2]
-    _dns_failures.setdefault(host, (time.monotonic() + SLOW_LOOKUP_S, "the DNS server is not responding"))
+    _dns_failures.setdefault(host, _DnsFailure(time.monotonic() + SLOW_LOOKUP_S, "the DNS server is not responding"))
     try:
         address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
-        _dns_failures[host] = 0.0, getattr(error, "strerror", None) or str(error)
+        _dns_failures[host] = _DnsFailure(0.0, getattr(error, "strerror", None) or str(error))
         return {}
     _dns_failures.pop(host, None)
     return {f"{_format_ip(family, sockaddr)}:{port}": (family, sockaddr) for family, *_, sockaddr in address_infos}
@@ -172,7 +182,8 @@ def _format_ip(family: int, sockaddr: Any) -> str:
     if family != socket.AF_INET6:
         return str(sockaddr[0])
     # A link-local address needs its interface number.
-    return f"[{sockaddr[0]}%{sockaddr[3]}]" if sockaddr[3] else f"[{sockaddr[0]}]"
+    ip, _, _, scope_id = sockaddr
+    return f"[{ip}%{scope_id}]" if scope_id else f"[{ip}]"
 
 
 def _find_first_responder(candidates: Mapping[str, tuple[int, Any]]) -> str:

@@ -50,9 +50,10 @@ class Histogram:
 
     def summarize_recent(self) -> Durations:
         """Summarise the durations recorded since the last call."""
-        (count, sum_ns), self._last_totals = self._last_totals, (sum(self._counts), self._sum_ns)
+        total_count = sum(self._counts)
+        (count, sum_ns), self._last_totals = self._last_totals, (total_count, self._sum_ns)
         max_ns, self._max_ns = self._max_ns, 0
-        return self._last_totals[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(max_ns / 1e6, 2)
+        return total_count - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(max_ns / 1e6, 2)
 
     def report(self) -> HistogramCounts:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""
@@ -71,7 +72,10 @@ class Samples:
 
     def is_due(self, now: int) -> bool:
         """Whether it is time for another row."""
-        return not self._rows or now - self._rows[-1][0] >= SAMPLE_INTERVAL_MS
+        if not self._rows:
+            return True
+        sampled_at, _ = self._rows[-1]
+        return now - sampled_at >= SAMPLE_INTERVAL_MS
 
     def add(self, now: int, *values: float) -> None:
         self._rows.append((now, values))

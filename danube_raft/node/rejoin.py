@@ -84,7 +84,8 @@ def _newest_configuration(data_dir: DataDir) -> Configuration:
         with closing(InspectedLog(data_dir.log_path)) as inspected_log, suppress(Corrupt):
             log_state, _ = inspected_log.open_intact_prefix()
             if log_state.configurations:
-                return unpack_configuration(log_state.configurations[-1][1])
+                _, payload = log_state.configurations[-1]
+                return unpack_configuration(payload)
     with suppress(Corrupt):
         founding = data_dir.read_founding()
         if founding is not None:

@@ -88,7 +88,8 @@ class Discovery:
         # An uncommitted configuration may be lost, and this node's membership with it.
         newest = self._newest_configuration(core)
         own_member = (newest if newest.members else self._nodes.configuration).member(self._me.node_id)
-        if own_member is not None and (own_member.raft_addr, own_member.client_addr) == self._join[1:3]:
+        own_addresses = (self._join.raft_addr, self._join.client_addr)
+        if own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses:
             self._join_at = NEVER
             return []
         if now < self._join_at < NEVER:
@@ -109,7 +110,7 @@ class Discovery:
         targets = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
         if not core.leader_id:
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
-            members = (*self._nodes.configuration.members, *self._nodes.remote_configuration[1].members)
+            members = (*self._nodes.configuration.members, *self._nodes.remote.configuration.members)
             targets |= known_addresses | {member.raft_addr for member in members}
         targets.discard(self._config.raft_address)
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
@@ -184,7 +185,8 @@ class Discovery:
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        return max(core.committed_configuration, self._nodes.remote_configuration)[1]
+        _, newest = max(core.committed_configuration, self._nodes.remote)
+        return newest
 
     def _check_membership(self, core: Core) -> None:
         me = self._me.node_id
@@ -192,7 +194,8 @@ class Discovery:
         if newest.member(me) is not None:
             return
         # Just after a start, the node may not yet have learned that any of its log is committed.
-        if core.committed_configuration[1].member(me) is None and not was_removed(me, newest):
+        _, committed = core.committed_configuration
+        if committed.member(me) is None and not was_removed(me, newest):
             return  # it is not a member yet
         successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
         if successor is not None:

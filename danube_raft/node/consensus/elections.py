@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from typing import NamedTuple
 
 from danube_raft.config import Config
 from danube_raft.node.consensus.known_nodes import KnownNodes
@@ -31,6 +32,16 @@ ROUND_TRIPS_MAX = 20
 log = logging.getLogger("danube_raft.consensus")
 
 
+class _Cause(NamedTuple):
+    """An event that may explain a leadership change, and when it happened."""
+
+    time_ms: int
+    description: str
+
+
+_NO_CAUSE = _Cause(-CAUSE_WINDOW_MS, "")
+
+
 def _format_seconds(ms: int) -> str:
     return f"{ms / 1_000:.1f} s"
 
@@ -46,9 +57,9 @@ class Elections:
         self._nodes = nodes
         self._leader_id = self._term = 0
         """The last known leader, and its term."""
-        self._leader_loss: tuple[int, str] | None = None
+        self._leader_loss: _Cause | None = None
         """When and why the leader was lost; None while there is a leader."""
-        self._last_pause = self._last_transfer = (-CAUSE_WINDOW_MS, "")
+        self._last_pause = self._last_transfer = _NO_CAUSE
         """The time and description of the last pause and of the last transfer."""
         self._disconnected_at = -1
         """When the connection to the leader was last closed."""
@@ -58,7 +69,9 @@ class Elections:
 
     def record_pause(self, pause_ms: int, now: int) -> None:
         """Record that this process did not run for `pause_ms`."""
-        self._last_pause = now, f"its process was paused or starved of CPU for {_format_seconds(pause_ms)} or more"
+        self._last_pause = _Cause(
+            now, f"its process was paused or starved of CPU for {_format_seconds(pause_ms)} or more"
+        )
 
     def record_disconnect(self, node_id: int, now: int) -> None:
         """Record that the connection to `node_id` was closed or refused."""
@@ -67,7 +80,7 @@ class Elections:
 
     def record_transfer(self, reason: str, now: int) -> None:
         """Record that this leader has started a leadership transfer."""
-        self._last_transfer = now, f"it handed over leadership {reason}"
+        self._last_transfer = _Cause(now, f"it handed over leadership {reason}")
 
     def record_election_message(self, term: int, message: peer.Message, now: int) -> None:
         """Record an election message. Messages of an election that is already decided are ignored."""
@@ -75,29 +88,29 @@ class Elections:
             isinstance(message, peer.RequestVote) and message.transfer and term > self._term
         )
         if is_transfer and self._leader_id != self._me:
-            self._last_transfer = now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership"
+            self._last_transfer = _Cause(now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership")
         elif is_transfer:
-            self._last_transfer = now, self._last_transfer[1] or "it handed over leadership"
+            self._last_transfer = _Cause(now, self._last_transfer.description or "it handed over leadership")
 
     def record_heartbeat_reply(self, now: int) -> None:
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
         if self._is_after_pause(now):
-            self._last_pause = (-CAUSE_WINDOW_MS, "")
+            self._last_pause = _NO_CAUSE
 
     def _is_after_pause(self, time_ms: int) -> bool:
-        return time_ms > self._last_pause[0] + 2 * self._config.heartbeat_ms
+        return time_ms > self._last_pause.time_ms + 2 * self._config.heartbeat_ms
 
     # ---------------------------------------------------------------- changes
 
     def on_role_change(self, core: Core, role: local.Role, now: int) -> None:
         """Process a change of this node's role, term or leader."""
         if self._leader_loss is None and (role.leader_id, role.term) != (self._leader_id, self._term):
-            self._leader_loss = now, self._explain_change(core, now)
+            self._leader_loss = _Cause(now, self._explain_change(core, now))
             if self._leader_id == self._me:
                 self._log_event(
                     "lost",
                     self._term,
-                    f"this node lost leadership in term {self._term}: {self._leader_loss[1]}",
+                    f"this node lost leadership in term {self._term}: {self._leader_loss.description}",
                     now,
                 )
         if not role.leader_id or self._leader_loss is None:
@@ -119,7 +132,7 @@ class Elections:
             self._log_event("elected", role.term, text, now)
         self.changes += role.leader_id != self._leader_id
         self._leader_id, self._term = role.leader_id, role.term
-        self._last_transfer = self._last_pause = (-CAUSE_WINDOW_MS, "")
+        self._last_transfer = self._last_pause = _NO_CAUSE
 
     def _explain_change(self, core: Core, now: int) -> str:
         if not self._leader_id:
@@ -127,13 +140,13 @@ class Elections:
         was_leader = self._leader_id == self._me
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._me in core.configuration.voters
-        if now - self._last_transfer[0] < CAUSE_WINDOW_MS and not has_transfer_failed:
-            return self._last_transfer[1]
-        was_paused = now - self._last_pause[0] < CAUSE_WINDOW_MS
+        if now - self._last_transfer.time_ms < CAUSE_WINDOW_MS and not has_transfer_failed:
+            return self._last_transfer.description
+        was_paused = now - self._last_pause.time_ms < CAUSE_WINDOW_MS
         if was_leader:
-            return self._last_pause[1] if was_paused else self._explain_step_down(core, now)
+            return self._last_pause.description if was_paused else self._explain_step_down(core, now)
         if was_paused and not self._is_after_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
-            return f"this node missed the leader's heartbeats because {self._last_pause[1]}"
+            return f"this node missed the leader's heartbeats because {self._last_pause.description}"
         return self._explain_leader_loss(now)
 
     def _explain_step_down(self, core: Core, now: int) -> str:
@@ -178,7 +191,7 @@ class Elections:
 
     def report(self, now: int) -> list[tuple[int, int, str, str]]:
         """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
-        return [(now - logged_at, *fields) for logged_at, *fields in self._lines]  # type: ignore[misc]
+        return [(now - logged_at, term, event, text) for logged_at, term, event, text in self._lines]
 
 
 class RoundTrips:

@@ -15,7 +15,7 @@ Batches are held until the end of the event-loop iteration, so that those that a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from danube_raft.errors import NoLeader
 from danube_raft.node.boot import Identity
@@ -23,15 +23,19 @@ from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import codec, local, peer
+from danube_raft.wire.codec import WireArray
 
 Origin = tuple[int, int, int]
-"""(node id, boot epoch, batch seq)."""
+"""(node ID, boot epoch, batch seq). A `ReadId` has the same layout. Both stay plain tuples, as on the wire."""
+ORIGIN_NODE_ID: Final = 0
+ORIGIN_SEQ: Final = 2
+"""`origin[:ORIGIN_SEQ]` identifies one boot of one kv-server."""
 
 
 class Forwarding:
     """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `answer` serves a
+    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `serve_request` serves a
     membership request and returns a code and a result.
     """
 
@@ -41,9 +45,10 @@ class Forwarding:
         kv_outbox: list[local.Message],
         send: Callable[[int, peer.Message], None],
         wall_clock_ms: Callable[[], int],
-        serve_request: Callable[[Core, tuple[Any, ...], int], tuple[int, Any]],
+        serve_request: Callable[[Core, WireArray, int], tuple[int, Any]],
     ) -> None:
-        self._me = (identity.node_id, identity.boot_epoch)
+        self._node_id = identity.node_id
+        self._own_boot = (identity.node_id, identity.boot_epoch)
         self._kv_outbox = kv_outbox
         self._send = send
         self._wall_clock_ms = wall_clock_ms
@@ -60,9 +65,9 @@ class Forwarding:
         """Process a batch, a read or a membership request from the local kv-server."""
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
-            self.batches.append(((*self._me, message.seq), message.payload))
+            self.batches.append(((*self._own_boot, message.seq), message.payload))
         elif isinstance(message, local.ReadIndex):
-            read_id = (*self._me, message.id)
+            read_id = (*self._own_boot, message.id)
             if core is None:
                 self.deliver_read_index(read_id, NOT_LEADER)
             elif leader_id:
@@ -71,7 +76,7 @@ class Forwarding:
                 core.read_index(read_id, now)
         elif isinstance(message, local.LeaderRequest):
             if leader_id:
-                self._send(leader_id, peer.AskLeader((*self._me, message.id), codec.pack(message.request)))
+                self._send(leader_id, peer.AskLeader((*self._own_boot, message.id), codec.pack(message.request)))
                 return
             response: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
             if core is not None:
@@ -83,21 +88,21 @@ class Forwarding:
     def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
         sender_boot = (header.sender, header.boot_epoch)
-        if isinstance(message, peer.ForwardBatch) and message.origin[:2] == sender_boot:
+        if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_boot:
             self.batches.append((message.origin, message.payload))
-        elif isinstance(message, peer.ForwardReadIndex) and message.id[:2] == sender_boot:
+        elif isinstance(message, peer.ForwardReadIndex) and message.id[:ORIGIN_SEQ] == sender_boot:
             core.read_index(message.id, now, header.term if message.counted else 0)
-        elif isinstance(message, peer.AskLeader) and message.id[:2] == sender_boot:
+        elif isinstance(message, peer.AskLeader) and message.id[:ORIGIN_SEQ] == sender_boot:
             response = self._serve_request(core, codec.unpack(message.question), now)
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
-        elif isinstance(message, peer.ForwardRejected) and message.origin[:2] == self._me:
+        elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_boot:
             self._kv_outbox.append(
-                local.ProposeRejected(message.origin[2], message.reason, message.hint, by_other_node=True)
+                local.ProposeRejected(message.origin[ORIGIN_SEQ], message.reason, message.hint, by_other_node=True)
             )
-        elif isinstance(message, peer.ForwardReadReply) and message.id[:2] == self._me:
+        elif isinstance(message, peer.ForwardReadReply) and message.id[:ORIGIN_SEQ] == self._own_boot:
             self.deliver_read_index(message.id, message.index)
-        elif isinstance(message, peer.LeaderReply) and message.id[:2] == self._me:
-            self._kv_outbox.append(local.LeaderResult(message.id[2], codec.unpack_with_maps(message.answer)))
+        elif isinstance(message, peer.LeaderReply) and message.id[:ORIGIN_SEQ] == self._own_boot:
+            self._kv_outbox.append(local.LeaderResult(message.id[ORIGIN_SEQ], codec.unpack_with_maps(message.answer)))
         else:
             return False
         return True
@@ -105,9 +110,9 @@ class Forwarding:
     def on_send_failed(self, message: peer.Message) -> bool:
         """Fail a batch or read that the link could not forward. Returns False for any other message."""
         if isinstance(message, peer.ForwardBatch):
-            self._kv_outbox.append(local.ProposeRejected(message.origin[2], "no-leader", 0))
+            self._kv_outbox.append(local.ProposeRejected(message.origin[ORIGIN_SEQ], "no-leader", 0))
         elif isinstance(message, peer.ForwardReadIndex):
-            self._kv_outbox.append(local.ReadReady(message.id[2], NOT_LEADER))
+            self._kv_outbox.append(local.ReadReady(message.id[ORIGIN_SEQ], NOT_LEADER))
         else:
             return False
         return True
@@ -116,11 +121,11 @@ class Forwarding:
 
     def deliver_read_index(self, read_id: ReadId, index: int) -> None:
         """Send the index that `read_id` must wait for to the kv-server that requested it."""
-        if read_id[0] == self._me[0]:
+        if read_id[ORIGIN_NODE_ID] == self._node_id:
             self.awaited_index = max(self.awaited_index, index)
-            self._kv_outbox.append(local.ReadReady(read_id[2], index))
+            self._kv_outbox.append(local.ReadReady(read_id[ORIGIN_SEQ], index))
         else:
-            self._send(read_id[0], peer.ForwardReadReply(read_id, index))
+            self._send(read_id[ORIGIN_NODE_ID], peer.ForwardReadReply(read_id, index))
 
     def flush(self, core: Core, now: int) -> None:
         """Append, forward or reject each pending batch."""
@@ -129,9 +134,9 @@ class Forwarding:
         self.batches.clear()
 
     def _propose(self, core: Core, origin: Origin, payload: bytes, now: int) -> None:
-        node_id, *boot_and_seq = origin
+        node_id, boot_epoch, seq = origin
         if core.role != "leader":
-            if node_id == self._me[0] and core.leader_id:
+            if node_id == self._node_id and core.leader_id:
                 self._send(core.leader_id, peer.ForwardBatch(origin, payload))
             else:
                 self._reject(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
@@ -142,17 +147,17 @@ class Forwarding:
         if self._appended_term != core.term:
             self._appended_term = core.term
             self._last_appended.clear()
-        if tuple(boot_and_seq) <= self._last_appended.get(node_id, (0, 0)):
+        if (boot_epoch, seq) <= self._last_appended.get(node_id, (0, 0)):
             return
         rejection = core.propose(origin, payload, self._wall_clock_ms(), now)
         if rejection is None:
-            self._last_appended[node_id] = (boot_and_seq[0], boot_and_seq[1])
+            self._last_appended[node_id] = (boot_epoch, seq)
         else:
             self._reject(origin, *rejection)
 
     def _reject(self, origin: Origin, reason: str, leader_hint: int) -> None:
         node_id, _, seq = origin
-        if node_id == self._me[0]:
+        if node_id == self._node_id:
             self._kv_outbox.append(local.ProposeRejected(seq, reason, leader_hint))
         else:
             self._send(node_id, peer.ForwardRejected(origin, reason, leader_hint))

@@ -29,7 +29,7 @@ from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
 from danube_raft.node.consensus.disk_space import DiskSpace
 from danube_raft.node.consensus.elections import Elections, RoundTrips
-from danube_raft.node.consensus.forwarding import Forwarding
+from danube_raft.node.consensus.forwarding import ORIGIN_NODE_ID, Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.member_changes import MemberChanges
@@ -58,6 +58,7 @@ from danube_raft.raft.dispatch import RAFT_MESSAGES
 from danube_raft.raft.output import Output, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import local, peer
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -339,7 +340,7 @@ class Consensus(Handler):
     def _on_kv_snapshot_message(self, message: local.Message, now: int) -> None:  # noqa: ARG002
         self._snapshots.on_kv_message(self._core, message)
 
-    def _serve_member_request(self, core: Core, request: tuple[Any, ...], now: int) -> tuple[int, Any]:
+    def _serve_member_request(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         self._housekeeping_at = now
         previous_successor = core.transfer_target
         response = self._requests.serve(core, request, now)
@@ -378,7 +379,7 @@ class Consensus(Handler):
         if (
             self._kv_loaded
             and entries[0].index > self._forwarding.awaited_index
-            and me not in [entry.origin[0] for entry in entries]
+            and me not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
         ):
             self._deferrable_count += 1
             self._apply_at = min(self._apply_at, now + APPLY_DELAY_MS)

@@ -17,6 +17,7 @@
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.boot import Identity
@@ -38,6 +39,13 @@ def was_removed(node_id: int, configuration: Configuration) -> bool:
     return any(change.action == "removed" and change.node_id == node_id for change in configuration.history)
 
 
+class RemoteConfiguration(NamedTuple):
+    """A committed configuration that another node has reported, and the index of its entry."""
+
+    entry_index: int
+    configuration: Configuration
+
+
 class KnownNodes:
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
@@ -53,8 +61,8 @@ class KnownNodes:
         )
         self.configuration = self._founding_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
-        self.remote_configuration: tuple[int, Configuration] = (0, Configuration())
-        """The newest committed configuration that another node has reported, with its index."""
+        self.remote = RemoteConfiguration(0, Configuration())
+        """The newest committed configuration that another node has reported."""
         self._moved_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
         self._unconfirmed_moves: set[int] = set()
@@ -94,8 +102,8 @@ class KnownNodes:
             member.raft_addr for member in self.configuration.members
         ]:
             return
-        if index > self.remote_configuration[0]:
-            self.remote_configuration = (index, configuration)
+        if index > self.remote.entry_index:
+            self.remote = RemoteConfiguration(index, configuration)
             self._has_changed = True
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
@@ -165,8 +173,9 @@ class KnownNodes:
 
     def take_peer_update(self, core: Core, now: int) -> SetPeers | None:
         """The peers for the links, if any address has changed."""
-        if 0 < self.remote_configuration[0] <= core.committed_configuration[0]:
-            self.remote_configuration = (0, Configuration())
+        committed_index, _ = core.committed_configuration
+        if 0 < self.remote.entry_index <= committed_index:
+            self.remote = RemoteConfiguration(0, Configuration())
             self._has_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
@@ -175,7 +184,7 @@ class KnownNodes:
         if not self._has_changed and not expired_ids:
             return None
         self._has_changed = False
-        members = (*self.remote_configuration[1].members, *self.configuration.members)
+        members = (*self.remote.configuration.members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
         known_addresses |= {
             node_id: address for node_id, address in self._moved_addresses.items() if node_id in known_addresses
@@ -200,12 +209,12 @@ class KnownNodes:
 
     # ---------------------------------------------------------------- messages
 
-    def is_known_key(self, key: str) -> bool:
+    def is_known_key(self, public_key: str) -> bool:
         """Whether this public key belongs to a member or a potential member. Always true without a cluster key."""
         return (
             self._joining_keys is None
-            or key in self._joining_keys
-            or key in [known for node_id, known in self._public_keys.items() if node_id not in self._former_members]
+            or public_key in self._joining_keys
+            or public_key in [key for node_id, key in self._public_keys.items() if node_id not in self._former_members]
         )
 
     def is_authenticated(self, incoming: FromPeer) -> bool:

@@ -30,6 +30,9 @@ from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
+from danube_raft.wire.cluster_operations import ChangeMembersOp, MemberHistoryOp, MembersOp, MembersResult
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import (
     LEARNER,
     LEAVING,
@@ -58,24 +61,29 @@ class MemberRequests:
     _changes: MemberChanges
     _snapshots: SnapshotCoordinator
 
-    def serve(self, core: Core, request: tuple[Any, ...], now: int) -> tuple[int, Any]:
+    def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
         try:
-            name, arguments = _validate_request(request)
-            if name == "members":
-                return 0, (self._nodes.member_statuses(core, now), core.role == "leader")
-            if name == "member_history":
-                return 0, core.committed_configuration[1].history
-            if core.role != "leader":
-                raise NoLeader("no leader is known; try again shortly")
-            action, node, learner, replace, force = arguments
-            if action == "add":
-                return 0, self._add(core, node, replace, learner=learner, force=force, now=now)
-            if action == "transfer":
-                return 0, self._transfer(core, node, now)
-            return 0, self._change_member(core, action, node, force=force, now=now)
+            op = _parse_request(request)
+            if isinstance(op, ChangeMembersOp):
+                return 0, self._serve_change(core, op, now)
+            if isinstance(op, MembersOp):
+                members = self._nodes.member_statuses(core, now)
+                return 0, op.result_to_wire(MembersResult(members, is_leader_view=core.role == "leader"))
         except DanubeRaftError as error:
             return error.code, error.message
+        assert isinstance(op, MemberHistoryOp)
+        _, committed = core.committed_configuration
+        return 0, committed.history
+
+    def _serve_change(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
+        if core.role != "leader":
+            raise NoLeader("no leader is known; try again shortly")
+        if op.action == "add":
+            return self._add(core, op.node, op.replace, learner=op.learner, force=op.force, now=now)
+        if op.action == "transfer":
+            return self._transfer(core, op.node, now)
+        return self._change_member(core, op.action, op.node, force=op.force, now=now)
 
     def _find_member(self, core: Core, node: str) -> Member | None:
         members = [member for member in core.configuration.members if member.kind != LEAVING]
@@ -234,16 +242,16 @@ class MemberRequests:
                 )
 
 
-def _validate_request(request: tuple[Any, ...]) -> tuple[str, tuple[Any, ...]]:
-    """Validate a request, possibly from another version, and return its name and arguments. Raises InvalidArgument."""
+def _parse_request(request: WireArray) -> Operation[Any]:
+    """Validate a request, possibly from another version, and return its operation. Raises InvalidArgument."""
     name, *supplied = request
-    if name not in ("members", "member_history", "change_members"):
+    if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp)]:
         raise InvalidArgument("the leader does not support this request; it may be running an older version")
-    operation = OPERATIONS[name]
-    arguments = (*supplied[: len(operation.arguments)], *operation.defaults[len(supplied) :])
-    for argument, value in zip(operation.arguments, arguments, strict=True):
+    declaration = OPERATIONS[name]
+    op = declaration.parse(tuple(supplied[: len(declaration.arguments)]))
+    for argument, value in zip(declaration.arguments, op, strict=True):
         argument.check(argument.name, value)
-    return name, arguments
+    return op
 
 
 _PAST_TENSE = {"remove": "removed", "promote": "promoted", "demote": "demoted"}

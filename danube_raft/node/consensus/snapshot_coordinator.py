@@ -20,7 +20,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
@@ -71,7 +71,7 @@ class SnapshotCoordinator:
         self._request_at = 0
         self._has_kv_reported = False
         self._local_snapshots: local.SnapshotsFound | None = None
-        self._chosen_point: tuple[int, int] | None = None
+        self._chosen_index: int | None = None
         self._should_purge = False
         self._pinned_index: int | None = None
 
@@ -172,11 +172,12 @@ class SnapshotCoordinator:
             )
             self._has_state = False
             return
-        if self._chosen_point is not None:
-            fallback = "the whole log" if matching_point is None else f"the older snapshot at index {matching_point[0]}"
-            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen_point[0], fallback)
-        self._chosen_point = matching_point
-        self._outbox.append((KV, local.LoadSnapshot(*(matching_point or (0, 0)))))
+        index, term = matching_point or (0, 0)
+        if self._chosen_index is not None:
+            fallback = "the whole log" if matching_point is None else f"the older snapshot at index {index}"
+            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen_index, fallback)
+        self._chosen_index = None if matching_point is None else index
+        self._outbox.append((KV, local.LoadSnapshot(index, term)))
 
     def _request_state(self, core: Core, now: int) -> None:
         """Load the leader's snapshot if it has arrived and ends with an entry of this log. If not, request it."""
@@ -256,8 +257,8 @@ class SnapshotCoordinator:
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
-        wanted = None if self._has_state else self._required_index(core)
-        action = self._receiver.on_chunk(core, header.sender, message, now, wanted)
+        required_index = None if self._has_state else self._required_index(core)
+        action = self._receiver.on_chunk(core, header.sender, message, now, required_index)
         if isinstance(action, local.StageChunk):
             self._outbox.append((LOG, action))
         else:
@@ -271,6 +272,13 @@ def _can_request_snapshot(core: Core) -> bool:
 
 
 TAIL_CHECKPOINTS = 64
+
+
+class _Checkpoint(NamedTuple):
+    """The size of the entries committed in this boot, up to an index."""
+
+    entry_index: int
+    total_bytes: int
 
 
 class Retention:
@@ -296,16 +304,15 @@ class Retention:
         self.older: SnapshotDone | None = None
         self._checkpoint_bytes = max(config.snapshot_tail_bytes // TAIL_CHECKPOINTS, 1)
         self._committed_bytes = 0
-        self._checkpoints: deque[tuple[int, int]] = deque()
-        """(index, bytes of the log up to there), for the entries committed in this boot."""
+        self._checkpoints: deque[_Checkpoint] = deque()
 
     def record_committed(self, entries: tuple[Entry, ...]) -> None:
         """Add the sizes of `entries`, which were committed in this order."""
         if not self._checkpoints:
-            self._checkpoints.append((entries[0].index - 1, 0))
+            self._checkpoints.append(_Checkpoint(entries[0].index - 1, 0))
         self._committed_bytes += sum(map(entry_bytes, entries))
-        if self._committed_bytes - self._checkpoints[-1][1] >= self._checkpoint_bytes:
-            self._checkpoints.append((entries[-1].index, self._committed_bytes))
+        if self._committed_bytes - self._checkpoints[-1].total_bytes >= self._checkpoint_bytes:
+            self._checkpoints.append(_Checkpoint(entries[-1].index, self._committed_bytes))
 
     def add_snapshot(self, snapshot: SnapshotDone) -> bool:
         """Add a durable snapshot. False: it is stale, because a newer one exists."""
@@ -317,7 +324,9 @@ class Retention:
     def discard_snapshot(self, index: int, term: int) -> None:
         """Forget a snapshot that is corrupt or unreadable."""
         remaining = [
-            snapshot for snapshot in (self.newest, self.older) if snapshot is not None and snapshot[:2] != (index, term)
+            snapshot
+            for snapshot in (self.newest, self.older)
+            if snapshot is not None and (snapshot.index, snapshot.term) != (index, term)
         ]
         self.newest, self.older = (*remaining, None, None)[:2]
 
@@ -331,7 +340,7 @@ class Retention:
 
     def record_purge(self, index: int) -> None:
         """Record that the log was purged up to `index`."""
-        while len(self._checkpoints) > 1 and self._checkpoints[1][0] <= index:
+        while len(self._checkpoints) > 1 and self._checkpoints[1].entry_index <= index:
             self._checkpoints.popleft()
 
     def purge_target(self, pinned_index: int | None) -> int:

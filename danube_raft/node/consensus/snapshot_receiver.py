@@ -65,7 +65,15 @@ class SnapshotReceiver:
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
         if core.is_installing_snapshot:
             return None
-        snapshot = SnapshotDone(*chunk[:7])
+        snapshot = SnapshotDone(
+            index=chunk.index,
+            term=chunk.last_term,
+            chain=chunk.chain,
+            size_bytes=chunk.size_bytes,
+            sha256=chunk.sha256,
+            stamp_ms=chunk.stamp_ms,
+            configuration=chunk.configuration,
+        )
         if snapshot != self._arriving:
             self._arriving, self.is_complete, self._started_at = snapshot, False, now
             log.info(
@@ -74,7 +82,15 @@ class SnapshotReceiver:
                 chunk.size_bytes,
                 self._describe_node(sender),
             )
-        return local.StageChunk(*chunk[:5], chunk.offset, chunk.data)
+        return local.StageChunk(
+            index=chunk.index,
+            term=chunk.last_term,
+            chain=chunk.chain,
+            size_bytes=chunk.size_bytes,
+            sha256=chunk.sha256,
+            offset=chunk.offset,
+            data=chunk.data,
+        )
 
     def abandon(self) -> None:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
@@ -83,7 +99,7 @@ class SnapshotReceiver:
     def on_staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
         arriving = self._arriving
-        if arriving is None or (staged.index, staged.term) != arriving[:2]:
+        if arriving is None or (staged.index, staged.term) != (arriving.index, arriving.term):
             return None
         self.is_complete = staged.complete
         return peer.SnapshotChunkReply(staged.index, staged.term, staged.offset, installed=False)

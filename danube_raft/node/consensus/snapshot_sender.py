@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import KV, LOG
@@ -33,6 +33,13 @@ REQUEST_TTL_MS = 5_000
 """How long a peer's snapshot request stays valid. The peer repeats it every second."""
 
 log = logging.getLogger("danube_raft.snapshots")
+
+
+class _Request(NamedTuple):
+    """A peer's request for a snapshot that reaches `min_index`."""
+
+    min_index: int
+    expires_at: int
 
 
 class SnapshotTransfer:
@@ -58,6 +65,10 @@ class SnapshotTransfer:
     def is_awaiting_confirmation(self) -> bool:
         """Whether the whole snapshot was sent, and the receiver has not confirmed it."""
         return self.acked_offset < self.snapshot.size_bytes <= self.next_offset and not self.reading_offsets
+
+    def is_for(self, index: int, term: int) -> bool:
+        """Whether this transfer sends the snapshot whose last entry has this index and term."""
+        return self.snapshot.index == index and self.snapshot.term == term
 
     def rewind(self, offset: int, window: int = 1) -> None:
         """Resend from `offset`, starting with a single chunk. With `window` 0, wait until `resend_at` first.
@@ -86,8 +97,8 @@ class SnapshotSender:
         self._describe_node = describe_node
         self._resend_ms = RESEND_HEARTBEATS * config.heartbeat_ms
         self._transfers: dict[int, SnapshotTransfer] = {}
-        self._requests: dict[int, tuple[int, int]] = {}
-        """By peer: the index that the requested snapshot must reach, and when the request expires."""
+        self._requests: dict[int, _Request] = {}
+        """By peer: its latest request."""
         self._pins: dict[int, tuple[int, int]] = {}
         """By peer, after its transfer: the index after which it needs the log, and how long the log is kept."""
 
@@ -117,17 +128,15 @@ class SnapshotSender:
 
     def record_request(self, peer_id: int, index: int, now: int) -> None:
         """Record that peer `peer_id`, which has no state, requests a snapshot that reaches `index`."""
-        self._requests[peer_id] = (index, now + REQUEST_TTL_MS)
+        self._requests[peer_id] = _Request(index, now + REQUEST_TTL_MS)
 
     def _peers_needing_snapshot(self, progress: Mapping[int, str], newest: local.SnapshotDone, now: int) -> list[int]:
         """The peers that need a snapshot now."""
-        self._requests = {
-            peer_id: (index, expires_at) for peer_id, (index, expires_at) in self._requests.items() if now < expires_at
-        }
+        self._requests = {peer_id: request for peer_id, request in self._requests.items() if now < request.expires_at}
         return [
             peer_id
             for peer_id, state in progress.items()
-            if state == "snapshot" or (peer_id in self._requests and self._requests[peer_id][0] <= newest.index)
+            if state == "snapshot" or (peer_id in self._requests and self._requests[peer_id].min_index <= newest.index)
         ]
 
     def tick(
@@ -164,24 +173,20 @@ class SnapshotSender:
     def on_chunk_read(self, chunk: local.Chunk, now: int) -> None:
         """Send a chunk that the log-writer has read to the peer that is waiting for it."""
         for peer_id, transfer in self._transfers.items():
-            snapshot = transfer.snapshot
-            if (snapshot.index, snapshot.term) != (
-                chunk.index,
-                chunk.term,
-            ) or chunk.offset not in transfer.reading_offsets:
+            if not transfer.is_for(chunk.index, chunk.term) or chunk.offset not in transfer.reading_offsets:
                 continue
             if not chunk.data:
                 self._verify_and_back_off(transfer, now)
                 continue
             transfer.reading_offsets.discard(chunk.offset)
-            self._send(peer_id, peer.SnapshotChunk(*snapshot, chunk.offset, chunk.data))
+            self._send(peer_id, peer.SnapshotChunk(*transfer.snapshot, chunk.offset, chunk.data))
             return
 
     def on_reply(self, header: peer.Header, reply: peer.SnapshotChunkReply, now: int) -> None:
         """Process a receiver's reply: the offset that it needs next, or that it has installed the snapshot."""
         sender = header.sender
         transfer = self._transfers.get(sender)
-        if transfer is None or (reply.index, reply.last_term) != transfer.snapshot[:2]:
+        if transfer is None or not transfer.is_for(reply.index, reply.last_term):
             return
         has_restarted = transfer.boot_epoch not in (0, header.boot_epoch)
         if not transfer.boot_epoch:
@@ -218,14 +223,14 @@ class SnapshotSender:
     def discard_snapshot(self, index: int, term: int) -> None:
         """Drop the transfers of an unusable snapshot. They restart with the newest remaining snapshot."""
         self._transfers = {
-            peer_id: transfer for peer_id, transfer in self._transfers.items() if transfer.snapshot[:2] != (index, term)
+            peer_id: transfer for peer_id, transfer in self._transfers.items() if not transfer.is_for(index, term)
         }
 
     def _verify_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
         """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.rewind(0, window=0)
         transfer.resend_at = now + max(self._resend_ms, self._config.snapshot_backoff_max_ms)
-        self._outbox.append((KV, local.CheckSnapshot(*transfer.snapshot[:2])))
+        self._outbox.append((KV, local.CheckSnapshot(transfer.snapshot.index, transfer.snapshot.term)))
 
     def _continue_transfer(self, peer_id: int, newest: local.SnapshotDone, purged_index: int, now: int) -> None:
         transfer = self._transfers.get(peer_id)

@@ -79,9 +79,9 @@ class SnapshotIo:
             self._close_snapshot(meta)
 
     def _close_snapshot(self, meta: SnapshotMeta) -> None:
-        reader = self._open_snapshots.pop(meta, None)
+        reader, _ = self._open_snapshots.pop(meta, (None, 0))
         if reader is not None:
-            reader[0].close()
+            reader.close()
 
     def write_chunk(self, job: local.StageChunk) -> local.Staged:
         """Add a received chunk to its snapshot. Raises DiskFailed."""

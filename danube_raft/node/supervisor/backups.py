@@ -23,7 +23,7 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Unpack
+from typing import NamedTuple, Unpack
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -34,8 +34,13 @@ from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.files import DISK, convert_os_errors, is_directory
 from danube_raft.storage.snapshot_file import SYNC_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
 from danube_raft.wire import client
+from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
+from danube_raft.wire.codec import read_as
+from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
+from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from danube_raft.wire.limits import MAX_INTEGER
-from danube_raft.wire.status import BackupStatus, NodeStatus
+from danube_raft.wire.status import BackupStatus
 
 BACKUP_LEASE_ID = MAX_INTEGER
 """The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
@@ -55,18 +60,26 @@ _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 log = logging.getLogger("danube_raft.backups")
 
 
+class BackupFile(NamedTuple):
+    """A backup, and the Unix time at which it started."""
+
+    started_at: float
+    path: Path
+
+
 def backup_name(cluster_id: int, started_at: float) -> str:
     """Return the file name of a backup that started at the Unix time `started_at`."""
     return f"danube-raft-{cluster_id}-{time.strftime(_TIME_FORMAT, time.gmtime(started_at))}.snap"
 
 
-def list_backups(directory: Path, cluster_id: int) -> list[tuple[float, Path]]:
-    """Return the time and path of each backup of this cluster, oldest first. Raises OSError."""
+def list_backups(directory: Path, cluster_id: int) -> list[BackupFile]:
+    """Return the backups of this cluster, oldest first. Raises OSError."""
     backups = []
     for path in directory.iterdir():
         if match := re.fullmatch(rf"danube-raft-{cluster_id}-(\d{{8}}T\d{{6}}Z)\.snap", path.name):
             with suppress(ValueError):
-                backups.append((datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp(), path))
+                started_at = datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp()
+                backups.append(BackupFile(started_at, path))
     return sorted(backups)
 
 
@@ -135,9 +148,9 @@ class BackupScheduler:
             backups = [
                 backup
                 for backup in list_backups(self._directory, self._view.identity.cluster_id)
-                if backup[0] < now + interval_s
+                if backup.started_at < now + interval_s
             ]
-            latest_at, size = (backups[-1][0], backups[-1][1].stat().st_size) if backups else (0.0, 0)
+            latest_at, size = (backups[-1].started_at, backups[-1].path.stat().st_size) if backups else (0.0, 0)
         self._update_status(backup_at_ms=int(latest_at * 1_000), backup_bytes=size)
         if now - latest_at < interval_s:
             self._update_status(backup_error="")
@@ -145,24 +158,25 @@ class BackupScheduler:
 
     # ---------------------------------------------------------------- the node
 
-    def _request(self, op: str, *arguments: Any, consistency: str | None = None) -> tuple[Any, ...]:
+    def _request(self, op: Operation[ResultT], consistency: str | None = None) -> ResultT:
         """Send a request to this node and return the result, or raise the error in the response."""
-        body = client.pack_request(op, 1, *arguments, timeout_ms=REQUEST_TIMEOUT_MS, consistency=consistency)
+        body = client.pack_request(
+            op.declaration.name, 1, *op.to_wire(), timeout_ms=REQUEST_TIMEOUT_MS, consistency=consistency
+        )
         (reply,) = client.unpack_replies(
             self._client.request(body, 2 * REQUEST_TIMEOUT_MS, self._view.keys, as_admin=True)
         )
         if reply[client.R_STATUS]:
             raise errors.from_wire(reply[client.R_STATUS], client.read_error(reply).message)
-        return reply[client.R_RESULT :]
+        return op.read_result(reply[client.R_RESULT :])
 
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
-        status: NodeStatus = self._request("status")[0]
-        if status["feature_level"] > 1:
+        if self._request(StatusOp()).status["feature_level"] > 1:
             with suppress(errors.NoSpace):
-                self._request("lease_grant", LEASE_TTL_MS, BACKUP_LEASE_ID)
+                self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
                 self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
         try:
             yield
@@ -171,7 +185,7 @@ class BackupScheduler:
                 self._renew_at = None
                 # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
-                    self._request("lease_revoke", BACKUP_LEASE_ID)
+                    self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
 
     def _keep_alive(self) -> None:
         """Renew the lease when due, and raise _Stopped on shutdown. Must be called frequently during a backup."""
@@ -180,22 +194,27 @@ class BackupScheduler:
         if self._renew_at is not None and time.monotonic() >= self._renew_at:
             self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):
-                self._request("lease_keep_alive", (BACKUP_LEASE_ID,))
+                self._request(LeaseKeepAliveOp(leases=(BACKUP_LEASE_ID,)))
 
     def _take_snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
-        op, arguments = client.EMPTY_READ
-        self._request(op, *arguments, consistency=client.LINEARIZABLE)
+        self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
         deadline = time.monotonic() + self._config.snapshot_max_ms / 1_000
-        index, snapshot = self._request("snapshot_take")
-        while snapshot is None:
+        result = self._request(SnapshotTakeOp())
+        repeated_op = SnapshotTakeOp(index=result.requested_index)
+        while result.snapshot is None:
             if time.monotonic() > deadline:
                 raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
             self._closing.wait(POLL_S)
             self._keep_alive()
-            _, snapshot = self._request("snapshot_take", index)
+            result = self._request(repeated_op)
+        snapshot = read_as(SnapshotRow, result.snapshot)
         return SnapshotMeta(
-            snapshot[0], snapshot[1], self._view.identity.cluster_id, size=snapshot[2], sha256=snapshot[3]
+            snapshot.last_index,
+            snapshot.last_term,
+            self._view.identity.cluster_id,
+            size=snapshot.size_bytes,
+            sha256=snapshot.sha256,
         )
 
     # ---------------------------------------------------------------- the files

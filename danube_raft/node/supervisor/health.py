@@ -23,6 +23,7 @@ from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, Node
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.wire import client
 from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
 READ_DEADLINE_MS = 800
 """The deadline of the readiness read. It is below the default `slow_request_ms`, so that probing a leaderless node
@@ -76,8 +77,10 @@ def _startup_reasons(view: NodeView) -> list[str]:
 
 def _check_read(loopback: LoopbackClient, keys: NodeKeys | None) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
-    op, arguments = client.EMPTY_READ
-    read = client.pack_request(op, 1, *arguments, timeout_ms=READ_DEADLINE_MS, consistency=client.LINEARIZABLE)
+    op = EMPTY_RANGE_READ
+    read = client.pack_request(
+        op.declaration.name, 1, *op.to_wire(), timeout_ms=READ_DEADLINE_MS, consistency=client.LINEARIZABLE
+    )
     try:
         (reply,) = client.unpack_replies(loopback.request(read, RESPONSE_TIMEOUT_MS, keys))
     except Rejected as error:

@@ -65,7 +65,8 @@ class BatchWindow:
         """Return the contention: the fraction of this thread's runnable time that it spent waiting for a CPU."""
         if now >= self._measure_at:
             self._measure_at = now + MEASURE_INTERVAL_S
-            previous, self._last_cpu_times = self._last_cpu_times, self._cpu_times()
-            run_ns, wait_ns = self._last_cpu_times[0] - previous[0], self._last_cpu_times[1] - previous[1]
+            last_run_ns, last_wait_ns = self._last_cpu_times
+            total_run_ns, total_wait_ns = self._last_cpu_times = self._cpu_times()
+            run_ns, wait_ns = total_run_ns - last_run_ns, total_wait_ns - last_wait_ns
             self._contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
         return self._contention

@@ -54,9 +54,11 @@ LINGER_MS = 200
 log = logging.getLogger("danube_raft.port")
 
 
-def read_frames(
-    socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False
-) -> tuple[list[bytes], str, zmq.Frame] | None:
+ReceivedFrames = tuple[list[bytes], str, zmq.Frame]
+"""The result of `read_frames`. It is a plain tuple, because one is built for every message."""
+
+
+def read_frames(socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False) -> ReceivedFrames | None:
     """Receive the next message, or return None if none is pending.
 
     Returns its frames (an empty list if there are more than `limit`), the connection's public key if `has_keys` is set,

@@ -34,15 +34,19 @@ from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION
+from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
+from danube_raft.wire.watch_operations import WatchCreditOp
 
 Reply = tuple[Any, ...]
 """A response in the node's wire format; see `wire/client.py`."""
 ReplyCallback = Callable[[Reply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+_CALLBACK: Final = 0
+"""The position of the callback in the entry of a pending request or a watch."""
 _HEAD_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _ID_BYTES: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
@@ -184,7 +188,7 @@ class NodeLink:
         self,
         user: bytes,
         op: str,
-        arguments: tuple[Any, ...],
+        arguments: WireArray,
         callback: ReplyCallback,
         consistency: str | None = None,
         timeout_ms: int = 5_000,
@@ -247,7 +251,7 @@ class NodeLink:
             link = link._overflow
         return link
 
-    def watch(self, user: bytes, op: str, arguments: tuple[Any, ...], callback: ReplyCallback) -> int:
+    def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
         """Start a watch and return its ID. `callback` is called with each of its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
         self._watches[request_id] = callback, user
@@ -259,7 +263,8 @@ class NodeLink:
 
     def _fail_watch(self, request_id: int) -> None:
         if request_id in self._watches:
-            _deliver(self._watches.pop(request_id)[0], LOST_REPLY)
+            callback, _ = self._watches.pop(request_id)
+            _deliver(callback, LOST_REPLY)
 
     def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
@@ -269,7 +274,7 @@ class NodeLink:
         """Ignore all further frames of a watch."""
         self._watches.pop(request_id, None)
 
-    def _enqueue_urgent(self, user: bytes, op: str, request_id: int, arguments: tuple[Any, ...]) -> None:
+    def _enqueue_urgent(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
         """Send a watch request without waiting for the batch window, because the watch may need its credit."""
         packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
         self._queues[user][request_id] = packed
@@ -331,7 +336,8 @@ class NodeLink:
         """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
         queue, now = self._queues[user], monotonic()
         for request_id in queue.keys() & self._pending.keys():
-            remaining_ms = int((self._pending[request_id][1] - now) * 1_000) - REPLY_GRACE_MS
+            _, lost_at, _ = self._pending[request_id]
+            remaining_ms = int((lost_at - now) * 1_000) - REPLY_GRACE_MS
             if remaining_ms <= 0:
                 self._dequeue(user, request_id)
                 continue
@@ -361,7 +367,7 @@ class NodeLink:
                 primary.revision = revision
             pending = self._pending.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
-                _deliver(pending[0], reply)
+                _deliver(pending[_CALLBACK], reply)
 
     # ---------------------------------------------------------------- an unresponsive node
 
@@ -384,7 +390,8 @@ class NodeLink:
         if now >= self._keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
             self._keep_alive_at = now + KEEP_ALIVE_S
             for request_id, (_, user) in self._watches.items():
-                self.send_one_way(user, "watch_credit", request_id, 0)
+                credit = WatchCreditOp(watch=request_id, credit_bytes=0)
+                self.send_one_way(user, credit.declaration.name, *credit.to_wire())
         self._sweep_handle = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
     def close(self) -> None:

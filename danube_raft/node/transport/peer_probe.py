@@ -64,9 +64,11 @@ class ProbeSocket:
     def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
         received = read_frames(self.socket, PEER_FRAMES_MAX)
-        if received is None or not received[0]:
-            return None if received is None else ()
+        if received is None:
+            return None
         frames, public_key, last_frame = received
+        if not frames:
+            return ()
         if frames[0].startswith(b"\0"):
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
             address, ip_address = frames[1].decode(), frames[2].decode()

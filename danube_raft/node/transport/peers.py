@@ -33,7 +33,7 @@ from danube_raft.node.handler import (
     ToPeer,
 )  # fmt: skip
 from danube_raft.node.transport.authenticator import Authenticator, connect, require_authentication
-from danube_raft.node.transport.client_port import listen, read_frames, rebind
+from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames, rebind
 from danube_raft.node.transport.local_edge import (
     DEFAULT_IO_THREAD,
     LINK_THREADS,
@@ -192,11 +192,11 @@ class PeerLinks:
         received = read_frames(self.socket, 2)
         if received is None:
             return None
-        first, second = received[0]
-        address = first.decode(errors="replace")
+        (address_frame, result_frame), _, _ = received
+        address = address_frame.decode(errors="replace")
         if address in self._resolving:
             self._resolving.remove(address)
-            return self._connect_links(address, second.decode())
+            return self._connect_links(address, result_frame.decode())
         down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
         for link in down_links.values():
             self._resolve(link.address)
@@ -350,7 +350,7 @@ class PeerPort:
 
 
 def unpack_peer_message(
-    received: tuple[list[bytes], str, zmq.Frame] | None, envelope_min: int, counters: Counter[str]
+    received: ReceivedFrames | None, envelope_min: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
     """Decode the last frame, which must follow at least `envelope_min` envelope frames. Counts malformed messages."""
     if received is None:
@@ -408,7 +408,8 @@ class SeedLink:
         resolution = read_frames(self._resolver_results, 2)
         if resolution is not None:
             self._is_resolving = False
-            ip_address = resolution[0][1].decode()
+            (_, result_frame), _, _ = resolution
+            ip_address = result_frame.decode()
             if ip_address not in ("", self._ip_address):
                 self._ip_address = ip_address
                 self._dealer.connect_to(ip_address)
