@@ -3,9 +3,9 @@
 ZeroMQ would resolve a name on the I/O thread that serves other connections, for only one of IPv4 and IPv6, and would
 try only the first address. It is therefore given only literal addresses, which `resolve_in_background` provides.
 
-- Each search runs in its own thread, because a DNS lookup can take half a minute.
+- Each lookup runs in its own thread, because a DNS lookup can take half a minute.
 - If a name has several addresses, the first to respond is used, so dead addresses of either family add no delay.
-- Every search resolves the name again, because a node may come back with a different address.
+- Every lookup resolves the name again, because a node may come back with a different address.
 """
 
 from __future__ import annotations
@@ -101,12 +101,12 @@ def resolve_in_background(
     if not _HOST_NAME.fullmatch(_parse_host(address)):
         raise ValueError("not a valid host name")
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
-    result_address = f"inproc://search-{next(_resolver_ids)}"
+    result_address = f"inproc://resolver-{next(_resolver_ids)}"
     receiver.connect(result_address)
     thread = threading.Thread(
         target=_run_resolver,
         args=(context, address, result_address, delay_s, preferred),
-        name=f"search {address}",
+        name=f"resolve {address}",
         daemon=True,
     )
     try:
@@ -125,7 +125,7 @@ def _run_resolver(context: zmq.Context[Any], address: str, result_address: str, 
 
 
 def _send_result(context: zmq.Context[Any], result_address: str, result: list[bytes]) -> bool:
-    """Send the result of a search.
+    """Send the result of a lookup.
 
     Returns False if the process is out of file descriptors. The caller must retry, or the receiver would wait forever.
     """

@@ -1,7 +1,7 @@
-"""A node's identity for one boot, and the promise to join its cluster that it made during bootstrapping.
+"""A node's identity for one boot, and the record of its agreement to join its cluster during bootstrapping.
 
-The supervisor creates a `Boot` and passes it to the child processes. A node that belongs to a cluster makes no new
-promise. It only repeats its earlier promise, because the initialiser may have missed the reply. Promises are created
+The supervisor creates a `Boot` and passes it to the child processes. A node that belongs to a cluster agrees to join
+no other. It only confirms its earlier agreement, because the initialiser may have missed the reply. Agreements are made
 in `bootstrap/handler.py`, which the child processes do not import.
 """
 
@@ -35,7 +35,7 @@ class Boot(NamedTuple):
     config: Config
     identity: Identity
     founding: FoundingRecord | None = None
-    """The promise that the node made during bootstrapping; None if it started its cluster alone."""
+    """What the node agreed to during bootstrapping; None if it started its cluster alone."""
     pid: int = 0
     """The PID of the process that holds this object. As received by a child process, the supervisor's PID."""
     read_only: bool = False
@@ -65,7 +65,7 @@ class Boot(NamedTuple):
 
 
 def requested_founding(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
-    """The promise that a PrepareInit requests."""
+    """Return the record that a node stores if it accepts this PrepareInit."""
     return FoundingRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
 
 
@@ -77,7 +77,7 @@ def reply_to_prepare_init(
 ) -> peer.PrepareInitReply:
     """Reply to a PrepareInit or an Invite on behalf of a node that already belongs to a cluster.
 
-    The node repeats its earlier promise and rejects any other. An invitation to its own cluster changes nothing.
+    The node confirms its earlier agreement and rejects any other. An invitation to its own cluster changes nothing.
     """
     is_same_agreement = isinstance(message, peer.Invite) or founding == requested_founding(header, message)
     if is_same_agreement and identity.cluster_id == message.cluster_id:

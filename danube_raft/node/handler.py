@@ -110,7 +110,7 @@ class Credentials(NamedTuple):
 
     def pack(self) -> bytes:
         """Encode the credentials as the `user` argument of `pack_caller`."""
-        assert b" " not in self.token, "the rest of the token would be taken for a verified name"
+        assert b" " not in self.token, "the rest of the token would be parsed as a verified name"
         return b"%d %b %b" % self
 
     @classmethod
@@ -136,7 +136,7 @@ class FromClient(NamedTuple):
 
     envelope: Envelope
     body: bytes
-    key: str = ""
+    public_key: str = ""
     """The public key of the connection, in Z85. Empty if the node has no cluster key."""
     descriptor: int = -1
     """The connection's file descriptor, used to look up the client's address; -1 if unknown."""
@@ -160,7 +160,7 @@ class FromPeer(NamedTuple):
     envelope: Envelope
     header: peer.Header
     message: peer.Message
-    key: str = ""
+    public_key: str = ""
     """The public key of the connection, in Z85. Empty if the node has no cluster key."""
 
 

@@ -9,7 +9,10 @@ from __future__ import annotations
 from danube_raft.config import MIB
 from danube_raft.wire.status import CoreStatus
 
-NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try another node, and check that a majority of the nodes are running"
+NOT_CAUGHT_UP = (
+    "this node has not caught up with a leader since it started: try another node, "
+    "and check that a majority of the nodes are running"
+)
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
 
 
@@ -25,7 +28,10 @@ def missing_member_reasons(status: CoreStatus) -> list[str]:
     """Return the reasons that name the members a leaderless node is waiting for."""
     if status.get("leader_id") or not status.get("missing"):
         return []
-    reason = f"no leader: waiting for {status['missing']} to respond; a majority of the members must be running and able to reach each other"
+    reason = (
+        f"no leader: waiting for {status['missing']} to respond; a majority of the members must be running and able to "
+        "reach each other"
+    )
     if not status.get("lost"):
         return [reason]
     return [
@@ -39,7 +45,8 @@ def fault_reasons(status: CoreStatus) -> list[str]:
     reasons = []
     if status.get("other_cluster"):
         reasons.append(
-            f"{_first_sentence(status['other_cluster'])}; check seed_nodes, which must list the nodes of one cluster only"
+            f"{_first_sentence(status['other_cluster'])}; check seed_nodes, "
+            "which must list the nodes of one cluster only"
         )
     if status.get("read_only"):
         reasons.append(

@@ -50,14 +50,15 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
     if not has_members and not set(config.seed_nodes) - {config.raft_address}:
         raise Corrupt(
             f"{loss_reason}. No other node is known from which to catch up, so nothing was changed. If the cluster "
-            "has other members, start this node with their addresses as seed_nodes. Otherwise, `danube-raft node recover --data-dir "
-            f"{data_dir.path}` creates a new cluster from the remaining data"
+            "has other members, start this node with their addresses as seed_nodes. Otherwise, "
+            f"`danube-raft node recover --data-dir {data_dir.path}` creates a new cluster from the remaining data"
         )
     if old_identity is None:
         data_dir.set_aside()
         new_identity = data_dir.load_or_create_identity(secrets.randbelow)
         log.warning(
-            "%s. The node's identity cannot be determined, so its files were moved to %s and it starts empty as new node %d",
+            "%s. The node's identity cannot be determined, so its files were moved to %s and it starts empty as new "
+            "node %d",
             loss_reason,
             data_dir.path / "set-aside",
             new_identity.node_id,

@@ -1,11 +1,11 @@
 """Node startup: from a data directory to running processes.
 
-1. `locked_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if authentication
-   is enabled, and a new store in a data directory of etcd.
-2. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is authoritative
-   and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it picks a
-   random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes through
-   the bootstrap phase (`bootstrap/handler.py`).
+1. `locked_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if
+   authentication is enabled, and a new store in a data directory of etcd.
+2. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
+   authoritative and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it
+   picks a random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes
+   through the bootstrap phase (`bootstrap/handler.py`).
 3. The supervisor starts the three core processes, and restarts them when one fails.
 
 Every step can be interrupted at any point; the next start repeats it.
@@ -110,7 +110,7 @@ def ensure_cluster(
     Raises PortInUse, ConfigInvalid, and the errors of the data directory.
     """
     identity = data_dir.read_identity()
-    assert identity is not None, "the directory has an identity as long as it is held"
+    assert identity is not None, "a locked data directory has an identity"
     for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
     if identity.cluster_id:
@@ -125,8 +125,8 @@ def ensure_cluster(
     founding = data_dir.read_founding()
     if founding is not None:
         raise ConfigInvalid(
-            f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster {founding.cluster_id}: start "
-            f"it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
+            f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster "
+            f"{founding.cluster_id}: start it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
         )
     data_dir.join_cluster(1 + secrets.randbelow(NODE_ID_LIMIT - 1))
     return True

@@ -93,7 +93,7 @@ def test_batch_proposed_twice_is_applied_once():
     ((*_, version, _),) = node.pop_replies(number)
     assert version == 1
     assert node.call("get", "/a")[2][4] == 1
-    assert node.sent[local.Write] == 1, "what is in the log of this leadership is not appended again"
+    assert node.sent[local.Write] == 1, "a batch is appended only once per term"
 
 
 def test_proposed_write_is_uncertain_at_deadline():
@@ -106,7 +106,7 @@ def test_proposed_write_is_uncertain_at_deadline():
     assert status == errors.Uncertain.code
     node.paused = set()
     node.settle()
-    assert node.pop_replies(number) == [], "answered once"
+    assert node.pop_replies(number) == [], "a request gets only one response"
     assert node.call("get", "/a")[2][1] == b"1"
 
 

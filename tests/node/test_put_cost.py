@@ -37,7 +37,7 @@ class CountingNode(ClusterNode):
         finally:
             sys.setprofile(previous_profiler)
         if had_work:
-            TOTALS["turns"] += 1
+            TOTALS["iterations"] += 1
             TOTALS["calls"] += calls
         return had_work
 
@@ -55,5 +55,5 @@ def test_put_stays_within_iteration_and_call_budget(role):
         while not node.pop_replies(number):
             cluster.step()
         cluster.advance(PAUSE_MS)
-    assert TOTALS["turns"] / PUTS <= MAX_ITERATIONS[role]
+    assert TOTALS["iterations"] / PUTS <= MAX_ITERATIONS[role]
     assert TOTALS["calls"] / PUTS <= MAX_CALLS[role]

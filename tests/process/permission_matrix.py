@@ -1,4 +1,4 @@
-"""What users with paths may and may not do, by access key and by certificate. Every release must decide alike."""
+"""The permissions of users with paths, by access key and by certificate. Every release must enforce the same."""
 
 import base64
 import json

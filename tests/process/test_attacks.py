@@ -16,7 +16,7 @@ RECORDS = 2_000
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    """A node with two thousand records of 1 kB. The attack that may take most memory comes last."""
+    """A node with two thousand records of 1 kB. The test with the highest memory limit runs last."""
     with RealNode(tmp_path_factory.mktemp("attacked") / "data") as node:
         with node.store() as store, ThreadPoolExecutor(32) as pool:
             list(pool.map(lambda number: store.put(f"/t/{number:06}", "x" * 1_000), range(RECORDS)))
@@ -24,9 +24,9 @@ def node(tmp_path_factory):
 
 
 def test_flood_of_large_bodies_keeps_memory_bounded(node):
-    """1,280 MiB before, 70 after."""
+    """Peak memory is 1,280 MiB without the limits, and 70 MiB with them."""
     with attack(node, pack_requests("get", "/t/000001" + "x" * 180, count=9_000)) as (attacker,):
-        until(lambda: attacker.sent > 40, "the node to answer a few bodies")
+        until(lambda: attacker.sent > 40, "the node to serve a few bodies")
     assert peak_mib(node) < 200
 
 
@@ -35,13 +35,13 @@ def test_flood_of_large_bodies_keeps_memory_bounded(node):
     [
         pack_requests("range", "/t/", count=1_000),
         pack_requests("status", count=1_000),
-        # They go on waiting when their clients have gone.
+        # Polls keep waiting after their clients have disconnected.
         pack_requests("watch_poll", "/none", 1, 30_000, count=1_000),
     ],
     ids=["ranges", "status", "polls"],
 )
 def test_greedy_client_does_not_starve_others(node, body):
-    """Beside two of them, requests failed after 5 s. Then the worst took 0.5, 0.3 and 1.1 s."""
+    """Without the limits, requests fail after 5 s. With them, the slowest take 0.5, 0.3 and 1.1 s."""
     with attack(node, body, connections=2), node.store() as store:
         assert max_latency_ms(lambda: store.get("/t/000001"), 1) < 4_000
         assert max_latency_ms(lambda: store.put("/honest", 1), 1) < 4_000
@@ -49,7 +49,7 @@ def test_greedy_client_does_not_starve_others(node, body):
 
 
 def test_client_that_never_reads_keeps_memory_bounded(node):
-    """580 MiB before, 200 after."""
+    """Peak memory is 580 MiB without the limits, and 200 MiB with them."""
     with attack(node, pack_requests("range", "/t/"), reads=False) as (attacker,):
-        until(lambda: attacker.sent > 2_000, "the node to answer many requests")
+        until(lambda: attacker.sent > 2_000, "the node to serve many requests")
     assert peak_mib(node) < 400

@@ -25,20 +25,20 @@ def log_writer_pid(node):
 
 
 def was_replaced(node, old_pid):
-    """Whether another log-writer runs than the one with the pid `old_pid`."""
+    """Whether the log-writer with `old_pid` has been replaced."""
     log_writer = node.child("log-writer")
     return log_writer is not None and log_writer.pid != old_pid
 
 
 def attempt_write(node):
-    """One write that the disk refuses; its client learns that it may have been applied, or it is applied later."""
+    """Send a write that fails on the disk. It is either uncertain or applied after the restart."""
     with node.store(timeout_ms=1_000) as store, contextlib.suppress(DanubeRaftError):
         store.put("/in-vain", 1)
 
 
 @needs_strace
 def test_node_restarts_after_io_error_without_data_loss(tmp_path):
-    """The log is opened and proven again under a new boot epoch; nothing that was acknowledged is lost."""
+    """The log is reopened and verified in a new boot epoch, and no acknowledged write is lost."""
     with RealNode(tmp_path / "data") as node, node.store(timeout_ms=15_000) as store:
         for number in range(20):
             store.put(f"/k{number}", number)
@@ -54,7 +54,8 @@ def test_node_restarts_after_io_error_without_data_loss(tmp_path):
         assert after["term"] > before["term"]
         assert (
             node.count_in_log(
-                r"log-writer .*terminated: exit code 12: cannot write the (log|durable mark).*restarting the core processes in 0 ms"
+                r"log-writer .*terminated: exit code 12: cannot write the (log|durable mark).*restarting the core "
+                r"processes in 0 ms"
             )
             == 1
         )
@@ -70,9 +71,9 @@ def test_second_io_error_exits_with_disk_exit_code(tmp_path):
             with failing_sync(node):
                 attempt_write(node)
                 until(
-                    # The node may be about to end, and then no log-writer comes any more.
+                    # The node may exit instead of starting another log-writer.
                     lambda old_pid=old_pid: node.process.poll() is not None or was_replaced(node, old_pid),
-                    "the log-writer to end",
+                    "the log-writer to exit",
                 )
         assert node.process.wait(WAIT_S) == 12
         last_line = node.log_path.read_text().strip().splitlines()[-1]
@@ -83,7 +84,7 @@ def test_second_io_error_exits_with_disk_exit_code(tmp_path):
 
 @needs_strace
 def test_io_error_after_stable_period_restarts_again(tmp_path):
-    """Here "much later" is at once."""
+    """The stable period is set to zero."""
     with RealNode(tmp_path / "data", disk_stable_ms=0) as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
             old_pid = log_writer_pid(node)
@@ -95,7 +96,7 @@ def test_io_error_after_stable_period_restarts_again(tmp_path):
 
 
 def test_consensus_opens_no_data_files(tmp_path):
-    """Beside the lock of the directory, which all processes of a node hold and nobody writes, and its own output."""
+    """The exceptions are its log output and the directory lock, which all processes hold and none writes."""
     with RealNode(tmp_path / "data") as node, node.store() as store:
         store.put("/k", 1)
         open_files = {
@@ -103,4 +104,6 @@ def test_consensus_opens_no_data_files(tmp_path):
             for name in ("consensus", "log-writer")
         }
         assert open_files["consensus"] <= {node.data_dir / "lock", node.log_path}
-        assert not open_files["log-writer"] <= {node.data_dir / "lock", node.log_path}, "or this sees no files"
+        assert not open_files["log-writer"] <= {node.data_dir / "lock", node.log_path}, (
+            "the check must be able to see open files"
+        )

@@ -16,13 +16,13 @@ from real_node import WAIT_S, until
 
 from danube_raft import Node, errors
 
-# By a signal, so that a test that takes too long still ends its nodes.
+# The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(60, method="signal")]
 
 
 @contextmanager
 def seeded_nodes(directory, count=3):
-    """Nodes that have each other as seeds; none is started. Whatever happens, nothing of them is left."""
+    """Yield nodes that have each other as seeds and are not started yet. All are killed on exit."""
     guard = Guard()
     ports = iter(free_ports(2 * count))
     nodes = [ClusterNode(number, directory / f"n{number}", guard) for number in range(count)]
@@ -74,7 +74,7 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
         identities = [read_json(node, "identity.json") for node in nodes]
         assert {identity["cluster_id"] for identity in identities} == {foundings[0]["cluster_id"]}
         assert foundings[0]["initialiser"] == min(identity["node_id"] for identity in identities)
-        # The same disks with other seeds: what is on them counts.
+        # With other seeds, the identity on disk still applies.
         assert one.stop()[0] == 0
         one.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{one.raft_endpoint}"
         one.start()
@@ -99,7 +99,7 @@ def test_node_killed_during_bootstrap_restarts_and_joins(tmp_path):
         identity = read_json(nodes[0], "identity.json")
         nodes[0].kill_all()
         nodes[2].spawn()
-        # Whatever it waits for: the one that initialises may have heard the killed one just before.
+        # Any reason will do: the initialiser may have received a reply from the killed node just before.
         await_log(nodes[2], "waiting for ")
         nodes[0].spawn()
         for node in nodes:
@@ -136,7 +136,7 @@ def test_embedded_node_times_out_waiting_for_seeds(tmp_path, threads):
     with pytest.raises(errors.Timeout):
         node.start(1.5)
     assert time.monotonic() - started_at < 1.5 + 3
-    # Nothing of it is left that holds the directory: it starts again, alone, since nothing was promised.
+    # The directory is unlocked, and the node can start alone because it has not agreed to join a cluster.
     with Node(data_dir=str(tmp_path / "data"), raft_listen=raft, client_listen=client):
         pass
 

@@ -15,7 +15,7 @@ from danube_raft import AsyncMetadataStore
 pytestmark = pytest.mark.process
 
 PUTS = 60
-"""By each task or thread after the kill. A store that is stuck ends some 300 puts in five seconds, all together."""
+"""Puts per writer after the kill. A stuck store completes only about 300 puts in total in five seconds."""
 LIMIT_S = 20.0
 
 
@@ -26,7 +26,7 @@ def cluster(tmp_path_factory):
 
 
 class KillScenario:
-    """Kills a follower when every writer has begun, and ends when every writer has written `PUTS` times since."""
+    """Kills a follower once every writer has started, and ends when every writer has written `PUTS` times since."""
 
     def __init__(self, cluster, writers):
         cluster.await_converged()
@@ -38,7 +38,7 @@ class KillScenario:
         self._kill_lock = threading.Lock()
 
     def record_put(self, writer):
-        """Count one more; False: it is over."""
+        """Count one put. Returns False when the scenario is over."""
         self._put_counts[writer] += 1
         if min(self._put_counts) >= 5 and self._kill_lock.acquire(blocking=False):
             self._victim.kill_all()

@@ -36,7 +36,7 @@ ROUNDS = int(REQUESTED_ROUNDS or "1")
 TABLE_PATH = os.environ.get("DANUBE_RAFT_TEST_TABLE")
 WAIT_S = 30
 LIMIT_S = 150
-"""Beside the rounds: a client that never comes back is waited for twice, when all are told to end and at the end."""
+"""The time limit in addition to the rounds. A hung client is awaited twice: in `finish` and in `close`."""
 WARM_WRITES = 50
 SMOKE_CASES = (
     "leader-log-writer",
@@ -45,16 +45,16 @@ SMOKE_CASES = (
     "leader-isolated",
     "leader-disk-lost",
 )
-"""One of each kind. The others differ in the process that dies, which takes the rest of its node along, or in the direction of a
-cut, which the simulator tries in every world. Restarts, transfers and new addresses have tests of their own in this
-folder."""
+"""One case of each kind. The other cases differ only in the process that dies, which restarts the whole node, or in the
+direction of a partition, which the simulator covers. Restarts, transfers and new addresses have their own tests
+here."""
 SELECTED_CASES = (
     {name: SCENARIOS[name] for name in SMOKE_CASES} if REQUESTED_ROUNDS is None else SCENARIOS | SLOW_SCENARIOS
 )
 
 
 class RecoveryTimes(NamedTuple):
-    """Seconds."""
+    """The recovery times of one round, in seconds."""
 
     next_write: float
     all_roamers: float
@@ -62,7 +62,7 @@ class RecoveryTimes(NamedTuple):
 
 
 class ClusterPool:
-    """One cluster for all cases that want the same of it; a case that failed leaves none behind."""
+    """Shares one cluster among all cases with the same settings. The cluster of a failed case is discarded."""
 
     def __init__(self, directory):
         self._directory = directory
@@ -70,7 +70,7 @@ class ClusterPool:
         self._started = 0
 
     def get(self, case):
-        """A running one."""
+        """Return a running cluster for this case."""
         pool_key = (case.proxied, case.settings)
         if pool_key not in self._running:
             self._started += 1
@@ -81,13 +81,13 @@ class ClusterPool:
         return self._running[pool_key]
 
     def discard(self, case):
-        """Whatever it is in now, the next case starts with a new one."""
+        """Close the cluster of this case, so that the next case gets a new cluster."""
         cluster = self._running.pop((case.proxied, case.settings), None)
         if cluster is not None:
             cluster.close()
 
     def close(self):
-        """All of them, and nothing is left."""
+        """Close all clusters, and check that no process survives."""
         for cluster in self._running.values():
             cluster.close()
         assert not any(cluster.survivors() for cluster in self._running.values())
@@ -131,13 +131,13 @@ def run_case(name, case, cluster):
     append_table_row(name, recovery_times, history, cluster.manual_restarts - manual_starts)
     check_history(history, faults)
     assert history.errors() == []
-    assert history.timed_out_operations() or not case.new_term, "nobody noticed that there was no leader"
+    assert history.timed_out_operations() or not case.new_term, "no client noticed the election"
     if case.next_write_max_s is not None:
         assert max(item.next_write for item in recovery_times) <= case.next_write_max_s, recovery_times
 
 
 def run_round(case, cluster, history):
-    """One round."""
+    """Inject the fault and repair it. Returns the fault and the recovery times."""
     cluster.await_converged()
     await_more_writes(cluster, history)
     term = cluster.term()
@@ -167,14 +167,14 @@ def run_round(case, cluster, history):
 
 
 def await_more_writes(cluster, history):
-    """Clients are at work, with a watcher or client that broke down told at once."""
+    """Wait for `WARM_WRITES` more operations. Fails immediately if a client or watcher has crashed."""
     target_count = len(history.operations()) + WARM_WRITES
 
     def has_enough_writes():
         history.fail_if_broken()
         return len(history.operations()) >= target_count
 
-    cluster.until(has_enough_writes, "clients to go on", WAIT_S)
+    cluster.until(has_enough_writes, "more client operations", WAIT_S)
 
 
 def append_table_row(name, recovery_times, history, manual_starts):

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(90, method="signal")]
 
 
 def test_nodes_do_not_outlive_killed_test_run(tmp_path):
-    """Stopped processes among them, which hear no signal but this one."""
+    """This includes stopped processes, which react only to SIGKILL."""
     code = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
         "from pathlib import Path\n"
@@ -30,7 +30,7 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
         nodes += [psutil.Process(int(pid)) for pid in test_run.stdout.readline().split()]
         assert len(nodes) >= 4
         test_run.send_signal(signal.SIGKILL)
-        until(lambda: not any(map(is_running, nodes)), "the nodes to end")
+        until(lambda: not any(map(is_running, nodes)), "the nodes to exit")
     finally:
         for process in filter(is_running, nodes):
             process.kill()

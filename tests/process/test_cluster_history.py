@@ -36,7 +36,7 @@ def changes():
 
 
 def operations():
-    """What two clients did meanwhile, one after the other but for `lost`, `uncertain_allocation` and `second id`."""
+    """The operations of two clients. They are sequential, except for `lost`, `uncertain_allocation` and `second id`."""
     put, swap = value("c1", 1), value("c2", 1)
     return {
         "put": Operation("c1", PUT, "/a", 1, 2, OK, put, put, 10, 1),

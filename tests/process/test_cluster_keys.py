@@ -13,7 +13,7 @@ from real_node import WAIT_S, embedded_node, until
 from danube_raft import MetadataStore
 from danube_raft.errors import Unauthenticated
 
-# By a signal, so that a test that takes too long still ends its nodes.
+# The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180, method="signal")]
 
 CHANGE_MS = 30_000
@@ -22,14 +22,14 @@ REMOVED_EXIT_CODE = 17
 
 @pytest.fixture
 def keys(tmp_path, monkeypatch):
-    """All stores of the test are the admin's."""
+    """Cluster keys. Every store in the test uses the admin's access key."""
     cluster_keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(cluster_keys.write_admin(tmp_path / "admin.key")))
     return cluster_keys
 
 
 def test_threaded_node_requires_access_key(tmp_path, keys):
-    """Both ports are in one process then."""
+    """With threads, both ports are in one process."""
     with embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
         with MetadataStore(node.endpoint) as store:
             assert store.put("/a", 1).version == 1
@@ -42,10 +42,7 @@ def assert_exits_as_removed(node):
 
 
 def test_joining_requires_admin_even_for_former_member(tmp_path, keys):
-    """Another node needs an admin, even if it was a member once.
-
-    What a lost disk and new addresses take, test_containers.py tries.
-    """
+    """test_containers.py covers a lost disk and new addresses."""
     with closing(RealCluster(tmp_path, 4, cluster_key_file=keys.path)) as cluster:
         *first, last = cluster.nodes
         for node in first:

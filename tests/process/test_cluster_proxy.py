@@ -13,11 +13,11 @@ from real_node import until
 pytestmark = [pytest.mark.timeout(30)]
 
 SILENCE_S = 0.3
-"""Long enough for bytes that pass: over loopback they take less than a millisecond."""
+"""How long to wait for data that must not arrive. Loopback takes less than a millisecond."""
 
 
 class EchoServer:
-    """Sends back what it gets."""
+    """A TCP server that echoes what it receives."""
 
     def __init__(self):
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -69,7 +69,7 @@ def connect(proxy):
 
 
 def round_trip(connection, text):
-    """What comes back."""
+    """Send `text` and return the echo."""
     connection.sendall(text)
     response = b""
     while len(response) < len(text):

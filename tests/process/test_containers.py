@@ -55,7 +55,7 @@ class Pod(ClusterNode):
         self.spawn()
 
     def is_ready(self):
-        """What its readiness probe finds."""
+        """Whether the readiness probe succeeds."""
         return self._unready_reason() == ""
 
     def is_waiting_for_peers(self):
@@ -63,7 +63,7 @@ class Pod(ClusterNode):
         return "to respond" in (self._unready_reason() or "")
 
     def _unready_reason(self):
-        """Why it is not ready; empty: it is, None: it does not answer yet."""
+        """Return why the pod is not ready: empty if it is ready, None if it does not respond yet."""
         try:
             with urlopen(f"http://{self.address}:7850/ready", timeout=WAIT_S):
                 return ""
@@ -80,7 +80,7 @@ def test_pods_find_each_other_despite_late_and_changing_dns(tmp_path):
 
 
 def _await_all_ready(pods, hosts, step_name):
-    """The names have the addresses of all pods now, so all must become ready, as healthy voters."""
+    """Publish the addresses of all pods, and wait until all are ready and healthy voters."""
     hosts.write({pod.host: pod.address for pod in pods})
     started_at = time.monotonic()
     for pod in pods:

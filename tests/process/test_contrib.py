@@ -23,13 +23,15 @@ CONTRIB = Path(__file__).parent.parent.parent / "contrib"
 ALERTS = CONTRIB / "prometheus-alerts.yaml"
 
 ETCD_MIXIN_METRICS = """
-    etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
-    etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
-    etcd_network_peer_received_bytes_total etcd_network_peer_round_trip_time_seconds_bucket etcd_network_peer_sent_bytes_total
-    etcd_network_peer_sent_failures_total etcd_server_has_leader etcd_server_leader_changes_seen_total
-    etcd_server_proposals_applied_total etcd_server_proposals_committed_total etcd_server_proposals_failed_total
-    etcd_server_proposals_pending etcd_server_quota_backend_bytes grpc_server_handled_total grpc_server_handling_seconds_bucket
-    grpc_server_started_total process_resident_memory_bytes
+    etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket
+    etcd_mvcc_db_total_size_in_bytes etcd_mvcc_db_total_size_in_use_in_bytes
+    etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
+    etcd_network_peer_received_bytes_total etcd_network_peer_round_trip_time_seconds_bucket
+    etcd_network_peer_sent_bytes_total etcd_network_peer_sent_failures_total etcd_server_has_leader
+    etcd_server_leader_changes_seen_total etcd_server_proposals_applied_total etcd_server_proposals_committed_total
+    etcd_server_proposals_failed_total etcd_server_proposals_pending etcd_server_quota_backend_bytes
+    grpc_server_handled_total grpc_server_handling_seconds_bucket grpc_server_started_total
+    process_resident_memory_bytes
 """
 """All metrics that the dashboard and alerts of etcd 3.7 use."""
 
@@ -48,7 +50,7 @@ def panels():
 
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory):
-    """The metrics page and the reports of a leader that has served a write, an error and a watch, and has backups and certificates."""
+    """The metrics and reports of a leader with backups and certificates, after a write, an error and a watch."""
     directory = tmp_path_factory.mktemp("contrib")
     issue(directory, "host1")
     cluster = RealCluster(directory, nodes=2, backup_dir=directory, **settings(directory, authority="host1"))

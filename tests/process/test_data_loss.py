@@ -31,7 +31,7 @@ def delete_identity(data_dir):
 
 
 def write_keys(node, count=30):
-    """Acknowledged writes, and a mark that has followed them."""
+    """Write keys, and wait until the durable mark covers them."""
     with node.store() as store:
         for number in range(count):
             store.put(f"/k/{number}", number)

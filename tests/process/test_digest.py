@@ -17,7 +17,7 @@ SETTINGS = {
     "snapshot_backoff_max_ms": 200,
     "snapshot_tail_entries": 5,
     "digest_ms": 0,
-    # Hundreds of messages, one after the other: there is time to look at a node that is being replaced.
+    # A transfer takes hundreds of round trips, which leaves time to query the receiving node.
     "snapshot_chunk_bytes": 64,
     "snapshot_window_chunks": 1,
 }
@@ -46,7 +46,7 @@ def status(cluster, node):
 
 
 def restart_with_falsified_state(cluster, node):
-    """Stop it, change what it has, start it again."""
+    """Stop the node, falsify its snapshots, and restart it."""
     cluster_id = status(cluster, node)["cluster_id"]
     node.stop()
     falsified_count = falsify(SnapshotDir(node.data_dir / "snapshots", cluster_id))
@@ -55,7 +55,7 @@ def restart_with_falsified_state(cluster, node):
 
 
 def assert_serves_no_wrong_value(node):
-    """It refuses even a stale read until it has loaded a right state, which may be soon."""
+    """The node rejects even stale reads until it has loaded the correct state, which may be soon."""
     with MetadataStore(node.endpoint, raw=True, timeout_ms=2_000) as store:
         try:
             record = store.get("/truth", consistency="stale")
@@ -66,7 +66,7 @@ def assert_serves_no_wrong_value(node):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """It has written /truth. Each test leaves it whole."""
+    """A cluster that holds /truth. Each test must leave it healthy."""
     with RealCluster(tmp_path_factory.mktemp("cluster"), **SETTINGS) as cluster:
         with cluster.store(raw=True) as store:
             store.put("/truth", TRUE_VALUE)
@@ -86,7 +86,7 @@ def follower_with_purged_log(cluster):
 
 
 def assert_states_agree(cluster, victim):
-    """All are whole, and have the same state."""
+    """Check that all nodes are healthy and have the same state."""
     cluster.await_converged()
     result = run_digest(cluster)
     assert result.returncode == 0, result

@@ -19,7 +19,7 @@ NAMES = ("host1", "host2", "host3")
 PUTS = 20
 PAUSE_S = 0.2
 LIMIT_MS = 1_500
-"""A lookup without an answer takes 5 s and more."""
+"""An unanswered DNS lookup takes 5 s and more."""
 
 pytestmark = pytest.mark.process
 
@@ -31,7 +31,7 @@ def test_dns_timeout_for_dead_node_does_not_delay_writes(tmp_path):
 
 
 def _run_in_namespace(directory):
-    """In the namespaces: print how long each put took with one of three nodes gone, and its name with it."""
+    """Print the latency of each put while one of three nodes is down and its name does not resolve."""
     from danube_raft import MetadataStore
 
     hosts = set_up_namespaces(directory)
@@ -44,9 +44,10 @@ def _run_in_namespace(directory):
         silent_dns.bind((NAME_SERVER, 53))
         nodes = [
             subprocess.Popen(
-                [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", str(directory / name), "--insecure",
+                [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", str(directory / name),
                  "--raft-listen", f"127.0.0.1:{raft_address.partition(':')[2]}", "--raft-advertise", raft_address,
-                 "--client-listen", f"127.0.0.1:{client.partition(':')[2]}", "--client-advertise", client, *seeds],
+                 "--client-listen", f"127.0.0.1:{client.partition(':')[2]}", "--client-advertise", client,
+                 "--insecure", *seeds],
                 stdout=subprocess.PIPE,
             )
             for name, raft_address, client in zip(NAMES, raft, clients, strict=True)

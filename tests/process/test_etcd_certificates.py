@@ -23,7 +23,7 @@ def to_base64(text):
 
 
 def post(port, directory, path, **fields):
-    """What the JSON gateway answers to somebody with this certificate: the HTTP status, and the first JSON value."""
+    """Call the JSON gateway with the broker's certificate. Returns the HTTP status and the first JSON value."""
     context = client_context(directory, "broker")
     with closing(HTTPSConnection("localhost", port, context=context, timeout=20)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(fields))
@@ -55,7 +55,7 @@ def test_client_certificate_gets_its_users_permissions(tmp_path):
             assert post_as_broker("kv/put", **put)[0] == 200
             assert store.get("/topics/a").value == 1
             assert post_as_broker("kv/range", key=to_base64("/other/a"))[0] == 403
-            # The right to a key is enough to watch it, and not to watch /topics2.
+            # The permission for a key allows a watch on that key, but not on /topics2.
             for end, is_canceled in (("", None), ("/topics\0", None), ("/topict", True)):
                 create = {"key": to_base64("/topics"), "range_end": to_base64(end)}
                 assert post_as_broker("watch", create_request=create)[1]["result"].get("canceled") is is_canceled

@@ -54,14 +54,14 @@ def unready_reasons(node):
 
 
 def fill_disk(mount_point):
-    """Another program uses up the free space."""
+    """Use up the free space, as another process would."""
     with contextlib.suppress(OSError), (mount_point / "other").open("wb", buffering=0) as file:
         while True:
             file.write(bytes(64 << 10))
 
 
 def put_until_rejected(store):
-    """Write until the node refuses a write; the number of the last acknowledged one."""
+    """Write until the node rejects a write. Returns the number of the last acknowledged write."""
     for number in range(10, 10_000):
         try:
             store.put(f"/k{number}", "v" * (64 << 10))
@@ -71,7 +71,7 @@ def put_until_rejected(store):
 
 
 def try_put(store):
-    """Whether the node takes a write now."""
+    """Return whether the node accepts a write now."""
     try:
         store.put("/new", 1)
     except DanubeRaftError:
@@ -92,7 +92,7 @@ def test_full_disk_makes_node_read_only_until_space_frees(small_disk, tmp_path):
         fill_disk(small_disk)
         acknowledged = put_until_rejected(store)
         until(lambda: "read-only" in node.log_path.read_text(), "the node to notice")
-        until(lambda: "the disk is full" in unready_reasons(node), "/ready to say so")
+        until(lambda: "the disk is full" in unready_reasons(node), "/ready to report the full disk")
         assert not (node.data_dir / "ballast").exists()
         assert until(lambda: store.get("/k3", consistency="stale"), "a read").value == 3
         assert store.get(f"/k{acknowledged}", consistency="stale") is not None
@@ -129,7 +129,7 @@ def test_node_starts_read_only_on_full_disk(small_disk, tmp_path):
 
 @contextlib.contextmanager
 def keep_disk_full(mount_point):
-    """Another program takes all space as soon as there is some. It ends at the end, and its file is gone."""
+    """Use all disk space as soon as it becomes free. The space is released on exit."""
     stop_event = threading.Event()
 
     def keep_filling():
@@ -149,7 +149,7 @@ def keep_disk_full(mount_point):
 
 
 def test_node_survives_disk_that_is_refilled_continuously(small_disk, tmp_path):
-    """It takes that of the ballast, too, so that not even a read-only node can start."""
+    """The space of the ballast file is used up too, so that not even a read-only node can start."""
     node = RealNode(small_disk / "data", low_space_bytes=0, ballast_bytes=BALLAST_BYTES)
     node.log_path = tmp_path / "node.log"
     with node, node.store(timeout_ms=2_000) as store:
@@ -158,7 +158,7 @@ def test_node_survives_disk_that_is_refilled_continuously(small_disk, tmp_path):
             put_until_rejected(store)
             until(
                 lambda: node.count_in_log(f"restarting the core processes in {NO_SPACE_RETRY_MS} ms"),
-                "a node without any room",
+                "a node without any disk space",
             )
         assert node.process.poll() is None
         until(lambda: try_put(store), "the node to write again")

@@ -94,8 +94,8 @@ def test_frozen_kv_server_is_not_ready_before_watchdog(shared_node):
     until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready")
     kv = until(lambda: shared_node.child("kv-server"), "the kv-server")
     kv.send_signal(signal.SIGSTOP)
-    until(lambda: http_get(shared_node, "/ready")[0] == 503, "a read to stay without an answer")
-    assert http_get(shared_node, "/health")[0] == 200, "it has time to show progress"
+    until(lambda: http_get(shared_node, "/ready")[0] == 503, "the readiness read to time out")
+    assert http_get(shared_node, "/health")[0] == 200, "the watchdog timeout has not passed yet"
     kv.send_signal(signal.SIGCONT)
     until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready again")
 
@@ -117,9 +117,11 @@ def test_frozen_process_fails_probes_and_is_restarted(tmp_path):
         until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready")
         process = until(lambda: node.child("consensus"), "consensus")
         process.send_signal(signal.SIGSTOP)
-        reason_text = until(lambda: (probe := reasons(node, "/ready"))[0] == 503 and probe[1], "it not to be ready")
+        reason_text = until(
+            lambda: (probe := reasons(node, "/ready"))[0] == 503 and probe[1], "the node not to be ready"
+        )
         assert "a leader to confirm the read" in reason_text or "no progress" in reason_text
-        until(lambda: "made no progress" in reasons(node, "/health")[1], "health to say what was wrong")
+        until(lambda: "made no progress" in reasons(node, "/health")[1], "/health to report the stuck process")
         until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready again")
         assert http_get(node, "/health")[0] == 200
         assert metrics(node)["restarts_total"] == node.count_in_log("restarting the core processes") > 0
@@ -162,7 +164,7 @@ def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
     with cluster:
         until(lambda: {http_get(node, "/ready")[0] for node in cluster.nodes} == {200}, "every node to be ready")
         survivor, *others = cluster.nodes
-        until(lambda: sum(metrics(node)["is_leader"] for node in cluster.nodes) == 1, "one leader to be told")
+        until(lambda: sum(metrics(node)["is_leader"] for node in cluster.nodes) == 1, "the metrics to show one leader")
         for node in others:
             node.kill_all()
         probe = until(
@@ -171,11 +173,11 @@ def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
                 and all(node.raft_endpoint in current[1] for node in others)
                 and current
             ),
-            "it to say for whom it waits",
+            "/ready to name the missing members",
         )
         assert probe[0] == 503
         assert reasons(survivor, "/health") == (200, "")
-        until(lambda: metrics(survivor)["has_leader"] == 0, "the metrics to say it too")
+        until(lambda: metrics(survivor)["has_leader"] == 0, "the metrics to show no leader")
         others[0].start()
         until(lambda: http_get(survivor, "/ready")[0] == 200, "a majority to make it ready")
 

@@ -254,7 +254,8 @@ def test_list_keeps_scroll_position_and_search_can_stop(page, store, monkeypatch
 
     monkeypatch.setattr(search, "SCAN_KEYS", 50)
     held_routes = []
-    page.route("**/search?*start_id=2f*", lambda route: held_routes.append(route))  # noqa: PLW0108 -- Playwright cannot wrap a builtin
+    # Playwright cannot wrap a builtin.
+    page.route("**/search?*start_id=2f*", lambda route: held_routes.append(route))  # noqa: PLW0108
     page.get_by_label("Search key names").fill("07")
     page.keyboard.press("Enter")
     expect(page.locator("#listed")).to_contain_text("1 found in the first 50 keys")

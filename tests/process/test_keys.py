@@ -10,7 +10,7 @@ pytestmark = pytest.mark.process
 
 
 def danube_raft(node, directory, *arguments, **variables):
-    """A command as somebody types it in that directory."""
+    """Run a command in `directory`, as a user would."""
     environment = {
         **node.environment,
         "HOME": str(directory),
@@ -46,7 +46,7 @@ def test_cluster_with_key_serves_only_access_key_owners(tmp_path):
 
 
 def test_user_permissions_and_keys_apply_until_revoked(tmp_path, monkeypatch, capfd):
-    """The commands run in this process: there are many."""
+    """The commands run in this process, because there are many."""
     node = RealNode(tmp_path / "data", cluster_key_file=tmp_path / "cluster.key")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)

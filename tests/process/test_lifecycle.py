@@ -36,7 +36,7 @@ def socket_files(node):
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
-    """For tests that only look."""
+    """A node for tests that do not change it."""
     with RealNode(tmp_path_factory.mktemp("running") / "data") as node:
         yield node
 
@@ -67,7 +67,7 @@ def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
 
 
 def test_data_files_are_private_to_the_nodes_user(tmp_path):
-    """Everything was readable, the whole state included."""
+    """Regression: all files were world-readable, including the state."""
     (tmp_path / "data").mkdir(mode=0o755)
     previous_umask = os.umask(0o022)
     try:
@@ -87,7 +87,7 @@ def test_stop_during_startup_is_clean(tmp_path, delay_s):
         process.wait(delay_s)
     code, elapsed_s = node.stop()
     process.stdout.close()
-    # Before the interpreter has come to install its handlers the signal itself is the end.
+    # The signal kills an interpreter that has not installed its handlers yet.
     assert code in (0, -signal.SIGTERM)
     assert elapsed_s < 3
     assert "Traceback" not in node.log_path.read_text()
@@ -157,7 +157,7 @@ def test_newer_or_corrupt_data_exits_with_its_code(tmp_path):
 
 
 def test_older_version_exits_at_higher_feature_level(tmp_path, monkeypatch):
-    """What comes after that may mean something else to it. The node in threads plays the later version."""
+    """The older version might misinterpret later entries. The threaded node simulates the newer version."""
     level = limits.FEATURE_LEVEL + 1
     monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
     newer_node = embedded_node(tmp_path / "data")

@@ -41,7 +41,7 @@ class ClusterCommand:
             env=ENVIRONMENT,
             process_group=0,
         )
-        # Should this process be killed, the supervisors hear from their pipes that their parent is gone.
+        # If this process is killed, the supervisors exit because their pipes close.
         self._guard = Guard()
         self._guard.watch(self.process.pid)
         self.processes = set()
@@ -62,8 +62,8 @@ class ClusterCommand:
         for stream in (self.process.stdout, self.process.stderr):
             stream.close()
         self._guard.close()
-        # The supervisors hear from their pipe that the parent is gone.
-        until(lambda: not any(map(is_running, self.processes)), "every process of the cluster to end")
+        # The supervisors exit because their pipes have closed.
+        until(lambda: not any(map(is_running, self.processes)), "every process of the cluster to exit")
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
 
 
 def test_node_config_stores_absolute_cluster_key_path(tmp_path, clusters_to_close):
-    """`node start --config` continues a node, in whatever directory it is called."""
+    """`node start --config` restarts a node from any working directory."""
     base_port = free_ports(3)[0]
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = keys.write_admin(tmp_path / "admin.key")
@@ -179,7 +179,7 @@ def test_occupied_port_stops_cluster_and_is_named(tmp_path, clusters_to_close):
     assert "node 2" in stderr
     assert stderr.endswith("choose other ports with `cluster start --base-port PORT`\n")
     assert cluster.process.returncode == PortInUse.exit_code
-    # No node has begun anything: the directory is not bound to the port that was taken.
+    # No node has written data, so the directory is not bound to the occupied port.
     other = ClusterCommand(tmp_path / "c", free_ports(3)[0], "--nodes", "1")
     clusters_to_close.append(other)
     assert other.first_line().startswith("ready endpoints=")

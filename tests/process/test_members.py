@@ -20,7 +20,7 @@ from real_node import WAIT_S, until
 from danube_raft import MetadataStore
 from danube_raft.errors import Rejected
 
-# By a signal, so that a test that takes too long still ends its nodes.
+# The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120, method="signal")]
 
 CHANGE_MS = 30_000
@@ -28,13 +28,13 @@ REMOVED_EXIT_CODE = 17
 
 
 def enable_http(*nodes):
-    """From its next start on, each has an HTTP port."""
+    """Give each node an HTTP port from its next start on."""
     for node, port in zip(nodes, free_ports(len(nodes)), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
 
 
 def unready_reasons(node):
-    """Why the node is not ready; empty: it is, or does not answer yet."""
+    """Return why the node is not ready; empty if it is ready or does not respond yet."""
     try:
         with urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/ready", timeout=WAIT_S):
             return ""

@@ -15,9 +15,9 @@ def test_lock_is_lost_when_cluster_is_recreated(tmp_path):
         with node:
             old = first.lock("/locks/a", ttl_ms=TTL_MS).open()
         shutil.rmtree(node.data_dir)
-        # The new cluster gives the same ids again.
+        # The new cluster assigns the same IDs again.
         with node, second.lock("/locks/a", ttl_ms=TTL_MS) as new:
             assert (new.key, new.token) == (old.key, old.token)
-            until(lambda: old.state is State.LOST, "the first one to notice")
+            until(lambda: old.state is State.LOST, "the first holder to notice")
             old.close()
-            assert second.get(new.key) is not None, "the first one must not end it"
+            assert second.get(new.key) is not None, "the first holder must not release the new lock"

@@ -44,16 +44,16 @@ main()
 
 
 class PatchedNode(RealNode):
-    """A node whose processes have only these nets."""
+    """A node whose child processes run `patch` first, which disables one mechanism."""
 
     patch = ""
 
     def command(self, *arguments):
-        """As always, with the processes changed."""
+        """Return a command line that patches the child processes."""
         return [sys.executable, "-c", NODE_SCRIPT.format(CHILD_SCRIPT.format(self.patch)), *arguments]
 
 
-@pytest.mark.parametrize("nets", [PIPE_ONLY, SIGNAL_ONLY], ids=["pipe", "signal"])
+@pytest.mark.parametrize("patch", [PIPE_ONLY, SIGNAL_ONLY], ids=["pipe", "signal"])
 def test_each_mechanism_alone_stops_orphaned_children(tmp_path, patch):
     node = PatchedNode(tmp_path / "data")
     node.patch = patch
@@ -62,4 +62,4 @@ def test_each_mechanism_alone_stops_orphaned_children(tmp_path, patch):
         assert len(children) >= 3
         node.process.kill()
         node.process.wait(WAIT_S)
-        until(lambda: not any(map(is_running, children)), "the children to end", wait_s=5)
+        until(lambda: not any(map(is_running, children)), "the children to exit", wait_s=5)

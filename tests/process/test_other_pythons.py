@@ -18,9 +18,12 @@ ROOT = Path(__file__).parent.parent.parent
 DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
 STEP_TIMEOUT_S = 120
 VERSION = "3.14"
-"""Raise it together with `constraints.txt`, once the packages there exist for a newer one."""
+"""Raise this together with `constraints.txt`, once its packages exist for a newer Python."""
 CHANNEL_OPTIONS = ("--override-channels", "--channel", "conda-forge")
-PIP_INSTALL = ("-m", "pip", "install", "--quiet", "--no-cache-dir", "--no-compile", "--only-binary=:all:", "--constraint", ROOT / "constraints.txt", *DEPENDENCIES)  # fmt: skip
+PIP_INSTALL = (
+    "-m", "pip", "install", "--quiet", "--no-cache-dir", "--no-compile", "--only-binary=:all:",
+    "--constraint", ROOT / "constraints.txt", *DEPENDENCIES,
+)  # fmt: skip
 
 
 def run(*command, **variables):
@@ -31,7 +34,7 @@ def run(*command, **variables):
 
 @pytest.fixture
 def python():
-    """A fresh environment with what a node needs. Nothing of it is left at the end."""
+    """A temporary environment with a node's dependencies."""
     micromamba = shutil.which("micromamba")
     if micromamba is None:
         pytest.skip("micromamba is not installed, so no Python of conda-forge was tried")
@@ -44,7 +47,7 @@ def python():
                 assert result.returncode == 0, result.stdout + result.stderr
             yield prefix / "bin/python"
         finally:
-            # It is in a list in the home directory, too.
+            # micromamba also lists the environment in the home directory.
             run(micromamba, "env", "remove", "--yes", "--prefix", prefix, MAMBA_ROOT_PREFIX=cache)
 
 

@@ -12,11 +12,11 @@ from danube_raft.errors import Compacted
 from danube_raft.kv.relocation import RECOVERY_BUMP
 
 KEY_COUNT = 23
-"""What `populate` writes: the counter has a mark beside it."""
+"""The number of keys that `populate` writes, including the counter's mark."""
 
 
 def run_command(node, *arguments, stdin="", code=0):
-    """What a command prints."""
+    """Run a command, check its exit code, and return its output."""
     result = node.run(*arguments, input=stdin)
     assert result.returncode == code, result.stdout + result.stderr
     return result.stdout + result.stderr
@@ -28,7 +28,7 @@ def address_options(node):
 
 
 def populate(node):
-    """Write something of everything; the records, a revision, and the last id of a counter."""
+    """Write keys, a lease and a counter. Returns the records, the revision and the counter's last ID."""
     with node.store() as store:
         for number in range(200):
             store.put(f"/k/{number % 20}", number)
@@ -38,7 +38,7 @@ def populate(node):
 
 
 def assert_recovered(node, old_state):
-    """Everything is there, and no revision or id is used twice, also after a crash."""
+    """Check that all data is present and no revision or ID is reused, even after a crash."""
     with node, node.store() as store:
         records = {record.key: record for record in store.get_prefix("/")}
         assert len(records) == KEY_COUNT
@@ -88,7 +88,7 @@ def test_recover_from_backup_requires_old_cluster_down(tmp_path):
 
 
 def test_backup_restores_into_three_new_nodes(tmp_path):
-    """All old hosts are gone: the first new one takes the backup, the others join it."""
+    """All old hosts are lost. The first new node restores the backup, and the others join it."""
     file = str(tmp_path / "backup.snap")
     with RealNode(tmp_path / "old") as node:
         old_state = populate(node)

@@ -1,4 +1,4 @@
-"""Runs the restore steps of docs/guides/recover.md: as root for a node with its own user, and as a trial on one machine."""
+"""The restore steps of docs/guides/recover.md: as root for a node with its own user, and as a trial restore."""
 
 import os
 import re

@@ -19,13 +19,13 @@ REQUESTED_ROUNDS = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
 ROUNDS = int(REQUESTED_ROUNDS or "1")
 CLIENTS = 8
 PACE_S = 0.02 if REQUESTED_ROUNDS else 0.1
-"""Pause of a client before each write. What is measured needs many of them."""
+"""A client's pause before each write. The latency check needs many writes."""
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 30 * ROUNDS, method="signal")]
 
 
 class Client(threading.Thread):
-    """Writes n = 1, 2, 3… to a key of its own, and reads each value back. It ends with its first failure."""
+    """Writes n = 1, 2, 3… to a key of its own, and reads each value back. Stops at the first failure."""
 
     def __init__(self, store, name, stop_event):
         super().__init__(name=name)
@@ -52,7 +52,7 @@ class Client(threading.Thread):
 
 @contextmanager
 def running_clients(cluster):
-    """Meanwhile clients work, whose stores were opened before. None may fail."""
+    """Run clients for the duration of the block. No request may fail."""
     stop_event = threading.Event()
     with ExitStack() as stack:
         stores = [stack.enter_context(cluster.store(preferred)) for preferred in range(3)]
@@ -68,7 +68,7 @@ def running_clients(cluster):
     assert [client.failure for client in clients] == [None] * CLIENTS
     delays_ms = sorted(delay for client in clients for delay in client.delays_ms)
     p999_ms, longest_ms = delays_ms[-1 - len(delays_ms) // 1000], delays_ms[-1]
-    print(f"{len(delays_ms)} operations, 99.9 %: {p999_ms:.0f} ms, longest: {longest_ms:.0f} ms")
+    print(f"{len(delays_ms)} operations, p99.9: {p999_ms:.0f} ms, longest: {longest_ms:.0f} ms")
     if REQUESTED_ROUNDS:
         assert p999_ms < 300
         assert longest_ms < 1_000
@@ -78,12 +78,12 @@ def restart(cluster, node):
     was_leader, step_down_count = cluster.await_leader() is node, node.count_in_log("role=follower")
     assert node.stop()[0] == 0
     if was_leader:
-        assert node.count_in_log("role=follower") > step_down_count, f"{node.name} has not handed over"
+        assert node.count_in_log("role=follower") > step_down_count, f"{node.name} did not transfer leadership"
     node.start()
 
 
 def test_rolling_restart_with_key_rotation_fails_no_request(tmp_path, monkeypatch):
-    """The cluster begins without keys, and gets its first by a stop."""
+    """The cluster starts without a cluster key, and is stopped once to get its first."""
     nodes_file, users_file = tmp_path / "cluster.key", tmp_path / "admin.key"
     cluster = RealCluster(tmp_path)
 

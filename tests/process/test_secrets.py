@@ -1,4 +1,4 @@
-"""Passwords, their hashes, token secrets and tokens appear in nothing that a node or a tool shows, not even to an admin."""
+"""No node or tool ever shows passwords, their hashes, token secrets or tokens, not even to an admin."""
 
 import json
 import os

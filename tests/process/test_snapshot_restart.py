@@ -24,8 +24,10 @@ def write(node, first, last):
 
 
 def write_until(node, first, condition):
-    """Go on until `condition` holds: on a fast machine all of a fixed number could fall into one snapshot. Returns the
-    number after the last one."""
+    """Write until `condition` holds, and return the next number.
+
+    On a fast machine, a fixed number of writes could all fall into one snapshot.
+    """
     last = first
 
     def write_and_check():
@@ -44,7 +46,7 @@ def assert_latest_values(node, last):
 
 
 def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
-    """By then the log does not reach back to its beginning. A damaged snapshot is told, and the one before it does."""
+    """The log is purged by then. A corrupt snapshot is logged, and the previous snapshot is loaded."""
     with RealNode(tmp_path / "data", **SMALL_SNAPSHOTS) as node:
         last = write_until(node, 0, lambda: len(snapshots(node)) == 2)
         before = snapshots(node)
@@ -64,7 +66,7 @@ def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
 
 
 def test_embedded_node_works_with_sigchld_ignored(tmp_path):
-    """Its node inherits that. The kv-server then missed the end of the process that writes a snapshot, and died."""
+    """Regression: the kv-server inherited the setting, missed the exit of its snapshot child, and crashed."""
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         with embedded_node(tmp_path, threads=False, **SMALL_SNAPSHOTS) as node, MetadataStore(node.endpoint) as store:

@@ -36,7 +36,7 @@ def store(node):
 
 
 def put_all(store, keys, value):
-    """From many threads, which share batches and syncs."""
+    """Write from many threads, so that the writes share batches and fsyncs."""
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(lambda key: store.put(key, value), keys))
 
@@ -50,7 +50,7 @@ def test_prefix_read_returns_every_match(store):
 
 
 def test_broker_startup_sequence_works(store):
-    """Cluster, namespaces, topics, registration, an unassigned topic that somebody watches for, and the clean-up."""
+    """Cluster, namespaces, topics, registration, a watch for unassigned topics, and cleanup."""
     assert store.compare_and_swap("/cluster", None, {"name": "main"})
     assert not store.compare_and_swap("/cluster", None, {"name": "other"})
     store.put("/namespaces/default/policy", {"max": 10})
@@ -88,7 +88,7 @@ def test_large_delete_reaches_watch_as_one_revision(store):
     assert all(event.kind == "delete" and event.previous.value == "x" * 300 for event in changes)
 
 
-# ---------------------------------------------------------------- a node of one's own
+# ---------------------------------------------------------------- an embedded node
 
 
 @pytest.mark.parametrize("threads", [True, False], ids=["threads", "processes"])
@@ -159,7 +159,7 @@ def test_embedded_node_exits_with_its_application(tmp_path):
         application.wait(WAIT_S)
         application.stdout.close()
         application.stdin.close()
-        until(lambda: not any(map(_is_alive, pids.values())), "the node to end")
+        until(lambda: not any(map(_is_alive, pids.values())), "the node to exit")
 
 
 def _is_alive(pid):

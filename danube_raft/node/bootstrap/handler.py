@@ -1,20 +1,20 @@
 """Cluster bootstrapping: the nodes of a seed list agree on one cluster and on the node that initialises it.
 
 Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list and are
-not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan: a new cluster ID and a
-configuration with all nodes. Each node promises to join that cluster and no other. When all have promised, the
-initialiser joins the cluster. The others join once it is running.
+not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan (`FoundingRecord`): a new
+cluster ID and a configuration with all nodes. Each node agrees to join that cluster and no other. When all have agreed,
+the initialiser joins the cluster. The others join once it is running.
 
 Invariant: of two clusters with a common member, at most one is ever completed (joined by its initialiser).
 
-- A promise is durable before any other node learns of it. The initialiser's own promise is durable before it sends the
-  first PrepareInit.
+- An agreement is durable before any other node learns of it. The initialiser's own agreement is durable before it sends
+  the first PrepareInit.
 - An initialiser abandons a plan (for a new one, or in favour of a lower node ID) only before it has joined, and does so
-  durably. It never returns to that plan, because cluster IDs are random and only a plan's initialiser requests promises
-  for it.
-- A member is therefore released from its promise only when the initialiser itself reports that it is not bound to that
-  cluster, in reply to a request sent after the promise. Such an initialiser can never complete the cluster. While the
-  initialiser is unreachable or lost, the promise holds.
+  durably. It never returns to that plan, because cluster IDs are random and only a plan's initialiser requests
+  agreements for it.
+- A member is therefore released from its agreement only when the initialiser itself reports that it is not bound to
+  that cluster, in reply to a request sent after the agreement. Such an initialiser can never complete the cluster.
+  While the initialiser is unreachable or lost, the agreement holds.
 
 If a seed belongs to a running cluster, no new cluster is bootstrapped. This node joins the running cluster immediately
 if a member has its address (meaning that this node has lost its disk), if it was started with `join`, or if the leader
@@ -67,8 +67,8 @@ class Bootstrap(Handler):
         wall_clock_ms: Callable[[], int],
     ) -> None:
         identity = data_dir.read_identity()
-        assert identity is not None, "a node has an identity before it looks for a cluster"
-        assert identity.cluster_id == 0, "a node that belongs to a cluster asks no seeds"
+        assert identity is not None, "a node has an identity before it bootstraps"
+        assert identity.cluster_id == 0, "a node that belongs to a cluster does not bootstrap"
         super().__init__()
         self.wait_reason = ""
         """A human-readable description of what this node is waiting for."""
@@ -120,7 +120,7 @@ class Bootstrap(Handler):
             self._log_reason("; ".join(reasons), now)
 
     def next_timer(self) -> int:
-        """When the next request, retry or log line is due. The last turn has done what was due before."""
+        """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
         deadlines = [self._prepare_at, self._log_at, *[seed.probe_at for seed in self._seeds.others]]
         return min(deadline for deadline in deadlines if deadline > self._now)
 
@@ -137,7 +137,7 @@ class Bootstrap(Handler):
             reply = self._handle_invite(header, message)
         else:
             return
-        # Any promise is already on disk, so the reply reports nothing that a crash could undo.
+        # Any agreement is already on disk, so the reply reports nothing that a crash could undo.
         packed_reply = peer.pack(peer.Header(0, self._me.node_id, header.sender, 0, 0), reply)
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
@@ -184,16 +184,18 @@ class Bootstrap(Handler):
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
     def _validate_invitation(self, founding: FoundingRecord) -> str | None:
-        """Why this node cannot join a running cluster on invitation; None: it can."""
+        """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
         if self._founding is not None and self._founding.cluster_id != founding.cluster_id:
             return f"node {self._me.node_id} has already agreed to join cluster {self._founding.cluster_id}"
         members = unpack_configuration(founding.configuration).members
-        if len(founding.configuration) > FOUNDING_MAX_BYTES or founding.initialiser not in {m.node_id for m in members}:
+        if len(founding.configuration) > FOUNDING_MAX_BYTES or founding.initialiser not in {
+            member.node_id for member in members
+        }:
             return "the configuration is too large or does not include the leader"
         return None
 
     def _validate_founding(self, requested: FoundingRecord) -> str | None:
-        """Why this node cannot promise to join such a cluster; None: it can."""
+        """Return why this node cannot agree to join such a cluster, or None if it can."""
         if len(requested.configuration) > FOUNDING_MAX_BYTES or requested.cluster_id == 0 or requested.initialiser == 0:
             return "the bootstrap request is invalid"
         try:
@@ -225,7 +227,10 @@ class Bootstrap(Handler):
         if founding.initialiser == self._me.node_id > requested.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
-        return f"node {self._me.node_id} has already agreed to join cluster {founding.cluster_id}, which node {founding.initialiser} is bootstrapping"
+        return (
+            f"node {self._me.node_id} has already agreed to join cluster {founding.cluster_id}, "
+            f"which node {founding.initialiser} is bootstrapping"
+        )
 
     # ---------------------------------------------------------------- replies of seeds
 
@@ -236,7 +241,7 @@ class Bootstrap(Handler):
         if info.initialised and info.cluster_id == founding.cluster_id:
             self._join(founding)
         elif info.node_id == founding.initialiser and info.cluster_id != founding.cluster_id:
-            # This reply postdates the promise, because a promise makes the replies to all earlier requests stale.
+            # This reply postdates the agreement, because an agreement makes the replies to all earlier requests stale.
             log.info(
                 "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
@@ -279,8 +284,8 @@ class Bootstrap(Handler):
         rival = next((info for info in running_nodes if info.cluster_id != newest.cluster_id), None)
         if rival is not None:
             reason = (
-                f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {rival.raft_addr} to cluster {rival.cluster_id}: "
-                "waiting for all seed nodes to belong to one cluster"
+                f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {rival.raft_addr} to cluster "
+                f"{rival.cluster_id}: waiting for all seed nodes to belong to one cluster"
             )
             return [reason]
         if not newest.configuration_index:
@@ -289,8 +294,8 @@ class Bootstrap(Handler):
         has_member_address = any(member.raft_addr == self._me.raft_addr for member in configuration.members)
         if not (self._should_join or has_member_address):
             reason = (
-                f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. To add it: "
-                f"danube-raft members add {self._me.raft_addr} --endpoints {newest.client_addr}"
+                f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. "
+                f"To add it: danube-raft members add {self._me.raft_addr} --endpoints {newest.client_addr}"
             )
             return [reason]
         packed = pack_configuration(Configuration(configuration.members))
@@ -327,7 +332,7 @@ class Bootstrap(Handler):
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
     def _collect_agreements(self, now: int) -> list[str]:
-        """Request the missing promises. If all members have promised, join the cluster."""
+        """Request the missing agreements. If all members have agreed, join the cluster."""
         founding = self._founding
         assert founding is not None
         pending_members = [
@@ -385,8 +390,9 @@ class Bootstrap(Handler):
         responder = self._seeds.find_reply_from(member.raft_addr)
         if responder is not None and responder.node_id != member.node_id:
             return (
-                f"{reason}; node {responder.node_id} now responds at that address. If the data of node {member.node_id} is lost, "
-                "empty this node's data directory, which is bound to that cluster, and restart this node"
+                f"{reason}; node {responder.node_id} now responds at that address. "
+                f"If the data of node {member.node_id} is lost, empty this node's data directory, "
+                "which is bound to that cluster, and restart this node"
             )
         return f"{reason}; it is not responding"
 

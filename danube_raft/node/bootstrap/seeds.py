@@ -136,7 +136,8 @@ class Seeds:
         if silent_addresses:
             dns_failure = describe_dns_failures(silent_addresses)
             reasons.append(
-                f"waiting for {_join_with_and(silent_addresses)} to respond{f': {dns_failure}' if dns_failure else self._hint}"
+                f"waiting for {_join_with_and(silent_addresses)} to "
+                f"respond{f': {dns_failure}' if dns_failure else self._hint}"
             )
         elif len(self.others) == len(self._seeds):
             reasons.append(
@@ -165,7 +166,8 @@ class Seeds:
             elif seed.info is not None:
                 by_node.setdefault(seed.info.node_id, []).append(seed.address)
         reasons = [
-            f"the seed nodes {_join_with_and(addresses)} are the same node ({node_id}): waiting for a list that names each node once"
+            f"the seed nodes {_join_with_and(addresses)} are the same node ({node_id}): "
+            "waiting for a list that names each node once"
             for node_id, addresses in by_node.items()
             if len(addresses) > 1
         ]

@@ -6,8 +6,8 @@
   configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over its
   links, which authenticate its node key. Any other node sends it as a probe, because the members do not have its key.
 - A removed node learns of its removal from its own log or from another node, and exits.
-- If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily took
-  the place of this one, for example because a volume was mounted late. The node then restarts under a new ID.
+- If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
+  replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
 - Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
   node never guesses which of two clusters is correct: it reports the conflict and is not ready. The exception is a
   node that this cluster has removed, which may belong to another cluster.
@@ -69,8 +69,8 @@ class Discovery:
         for address, (cluster_id, is_rival) in self._foreign_seeds.items():
             if is_rival:
                 return (
-                    f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; this node belongs to "
-                    f"cluster {self._me.cluster_id}"
+                    f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; "
+                    f"this node belongs to cluster {self._me.cluster_id}"
                 )
         return ""
 
@@ -200,7 +200,8 @@ class Discovery:
         successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
         if successor is not None:
             raise RaftStateLost(
-                f"node {me} was replaced by node {successor.node_id}, which started at the same address while this data directory was missing"
+                f"node {me} was replaced by node {successor.node_id}, which started at the same address while this "
+                "data directory was missing"
             )
         raise RemovedFromCluster(
             f"{self._config.raft_address} (node {me}) was removed from cluster {self._me.cluster_id}. {REJOIN_HINT}"

@@ -53,7 +53,8 @@ class DiskSpace:
             fields = {"free_bytes": free_bytes, "wanted_bytes": required_bytes}
             if is_low:
                 log.warning(
-                    "the disk is nearly full (%d MiB free, %d MiB needed): rejecting writes that need more space. Free disk space.",
+                    "the disk is nearly full (%d MiB free, %d MiB needed): rejecting writes that need more space. "
+                    "Free disk space.",
                     free_bytes // MIB,
                     required_bytes // MIB,
                     extra={"fields": fields},

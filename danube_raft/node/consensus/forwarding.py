@@ -35,8 +35,8 @@ ORIGIN_SEQ: Final = 2
 class Forwarding:
     """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `serve_request` serves a
-    membership request and returns a code and a result.
+    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `serve_request`
+    serves a membership request and returns a code and a result.
     """
 
     def __init__(

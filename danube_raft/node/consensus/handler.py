@@ -479,8 +479,8 @@ class Consensus(Handler):
             self._history.on_reply(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise RaftStateLost(
-                f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.describe_node(header.sender)} "
-                f"rejected its boot epoch {self._identity.boot_epoch}"
+                "this data directory is an old copy, or another node runs on a copy of it: "
+                f"{self._nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
             )
         elif not self._forwarding.on_peer_message(core, header, message, now):
             self._counters["peer_messages_refused"] += 1
@@ -496,7 +496,7 @@ class Consensus(Handler):
     def _on_non_member_message(self, incoming: FromPeer, now: int) -> None:
         """Process a message that a node may send before it is a member."""
         header, message = incoming.header, incoming.message
-        if not self._nodes.is_known_key(incoming.key):
+        if not self._nodes.is_known_key(incoming.public_key):
             self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.Join):
             self._on_join(incoming, message, now)

@@ -219,7 +219,7 @@ class KnownNodes:
 
     def is_authenticated(self, incoming: FromPeer) -> bool:
         """Whether a message arrived over a connection authenticated with its sender's node key."""
-        return self._joining_keys is None or self._public_keys.get(incoming.header.sender) == incoming.key
+        return self._joining_keys is None or self._public_keys.get(incoming.header.sender) == incoming.public_key
 
     def admit_message(self, core: Core, incoming: FromPeer, now: int) -> bool:
         """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
@@ -287,8 +287,8 @@ class KnownNodes:
         if not addresses:
             return ""
         return (
-            f"{' and '.join(addresses)} both run as node {node_id}, on copies of one data directory. Stop one of them, and move its data "
-            "directory away before restarting it"
+            f"{' and '.join(addresses)} both run as node {node_id}, on copies of one data directory. Stop one of them, "
+            "and move its data directory away before restarting it"
         )
 
     def describe_silent_members(self, now: int) -> str:

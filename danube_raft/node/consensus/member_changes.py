@@ -153,7 +153,7 @@ class MemberChanges:
             member.raft_addr for member in core.configuration.members
         ]:
             return False
-        probe_result = self._prober.find(new_member.raft_addr, now)
+        probe_result = self._prober.poll(new_member.raft_addr, now)
         responder = None if probe_result is None else probe_result.info
         return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
 
@@ -172,14 +172,15 @@ class MemberChanges:
                 if now - node.joined_at > ADDRESS_CONFLICT_DELAY_MS:
                     self._record_obstacle(
                         node,
-                        f"node {predecessor.node_id} still responds at {predecessor.raft_addr}: two nodes share an address or run on copies of one "
-                        "data directory; stop one of them, or correct raft_advertise and client_advertise",
+                        f"node {predecessor.node_id} still responds at {predecessor.raft_addr}: "
+                        "two nodes share an address or run on copies of one data directory; stop one of them, "
+                        "or correct raft_advertise and client_advertise",
                     )
             elif node.feature_level < self.feature_level:
                 self._record_obstacle(
                     node,
-                    f"its version supports feature level {node.feature_level}, but the cluster is at level {self.feature_level}: install the "
-                    "version that the other nodes run",
+                    f"its version supports feature level {node.feature_level}, "
+                    f"but the cluster is at level {self.feature_level}: install the version that the other nodes run",
                 )
             elif node.is_caught_up(
                 core.match_indexes.get(node_id, 0), core.last_index, self._config.election_min_ms, now
@@ -272,8 +273,9 @@ class MemberChanges:
             unreachable_names = [self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable]
             verb, pronoun = ("is not", "it") if len(unreachable_names) == 1 else ("are not", "them")
             raise Rejected(
-                f"after this change, {quorum} of {len(voters)} voters must be reachable, but {' and '.join(unreachable_names)} {verb}. "
-                f"Start {pronoun}, or remove {pronoun} first. With --force the cluster may lose quorum permanently"
+                f"after this change, {quorum} of {len(voters)} voters must be reachable, "
+                f"but {' and '.join(unreachable_names)} {verb}. Start {pronoun}, or remove {pronoun} first. "
+                "With --force the cluster may lose quorum permanently"
             )
 
     def _is_healthy(self, core: Core, node_id: int, now: int) -> bool:

@@ -171,7 +171,7 @@ class MemberRequests:
             )
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._config.raft_address, None)
-        replies = [(candidate, self._prober.find(candidate, now)) for candidate in addresses]
+        replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
         recent_results = {
             candidate: result
             for candidate, result in replies
@@ -196,7 +196,8 @@ class MemberRequests:
         return _build_response(
             0,
             address,
-            "waiting for it to respond; it must be running with this Raft address, and with this cluster's addresses as seed nodes",
+            "waiting for it to respond; it must be running with this Raft address, "
+            "and with this cluster's addresses as seed nodes",
         )
 
     def _complete_add(
@@ -205,7 +206,8 @@ class MemberRequests:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
         if address == member.client_addr != member.raft_addr:
             raise InvalidArgument(
-                f"{address} is the client address of {member.raft_addr} (node {member.node_id}), which is already a member"
+                f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
+                "which is already a member"
             )
         if core.is_changing_membership:
             return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
@@ -225,8 +227,8 @@ class MemberRequests:
             )
         if info.cluster_id not in (0, self._me.cluster_id):
             raise MemberExists(
-                f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): move its data directory away, "
-                "restart it, then add it"
+                f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
+                "move its data directory away, restart it, then add it"
             )
         return info
 
@@ -237,8 +239,9 @@ class MemberRequests:
         for address, seed_addresses in seeds.items():
             if not set(seed_addresses) - {address}:
                 raise Rejected(
-                    f"{address} was started without seed nodes: if it lost its disk, it would bootstrap a separate cluster. Restart "
-                    "it with --seed-nodes and the addresses of all nodes, then add the new node"
+                    f"{address} was started without seed nodes: if it lost its disk, "
+                    "it would bootstrap a separate cluster. Restart it with --seed-nodes and the addresses of all "
+                    "nodes, then add the new node"
                 )
 
 

@@ -26,7 +26,7 @@ class ProbeResult(NamedTuple):
 
 
 class NodeProber:
-    """Sends probes, and caches the last reply from each address passed to `find`."""
+    """Sends probes, and caches the last reply from each address passed to `poll`."""
 
     def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
         self._me = identity
@@ -42,7 +42,7 @@ class NodeProber:
         header = peer.Header(self._me.cluster_id, self._me.node_id, receiver, 0, self._me.boot_epoch)
         self._outbox.append((PROBES, PeerProbe(address, header, message)))
 
-    def find(self, address: str, now: int) -> ProbeResult | None:
+    def poll(self, address: str, now: int) -> ProbeResult | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""
         if len(self._probed_at) > ADDRESSES_MAX:
             self._probed_at.clear()

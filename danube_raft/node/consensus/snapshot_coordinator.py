@@ -166,8 +166,8 @@ class SnapshotCoordinator:
             if core.was_always_sole_voter:
                 raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.purged_index))
             log.warning(
-                "the log is purged up to entry %d and no local snapshot matches it: this node serves no clients until it has loaded "
-                "a snapshot from the leader",
+                "the log is purged up to entry %d and no local snapshot matches it: "
+                "this node serves no clients until it has loaded a snapshot from the leader",
                 core.purged_index,
             )
             self._has_state = False

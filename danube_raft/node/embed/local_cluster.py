@@ -65,8 +65,8 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
         )
     if plan != previous_plan and has_data(directory):
         raise errors.ConfigInvalid(
-            f"{directory} contains a cluster that was created with --nodes {previous_plan.nodes} --base-port {previous_plan.base_port}: omit these "
-            "options, or choose another directory"
+            f"{directory} contains a cluster that was created with --nodes {previous_plan.nodes} --base-port "
+            f"{previous_plan.base_port}: omit these options, or choose another directory"
         )
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -146,7 +146,7 @@ class LocalNode:
 
     @property
     def _started_supervisor(self) -> SupervisorProcess:
-        assert self._supervisor is not None, "it was started"
+        assert self._supervisor is not None, "the node has not been started"
         return self._supervisor
 
 

@@ -78,7 +78,7 @@ class ThreadedNode:
         if self._supervisor_thread is not None:
             self._stop_writer.close()
             self._supervisor_thread.join(JOIN_TIMEOUT_S)
-            assert not self._supervisor_thread.is_alive(), "the threads of a node end after a stop"
+            assert not self._supervisor_thread.is_alive(), "the node's threads did not exit"
             self._supervisor_thread = None
             self._stop_reader.close()
 

@@ -114,8 +114,8 @@ class LogWriter(Handler):
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Queue a message for `tick`, so that writes that arrive together share one fsync."""
         assert edge == CONSENSUS
-        assert isinstance(message, _Job), f"the log-writer takes no {type(message).__name__}"
-        assert not (self._read_only and isinstance(message, _MUTATIONS)), "a passive node changes nothing"
+        assert isinstance(message, _Job), f"unexpected message for the log-writer: {type(message).__name__}"
+        assert not (self._read_only and isinstance(message, _MUTATIONS)), "a read-only node must not write"
         self._now = now
         self._jobs.append(message)
 

@@ -85,7 +85,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
             self._closing.wait(ACCEPT_RETRY_S)
             raise
 
-    def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002 -- the signature of the base class
+    def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002 -- an override
         """Acquire a slot for a new connection, evicting the oldest idle connection if none is free."""
         if not self._slots.acquire(blocking=False):
             with contextlib.suppress(KeyError, OSError):

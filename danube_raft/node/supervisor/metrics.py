@@ -60,11 +60,17 @@ GAUGES = {
     },
     ETCD: {
         "etcd_connections": "Number of open client connections to the etcd port.",
-        "etcd_certificate_expiry_seconds": "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds.",
-        "etcd_client_ca_expiry_seconds": "Earliest expiry of the certificates loaded from etcd_client_ca_file, as Unix time in seconds.",
+        "etcd_certificate_expiry_seconds": (
+            "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds."
+        ),
+        "etcd_client_ca_expiry_seconds": (
+            "Earliest expiry of the certificates loaded from etcd_client_ca_file, as Unix time in seconds."
+        ),
     },
     SUPERVISOR: {
-        "backup_age_seconds": "Age of the latest backup in backup_dir, or the node's uptime if there is no backup, in seconds.",
+        "backup_age_seconds": (
+            "Age of the latest backup in backup_dir, or the node's uptime if there is no backup, in seconds."
+        ),
         "backup_interval_seconds": "Configured interval between backups (backup_ms), in seconds.",
         "backup_bytes": "Size of the latest backup in backup_dir, in bytes.",
     },
@@ -80,12 +86,16 @@ _FORKED_JOBS: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
 COUNTERS = {
     CONSENSUS: {
         "leader_changes": "Number of leader changes seen by this node.",
-        "proposals_committed": "Number of log entries that this node has seen committed since it started, including replayed entries.",
+        "proposals_committed": (
+            "Number of log entries that this node has seen committed since it started, including replayed entries."
+        ),
         "peer_sent_bytes": "Bytes sent to peers.",
         "peer_received_bytes": "Bytes received from peers.",
     },
     SUPERVISOR: {
-        "backups_failed": "Number of scheduled backups that failed on this node. Failed backups are retried automatically."
+        "backups_failed": (
+            "Number of scheduled backups that failed on this node. Failed backups are retried automatically."
+        )
     },
     KV: {
         "requests": "Number of client requests received by this node.",
@@ -94,10 +104,14 @@ COUNTERS = {
         "watches_ended": "Number of watches closed on this node.",
         "client_received_bytes": "Bytes received from clients.",
         "client_sent_bytes": "Bytes sent to clients.",
-        "proposals_applied": "Number of log entries that this node has applied since it started, including replayed entries.",
+        "proposals_applied": (
+            "Number of log entries that this node has applied since it started, including replayed entries."
+        ),
         "proposals_failed": "Number of writes from this node's clients that were not applied before their deadline.",
         "snapshots_taken": "Number of snapshots written by this node.",
-        "snapshots_failed": "Number of snapshots that this node failed to write. Failed snapshots are retried automatically.",
+        "snapshots_failed": (
+            "Number of snapshots that this node failed to write. Failed snapshots are retried automatically."
+        ),
         "digests": "Number of state digests computed by this node.",
         "digests_failed": "Number of state digests that this node failed to compute.",
         "slow_requests": "Number of requests that took longer than slow_request_ms.",
@@ -106,13 +120,19 @@ COUNTERS = {
 
 HISTOGRAMS = {
     LOG: {
-        "log_fsync_seconds": "Duration of one log write including its fsync, in seconds. A write may contain many entries."
+        "log_fsync_seconds": (
+            "Duration of one log write including its fsync, in seconds. A write may contain many entries."
+        )
     },
     CONSENSUS: {
-        "peer_round_trip_seconds": "Heartbeat round-trip time to peers, in seconds with 1 ms resolution. Measured only on the leader."
+        "peer_round_trip_seconds": (
+            "Heartbeat round-trip time to peers, in seconds with 1 ms resolution. Measured only on the leader."
+        )
     },
     KV: {
-        "write_seconds": "Write latency from receiving the request to sending the response, in seconds with 1 ms resolution.",
+        "write_seconds": (
+            "Write latency from receiving the request to sending the response, in seconds with 1 ms resolution."
+        ),
         "apply_seconds": "Time to apply one batch of committed entries, in seconds.",
         "snapshot_seconds": "Time from the start of a snapshot until its file is durable, in seconds.",
     },
@@ -196,7 +216,8 @@ class NodeCollector(Collector):
         last_restart = self._view.last_restart
         yield InfoMetricFamily(
             PREFIX + "last_restart",
-            "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), as labels.",
+            "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), "
+            "as labels.",
             {"process": last_restart.process, "cause": last_restart.cause},
         )
         up = GaugeMetricFamily(
@@ -260,7 +281,8 @@ def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
 def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     family = CounterMetricFamily(
         PREFIX + "refused",
-        "Number of messages that this node rejected or dropped, by kind. `danube-raft node status -o simple` shows the same counters.",
+        "Number of messages that this node rejected or dropped, by kind. "
+        "`danube-raft node status -o simple` shows the same counters.",
         labels=["kind"],
     )
     for report in reports.values():

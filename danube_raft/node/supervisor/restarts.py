@@ -81,7 +81,7 @@ class FullDisk:
 
     When a write fails for lack of space, the node deletes its ballast file and restarts read-only. It restarts normally
     as soon as there is space for writes and a new ballast file. Even a read-only node writes a little at startup, so if
-    another program has used the space of the ballast file, the node retries every `NO_SPACE_RETRY_MS`.
+    another process has used the space of the ballast file, the node retries every `NO_SPACE_RETRY_MS`.
 
     The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
     single file may need more than is free. If the disk is full again within `FULL_AGAIN_WINDOW_MS`, the node therefore
@@ -177,7 +177,8 @@ class RestartPolicy:
         previous_failure_at, self._disk_failed_at = self._disk_failed_at, now
         if previous_failure_at is not None and now - previous_failure_at < self._disk_stable_ms:
             raise type(error)(
-                f"{error.message}; the disk also failed {(now - previous_failure_at) // 1_000} s earlier, so the node stays down"
+                f"{error.message}; the disk also failed {(now - previous_failure_at) // 1_000} s earlier, "
+                "so the node stays down"
             )
 
 

@@ -344,8 +344,8 @@ class Supervisor:
             self._printed_ready = True
             config = self._config
             _print_line(
-                f"ready endpoint={config.client_address} raft={config.raft_address} node_id={self._view.identity.node_id} "
-                f"data_dir={config.data_dir}"
+                f"ready endpoint={config.client_address} raft={config.raft_address} "
+                f"node_id={self._view.identity.node_id} data_dir={config.data_dir}"
             )
 
     def _dump_stacks(self, child: Child, now: int) -> str:

@@ -237,7 +237,7 @@ class ForkedJob:
         pid, status = os.waitpid(self.pid, os.WNOHANG)
         if pid == 0:
             return None
-        assert self._from_child is not None, "there was a child"
+        assert self._from_child is not None, "a running job has a pipe from its child"
         data = b""
         with suppress(BlockingIOError):
             data = os.read(self._from_child, MESSAGE_MAX_BYTES)
@@ -305,11 +305,11 @@ def _prepare_child(name: bytes, parent_pid: int, pipes: tuple[int, int]) -> None
 
 
 def _close_all_but(pipes: tuple[int, int]) -> None:
-    assert min(pipes) > 2, "the node has its first three descriptors"
+    assert min(pipes) > 2, "the standard streams must be open"
     for path in list(Path("/proc/self/fd").iterdir()):
         if int(path.name) not in pipes:
             # The descriptor of the listing itself is closed already.
             with suppress(OSError):
                 os.close(int(path.name))
     for fd in range(3):
-        assert os.open(os.devnull, os.O_RDWR) == fd, "the lowest free descriptor"
+        assert os.open(os.devnull, os.O_RDWR) == fd, "`open` returns the lowest free descriptor"

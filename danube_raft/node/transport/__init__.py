@@ -1,8 +1,8 @@
 """A node's ZeroMQ sockets and the event loop that polls them. Start at `loop.py`.
 
 - A socket belongs to one thread and is never used in a forked child, because libzmq supports neither kind of sharing.
-- No call blocks, because one slow peer would otherwise stall the process. The exception is `LoopbackClient.ask`, which
-  runs in its own thread.
+- No call blocks, because one slow peer would otherwise stall the process. The exception is `LoopbackClient.request`,
+  which runs in its own thread.
 - `LINGER` is bounded, because a process could otherwise hang on exit.
 - Both the size and the number of received frames are limited, because ZeroMQ's own limit applies per frame, not per
   message. Malformed messages are dropped and counted in `counters`, which `status` shows.

@@ -6,7 +6,7 @@ The authenticator decides from the handler's current state, in the handler's own
 key file.
 
 libzmq does not support TLS, and behind a TLS proxy a node could not identify its clients. CURVE keys also have no
-expiry date or host name, which cause most of the operational trouble with certificates.
+expiry date or host name, which cause most of the operational problems with certificates.
 
 - ZeroMQ has one ZAP endpoint per context. Each port therefore has its own context, unless it is the only port of its
   process.
@@ -53,7 +53,8 @@ def check_libzmq() -> None:
     """Raise Fatal if this libzmq cannot reject unknown keys."""
     if zmq.zmq_version_info() < LIBZMQ_MIN or not zmq.has("curve"):
         raise Fatal(
-            f"libzmq {zmq.zmq_version()} is too old or lacks CURVE: install pyzmq from its wheel, which bundles a newer libzmq"
+            f"libzmq {zmq.zmq_version()} is too old or lacks CURVE: install pyzmq from its wheel, "
+            "which bundles a newer libzmq"
         )
 
 
@@ -81,7 +82,7 @@ def set_credentials(socket: zmq.Socket[bytes], cluster_key: ClusterKey, label: s
 def connect(
     socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, secret_key: bytes | None
 ) -> list[str]:
-    """Connect to a node's port at a literal address; see `set_credentials`. Returns the endpoints to pass to `disconnect`.
+    """Connect to a node's port at an IP address; see `set_credentials`. Returns the endpoints for `disconnect`.
 
     During a cluster key rotation the port uses one of two keys, so this starts two connections, of which only the
     matching one succeeds. ZeroMQ does not connect a socket to the same address twice, so the second port number is

@@ -103,7 +103,8 @@ def listen(socket: zmq.Socket[bytes], address: str) -> None:
     except zmq.ZMQError as error:
         socket.close()
         raise PortInUse(
-            f"cannot listen on {address}: {dns_failure or error.strerror or error}; free the port or correct the address"
+            f"cannot listen on {address}: {dns_failure or error.strerror or error}; "
+            "free the port or correct the address"
         ) from None
 
 

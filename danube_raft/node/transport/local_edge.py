@@ -124,7 +124,7 @@ EdgeAddress = Callable[[str, str], str]
 
 def ipc_address(directory: str, boot_epoch: int) -> EdgeAddress:
     """Addresses of socket files in this directory (`socket_dir.py`)."""
-    return lambda one, other: f"ipc://{directory}/{one}-{other}.{boot_epoch}"
+    return lambda binder, connector: f"ipc://{directory}/{binder}-{connector}.{boot_epoch}"
 
 
 def etcd_address(directory: str) -> str:
@@ -134,4 +134,4 @@ def etcd_address(directory: str) -> str:
 
 def inproc_address(name: str) -> EdgeAddress:
     """Addresses within one context; `name` distinguishes the nodes in it."""
-    return lambda one, other: f"inproc://{name}/{one}-{other}"
+    return lambda binder, connector: f"inproc://{name}/{binder}-{connector}"

@@ -1,6 +1,6 @@
 """The event loop that drives a handler: poll, receive, call the handler, send.
 
-In each iteration (a *turn*) the loop receives all pending messages, up to `drain_max_messages` per socket, calls the
+In each iteration the loop receives all pending messages, up to `drain_max_messages` per socket, calls the
 handler's `tick` once, and sends once per edge. The overhead is thus per iteration, not per message, and batches grow
 with the load. Receiving from a socket stops after `drain_max_ms`, so that progress reports and credits are sent on time
 under load.

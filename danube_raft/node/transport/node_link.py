@@ -252,7 +252,7 @@ class NodeLink:
         return link
 
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
-        """Start a watch and return its ID. `callback` is called with each of its responses until `remove_watch` is called."""
+        """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
         self._watches[request_id] = callback, user
         if self._queued_bytes >= QUEUE_MAX_BYTES:

@@ -41,8 +41,9 @@ def choose_socket_dir(run_dir: Path) -> str:
         return _temporary_dir()
     except OSError as error:
         raise ConfigInvalid(
-            f"the file system of {run_dir.absolute().parent} does not support Unix sockets, and no temporary directory can be created for "
-            f"them: {error.strerror or error}. Set TMPDIR to a writable directory, or move data_dir to another file system"
+            f"the file system of {run_dir.absolute().parent} does not support Unix sockets, "
+            f"and no temporary directory can be created for them: {error.strerror or error}. "
+            "Set TMPDIR to a writable directory, or move data_dir to another file system"
         ) from None
 
 

@@ -244,7 +244,7 @@ def test_bootstrap_survives_one_crash_at_every_point(point, index, occurrence):
     host.should_crash_at = should_crash
     start_all(world)
     world.run(lambda: not host.up, BOOTSTRAP_TIMEOUT_MS)
-    assert crash_times, "the point was never passed so often"
+    assert crash_times, "the crash point was never reached"
     assert not host.up
     world.run_for(700)
     host.start()
@@ -449,7 +449,7 @@ def test_wiped_member_rejoins_its_running_cluster():
     three.start()
     assert world.run(lambda: three.cluster_id == world.hosts[0].cluster_id, BOOTSTRAP_TIMEOUT_MS)
     assert three.node_id == 5
-    assert not three.initialised, "it writes no first entry"
+    assert not three.initialised, "a joining node must not write the first entry"
 
 
 # ---------------------------------------------------------------- anything, in any order

@@ -59,7 +59,7 @@ def test_leader_appends_duplicate_forwarded_batch_once():
     entries = [entry for write in node.pop_sent(local.Write) for entry in write.entries]
     assert [(entry.kind, entry.origin, entry.payload) for entry in entries] == [(KIND_BATCH, (3, 1, 1), b"batch")]
     node.receive_from_peer(3, peer.ForwardBatch((3, 2, 1), b"after a restart"), boot_epoch=2)
-    assert len(node.pop_sent(local.Write)) == 1, "a new boot epoch counts anew"
+    assert len(node.pop_sent(local.Write)) == 1, "seq restarts in a new boot epoch"
 
 
 def test_batch_with_forged_origin_is_rejected():
@@ -76,7 +76,7 @@ def test_leader_rejection_is_marked_as_from_other_node():
     node.receive_from_peer(1, peer.ForwardRejected((2, 4, 3), "overloaded", 0))
     assert node.pop_sent(local.ProposeRejected) == [local.ProposeRejected(3, "overloaded", 0, by_other_node=True)]
     node.receive_from_peer(1, peer.ForwardRejected((2, 3, 3), "overloaded", 0))
-    assert node.pop_sent(local.ProposeRejected) == [], "that was the boot before"
+    assert node.pop_sent(local.ProposeRejected) == [], "the rejection was for an earlier boot"
 
 
 # ---------------------------------------------------------------- reads
@@ -177,7 +177,7 @@ def test_only_initialiser_writes_first_entry():
     assert [(entry.index, entry.payload) for entry in write.entries] == [(1, FOUNDING.configuration)]
     assert second.pop_sent(local.Write) == []
     second.advance(FIRST_LOG_DELAY_MS)
-    assert second.pop_peer_messages(peer.RequestPreVote) == [], "it knows no configuration"
+    assert second.pop_peer_messages(peer.RequestPreVote) == [], "a node without a configuration must not campaign"
 
 
 def test_founding_member_with_empty_log_accepts_entries():

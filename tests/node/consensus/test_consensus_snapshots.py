@@ -140,7 +140,7 @@ def test_purge_keeps_tail_before_newest_snapshot():
 
 def test_log_tail_is_limited_in_bytes():
     node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=100, snapshot_tail_bytes=3_000), size=10)
-    assert take_snapshots(node, 10, 15) == [], "where sizes are not known entries count"
+    assert take_snapshots(node, 10, 15) == [], "the entry count applies where sizes are unknown"
     for first in range(21, 31):
         node.receive_from_peer(1, peer.AppendEntries(first - 1, 2, first, 0, entries(first, first, size=1_000)))
     node.receive(KV, local.Applied(30))
@@ -203,7 +203,7 @@ def test_peer_needing_purged_entries_gets_newest_snapshot():
 
 def test_chunks_follow_receiver_offset_within_window():
     node = leader_with_purged_log()
-    assert take_chunk_offsets(node) == [0], "one chunk until it has spoken"
+    assert take_chunk_offsets(node) == [0], "only one chunk is sent before the first reply"
     deliver_chunk_reply(node, 100)
     assert take_chunk_offsets(node) == [100, 200]
     deliver_chunk_reply(node, 200)
@@ -228,7 +228,7 @@ def test_chunk_is_resent_after_timeout():
     node.advance_as_leader(SILENCE_MS - 1)
     assert take_chunk_offsets(node) == []
     node.advance_as_leader(2)
-    assert take_chunk_offsets(node) == [100], "one chunk again"
+    assert take_chunk_offsets(node) == [100], "a resend starts with one chunk"
 
 
 def test_unsendable_chunk_is_resent_only_after_timeout():
@@ -312,7 +312,7 @@ def test_log_stays_pinned_until_receiver_catches_up():
     assert node.pop_sent(local.Purge) == []
     for match in (12, 19):
         node.receive_from_peer(3, peer.AppendReply(True, match, 0, 0, True))
-        assert node.pop_sent(local.Purge) == [], "the newest snapshot ends behind that"
+        assert node.pop_sent(local.Purge) == [], "the receiver has not reached the newest snapshot"
     node.receive_from_peer(3, peer.AppendReply(True, 20, 0, 0, True))
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
 
@@ -346,7 +346,9 @@ def test_log_pin_expires_if_transfer_never_completes():
     assert node.pop_sent(local.Purge) == []
     node.advance_as_leader(200)
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
-    assert [message.index for _, message in complete_chunk_reads(node)] == [20], "it begins with one that can be of use"
+    assert [message.index for _, message in complete_chunk_reads(node)] == [20], (
+        "the transfer restarts with the newest snapshot"
+    )
 
 
 def test_absent_peer_pins_log_once_until_it_replies():
@@ -363,7 +365,7 @@ def test_absent_peer_pins_log_once_until_it_replies():
         node.receive(KV, local.Applied(last))
         return [purge.index for purge in take_snapshots(node, last)]
 
-    assert snapshot() == [15], "what is behind the one that is sent is kept"
+    assert snapshot() == [15], "the log after the snapshot in transfer is pinned"
     node.advance_as_leader(1_900, last)
     assert snapshot() == []
     node.advance_as_leader(200, last)
@@ -443,7 +445,7 @@ def test_snapshot_install_is_ordered_with_committed_entries():
     node.receive(KV, local.Applied(31))
     status = node.handler.report(node.now)
     assert (status["snapshot_index"], status["purged_index"], status["commit_index"]) == (30, 30, 31)
-    assert len(status["members"]) == 4, "the configuration came with it"
+    assert len(status["members"]) == 4, "the snapshot carries the configuration"
 
 
 def test_entries_are_withheld_during_snapshot_install():

@@ -185,7 +185,7 @@ def test_intact_snapshot_survives_verification(tmp_path, caplog):
     node = kv_with_snapshots(tmp_path, 10, 20)
     assert request_verification(node, 20) == request_verification(node, 10) == []
     assert "is intact, although" in caplog.text
-    assert node.pop_sent(local.GetChain) == [], "no other one is made"
+    assert node.pop_sent(local.GetChain) == [], "no new snapshot is taken"
     assert node.stored_snapshots() == [(20, 1), (10, 1)]
 
 
@@ -282,7 +282,7 @@ def test_first_chunk_reopens_replaced_snapshot(tmp_path, in_memory):
     assert add_snapshot(store, 9) == meta
     assert snapshot_io.read(request, 1_000).data == original
     store.delete_before(meta._replace(term=2))
-    assert snapshot_io.read(request, 1_000).data == original, "it is held open, and the next transfer may begin with it"
+    assert snapshot_io.read(request, 1_000).data == original, "the file stays open for the next transfer"
     snapshot_io.close()
 
 
@@ -320,7 +320,7 @@ def test_follower_catches_up_despite_corrupt_leader_snapshots(corruption, caplog
     cluster.partitioned.clear()
     deadline = cluster.now + 60_000
     while lagging_node.machine.applied_index < commit_index:
-        assert cluster.now < deadline, "it is never brought up"
+        assert cluster.now < deadline, "the lagging node never caught up"
         cluster.advance(200)
     assert cluster.leader() is leader
     assert lagging_node.machine.applied_index >= commit_index

@@ -184,7 +184,8 @@ def test_rejected_change_names_unreachable_member():
     node.advance_as_leader(Config().election_min_ms + 1)
     reason = rejection_reason(node, "remove", MEMBERS[0].raft_addr, False, "", False)
     assert reason.startswith(
-        "after this change, 2 of 2 voters must be reachable, but 127.0.0.1:3 (node 3) is not. Start it, or remove it first."
+        "after this change, 2 of 2 voters must be reachable, but 127.0.0.1:3 (node 3) is not. Start it, "
+        "or remove it first."
     )
 
 

@@ -246,7 +246,7 @@ def test_joining_node_must_respond_at_member_address(node, keys):
     assert not try_join(node, keys, address)
     assert address in [probe.address for probe in node.pop_sent(PeerProbe)]
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
-    assert not try_join(node, keys, address), "another node answers there"
+    assert not try_join(node, keys, address), "another node responds at that address"
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
     assert try_join(node, keys, address)
 
@@ -312,7 +312,7 @@ def test_unconfirmed_address_is_used_only_without_leader(node):
     assert link_address(node, 3) == configured_address
     node.receive_from_peer(3, peer.Join(VOTER, new_address, "127.0.0.1:99", (), KEYED_MEMBERS[2].key))
     node.advance(200)
-    assert link_address(node, 3) == new_address, "the member says so itself"
+    assert link_address(node, 3) == new_address, "the member has reported the address itself"
 
 
 def test_reply_from_configured_address_reverts_false_move(node):
@@ -322,7 +322,7 @@ def test_reply_from_configured_address_reverts_false_move(node):
     node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
-    assert link_address(node, 3) == configured_address, "it answers there"
+    assert link_address(node, 3) == configured_address, "the member responds at its configured address"
 
 
 def test_new_leader_reverts_unconfirmed_addresses(node):

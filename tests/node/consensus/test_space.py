@@ -170,7 +170,7 @@ def test_follower_rejects_writes_while_leader_is_low():
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
     node.follow(3, term=3)
     node.receive(KV, local.StatusRequest(1))
-    assert not node.handler._core.leader_low_space, "another leader says it for itself"
+    assert not node.handler._core.leader_low_space, "a new leader reports its own disk space"
 
 
 def test_follower_reports_low_space_in_heartbeat_replies():
@@ -228,7 +228,7 @@ def test_low_space_accepts_deletes_and_renewals(low_space_node):
     assert low_space_node.call("delete_prefix", "/none")[0] == 0
     assert low_space_node.call("compact", 3)[0] == 0
     low_space_node.advance(95_000)
-    assert low_space_node.call("get", "/lease")[2] is None, "leases expire all the same"
+    assert low_space_node.call("get", "/lease")[2] is None, "leases still expire"
 
 
 def test_writes_resume_when_space_is_available(low_space_node):

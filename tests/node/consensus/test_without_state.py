@@ -68,7 +68,7 @@ def test_stateless_node_requests_snapshot_repeatedly():
 def test_stateless_node_does_not_campaign():
     node = stateless_node()
     for _ in range(20):
-        assert node.handler.next_timer() > node.now, "it spins"
+        assert node.handler.next_timer() > node.now, "the process busy-loops"
         node.now = min(node.now + 1_000, node.handler.next_timer())
         node.tick()
     assert take_snapshot_requests(node) == []
@@ -135,7 +135,7 @@ def test_read_only_stateless_node_requests_no_snapshot():
     node.now += REQUEST_INTERVAL_MS
     node.tick()
     assert take_snapshot_requests(node) == []
-    assert node.handler.next_timer() > node.now, "it spins"
+    assert node.handler.next_timer() > node.now, "the process busy-loops"
 
 
 def test_stateless_sole_voter_exits_as_corrupt():

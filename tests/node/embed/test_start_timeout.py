@@ -1,4 +1,4 @@
-"""A program that waits for its node to start: it gives up only on one that makes no progress.
+"""An application that waits for its node to start times out only if the node makes no progress.
 
 A pipe stands in for the supervisor, and no time passes.
 """
@@ -25,10 +25,10 @@ READY_LINE = "ready endpoint=h:1"
 
 @pytest.fixture
 def fake_supervisor():
-    """Makes a supervisor that has printed these lines. `has_exited`: it has ended after that."""
+    """A factory for supervisors that have printed these lines, and with `has_exited` have then exited."""
     with ExitStack() as stack:
 
-        def launched(*lines, has_exited=False):
+        def create(*lines, has_exited=False):
             read_fd, write_fd = os.pipe()
             os.write(write_fd, "".join(f"{line}\n" for line in lines).encode())
             if has_exited:
@@ -39,7 +39,7 @@ def fake_supervisor():
             process.stdout = stack.enter_context(os.fdopen(read_fd, "rb", buffering=0))
             return process
 
-        yield launched
+        yield create
 
 
 def test_progress_lines_extend_start_timeout(fake_supervisor):
@@ -65,7 +65,7 @@ def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
 
 
 def test_progress_extends_threaded_start_timeout(monkeypatch):
-    """It reports some progress just before it would be late, three times."""
+    """The node reports progress just before the timeout, three times."""
     node = ThreadedNode(Config())
     now = 0
     monkeypatch.setattr(threads, "time", SimpleNamespace(monotonic=lambda: now))

@@ -319,7 +319,7 @@ def test_ack_waits_until_term_and_vote_are_in_the_mark(log):
     with pytest.raises(DiskFailed):
         writer.tick(1_001)
     assert writer.outbox == []
-    assert log.database.unsynced == 0, "the log has it, and nobody was told"
+    assert log.database.unsynced == 0, "the write is in the log, but was not acknowledged"
 
 
 def test_mark_is_written_once_per_interval(log):
@@ -388,7 +388,7 @@ def test_read_only_log_writer_checks_but_never_writes_mark(log):
 def test_read_only_log_writer_rejects_writes(log):
     writer = LogWriter(make_boot(read_only=True), log, log.mark, make_snapshot_io())
     writer.start(1_000)
-    with pytest.raises(AssertionError, match="changes nothing"):
+    with pytest.raises(AssertionError, match="must not write"):
         writer.receive(CONSENSUS, write(1, entry(1)), 1_001)
 
 
@@ -410,7 +410,7 @@ def test_get_chain_returns_chain_at_index(log):
     run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
     assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))]
     run_iteration(writer, Purge(2, 0, b""))
-    assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))], "also where the log begins"
+    assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))], "also at the purged index"
 
 
 def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
@@ -492,14 +492,18 @@ def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
     writer = start_writer(log, snapshots=store)
     half = meta.size // 2
     assert run_iteration(writer, stage_request(meta, content, half, meta.size)) == [Staged(9, 1, 0, False)], (
-        "not the next one"
+        "the chunk is out of order"
     )
     assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)]
     assert store.list_snapshots().candidates == []
-    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)], "that is here"
+    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)], (
+        "the chunk is a duplicate"
+    )
     for _ in range(2):
         last = stage_request(meta, content, half, meta.size)
-        assert run_iteration(writer, last) == [Staged(9, 1, meta.size, True)], "a repeat does not begin it anew"
+        assert run_iteration(writer, last) == [Staged(9, 1, meta.size, True)], (
+            "a duplicate does not restart the transfer"
+        )
     assert store.list_snapshots().candidates == [meta]
 
 

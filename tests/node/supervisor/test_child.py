@@ -71,7 +71,7 @@ def supervisor(tmp_path):
         instance._context.destroy(linger=0)
 
 
-@pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no room for the log")], ids=["failed", "full"])
+@pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no space for the log")], ids=["failed", "full"])
 def test_disk_failure_outranks_lost_connection_as_cause(fakes, supervisor, error):
     """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
     fakes.add("log-writer", EXIT_DISK_SCRIPT, error)

@@ -71,9 +71,9 @@ def healthy(node, loopback):
 def test_bootstrapping_node_is_healthy_but_not_ready(loopback):
     """A liveness probe that restarted such a node would only delay bootstrapping."""
     view = NodeView()
-    view.wait_reason = lambda: "waiting for host2:7650 to answer"
+    view.wait_reason = lambda: "waiting for host2:7650 to respond"
     assert check_health(view, 0) == {"status": "forming", "reasons": []}
-    assert check_readiness(view, 0, loopback)["reasons"] == ["waiting for host2:7650 to answer"]
+    assert check_readiness(view, 0, loopback)["reasons"] == ["waiting for host2:7650 to respond"]
 
 
 def test_stuck_process_makes_node_unhealthy(healthy):
@@ -106,7 +106,7 @@ def test_restarting_node_is_neither_healthy_nor_ready(healthy):
     new_processes[0].ready = True
     assert check_health(healthy.view, healthy.now)["reasons"] == []
     assert healthy.reasons() == ["consensus is still starting", "kv-server is still starting"]
-    assert len(healthy.node.requests) == 1, "the port of a node that starts is not open yet"
+    assert len(healthy.node.requests) == 1, "the port of a starting node is not probed"
     new_processes[1].ready = new_processes[2].ready = True
     assert healthy.reasons() == []
     assert healthy.view.restarts == 1
@@ -115,10 +115,12 @@ def test_restarting_node_is_neither_healthy_nor_ready(healthy):
 def test_readiness_reports_loading_progress(healthy):
     kv = healthy.processes[KV]
     kv.record_progress(healthy.now, "reading the snapshot: 40 of 900 MiB")
-    assert healthy.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], "a leader's, while the node runs"
+    assert healthy.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], (
+        "a running node loads the leader's snapshot"
+    )
     kv.ready = False
     assert healthy.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"]
-    assert healthy.node.requests == [], "nobody would answer"
+    assert healthy.node.requests == [], "a starting node is not probed"
     kv.record_progress(healthy.now)
     kv.report = {"applied_index": 300}
     healthy.processes[CONSENSUS].report["commit_index"] = 1_000
@@ -127,7 +129,7 @@ def test_readiness_reports_loading_progress(healthy):
     assert healthy.reasons() == ["kv-server is still starting"]
     kv.ready = True
     kv.report = {"applied_index": 900}
-    assert healthy.reasons() == [], "as ever under load"
+    assert healthy.reasons() == [], "apply lag is normal under load"
 
 
 def test_stopping_node_is_not_ready(healthy):
@@ -164,7 +166,7 @@ def test_unresponsive_client_port_is_not_ready(healthy, monkeypatch):
 
 def test_leaderless_node_names_silent_members(healthy):
     report = healthy.processes[CONSENSUS].report = {**LEADER_REPORT, "leader_id": 0, "missing": "host2:7650 (node 2)"}
-    assert healthy.reasons() == [], "a read that was served proves that there is a leader by now"
+    assert healthy.reasons() == [], "a successful read shows that there is a leader now"
     healthy.node.script.append(NoLeader("no leader"))
     assert "no leader: waiting for host2:7650 (node 2)" in healthy.reasons()[1]
     healthy.processes[KV].ready = False
@@ -174,7 +176,7 @@ def test_leaderless_node_names_silent_members(healthy):
     healthy.processes[KV].ready = True
     report["leader_id"] = 3
     healthy.node.script.append(Timeout("it was not applied here"))
-    assert len(healthy.reasons()) == 1, "a member that is missing does not keep a node with a leader from serving"
+    assert len(healthy.reasons()) == 1, "a node with a leader does not report silent members"
 
 
 def test_node_without_space_is_not_ready(healthy):
@@ -281,9 +283,9 @@ def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
             except OSError:
                 return True
 
-        until(is_dropped, "the connection to end", 3)
+        until(is_dropped, "the connection to close", 3)
     assert http.request("GET", "/health")[0].status == 200
-    assert capsys.readouterr().err == "", "what a client does wrong is no event of the node"
+    assert capsys.readouterr().err == "", "client errors are not logged"
 
 
 def test_idle_connections_cannot_block_probes(http, monkeypatch):
@@ -292,7 +294,7 @@ def test_idle_connections_cannot_block_probes(http, monkeypatch):
     idle_clients = [http.connect() for _ in range(2 * CONNECTIONS_MAX)]
     for _ in range(3):
         assert http.request("GET", "/health")[0].status == 200
-    assert idle_clients[0].recv(1) == b"", "the oldest ones have lost their places"
+    assert idle_clients[0].recv(1) == b"", "the oldest connections were evicted"
     assert threading.active_count() < 3 * CONNECTIONS_MAX
     for client in idle_clients:
         client.close()
@@ -327,8 +329,8 @@ def test_health_port_is_free_after_close():
             socket.create_connection(("127.0.0.1", port_number), timeout=5).close()
 
 
-def thread_names(value):
-    return {thread.name for thread in threading.enumerate() if thread.name.startswith(value)}
+def thread_names(prefix):
+    return {thread.name for thread in threading.enumerate() if thread.name.startswith(prefix)}
 
 
 def test_close_stops_the_accept_thread(http):

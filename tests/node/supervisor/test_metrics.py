@@ -22,7 +22,8 @@ KNOWN_METRICS = {
     "proposals_committed_total", "proposals_applied_total", "proposals_failed_total", "log_fsync_seconds_bucket",
     "log_fsync_seconds_sum", "log_fsync_seconds_count", "apply_seconds_bucket", "apply_seconds_sum",
     "apply_seconds_count", "snapshot_seconds_bucket", "snapshot_seconds_sum", "snapshot_seconds_count",
-    "snapshot_index", "snapshot_bytes", "snapshots_taken_total", "snapshots_failed_total", "watchers", "keys", "restarts_total",
+    "snapshot_index", "snapshot_bytes", "snapshots_taken_total", "snapshots_failed_total", "watchers", "keys",
+    "restarts_total",
 }  # fmt: skip
 
 

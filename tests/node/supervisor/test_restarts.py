@@ -224,7 +224,7 @@ def test_fatal_errors_have_distinct_exit_codes():
 def test_read_only_switches_do_not_count_as_failures():
     policy = make_policy(Config())
     for now in range(UNREADY_FAILURES_MAX * 2):
-        assert policy.next_delay_ms(boot_outcome(now, DiskFull("no room"))) == 0
+        assert policy.next_delay_ms(boot_outcome(now, DiskFull("no space"))) == 0
         assert policy.next_delay_ms(replace(boot_outcome(now), reason=SPACE_AVAILABLE)) == 0
     assert policy.failures == 0
 
@@ -234,7 +234,7 @@ def test_full_disk_never_stops_the_node(has_served):
     """However long another program keeps the disk full, the node resumes as soon as space is available."""
     policy = make_policy(Config())
     delays = {
-        policy.next_delay_ms(boot_outcome(now, DiskFull("no room"), has_spawned=False, has_served=has_served))
+        policy.next_delay_ms(boot_outcome(now, DiskFull("no space"), has_spawned=False, has_served=has_served))
         for now in range(0, DAY_MS, DAY_MS // 1_000)
     }
     assert (delays, policy.failures) == ({0, NO_SPACE_RETRY_MS}, 0)

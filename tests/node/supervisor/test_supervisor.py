@@ -47,14 +47,14 @@ KILLED_REASON = "kv-server (pid 7) terminated: killed by SIGKILL"
 class RestartScenario:
     """Restarts a node that has served, after its kv-server is killed. Small scripts replace the real processes.
 
-    Spawning the n-th process (counting from 1) fails if n is in `refused`.
+    Spawning the n-th process (counting from 1) fails if n is in `failing_spawns`.
     """
 
     def __init__(self, tmp_path, monkeypatch):
-        self.refused = ()
+        self.failing_spawns = ()
         self.error = None
         """The error that the kv-server reports before it exits."""
-        self.made = []
+        self.processes = []
         self.delays = []
         self._spawn_count = 0
         self._boot_count = 0
@@ -75,10 +75,10 @@ class RestartScenario:
 
     def _spawn(self, _name):
         self._spawn_count += 1
-        if self._spawn_count in self.refused:
+        if self._spawn_count in self.failing_spawns:
             raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        self.made.append(subprocess.Popen(["sh", "-c", "read line; read line"], stdin=subprocess.PIPE))
-        return self.made[-1]
+        self.processes.append(subprocess.Popen(["sh", "-c", "read line; read line"], stdin=subprocess.PIPE))
+        return self.processes[-1]
 
     def _watch(self, supervisor):
         self._boot_count += 1
@@ -90,16 +90,16 @@ class RestartScenario:
 def scenario(tmp_path, monkeypatch):
     fixture = RestartScenario(tmp_path, monkeypatch)
     yield fixture
-    assert all(process.returncode is not None for process in fixture.made)
+    assert all(process.returncode is not None for process in fixture.processes)
 
 
 def test_restart_is_retried_after_spawn_failure(scenario):
     """A node that has served must come back once the machine has processes and memory again."""
-    scenario.refused = {5, 6}
+    scenario.failing_spawns = {5, 6}
     exit_code, view = scenario.run()
     assert exit_code == 0
     assert scenario.delays == [0, 50, 100]
-    assert len(scenario.made) == 3 + 1 + 3
+    assert len(scenario.processes) == 3 + 1 + 3
     assert (view.restarts, view.exit_reason) == (
         3,
         "cannot start the log-writer: Resource temporarily unavailable",
@@ -107,7 +107,7 @@ def test_restart_is_retried_after_spawn_failure(scenario):
 
 
 def test_permanent_spawn_failure_is_a_crash_loop(scenario):
-    scenario.refused = range(4, 1_000)
+    scenario.failing_spawns = range(4, 1_000)
     with pytest.raises(CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"):
         scenario.run()
     assert scenario.delays[:5] == [0, 50, 100, 200, 400]
@@ -141,16 +141,16 @@ def test_new_node_id_is_retried_after_full_disk(scenario, monkeypatch):
     """A node that gets a new ID must survive a full disk, just like a node that keeps its ID."""
     loss_reasons = []
 
-    def renew(_config, _data_dir, loss_reason):
+    def assign_new_id(_config, _data_dir, loss_reason):
         loss_reasons.append(loss_reason)
         if len(loss_reasons) == 1:
-            raise DiskFull("no room for identity.json")
+            raise DiskFull("no space for identity.json")
 
-    monkeypatch.setattr(supervisor, "assign_new_id", renew)
+    monkeypatch.setattr(supervisor, "assign_new_id", assign_new_id)
     scenario.error = RaftStateLost("a vote is gone")
     exit_code, view = scenario.run()
     assert (exit_code, loss_reasons) == (0, ["a vote is gone"] * 2)
-    assert view.exit_reason == "no room for identity.json"
+    assert view.exit_reason == "no space for identity.json"
 
 
 @pytest.mark.parametrize("failure_count", [1, 2])
@@ -163,7 +163,7 @@ def test_start_on_full_disk_deletes_ballast_once(failure_count, tmp_path, monkey
     def next_boot_epoch(data_dir):
         had_ballast.append(ballast.exists())
         if len(had_ballast) <= failure_count:
-            raise DiskFull("no room for the epoch")
+            raise DiskFull("no space for the epoch")
         return original(data_dir)
 
     def fail(_supervisor, _name):
@@ -240,7 +240,7 @@ def test_no_space_for_sockets_deletes_ballast_once(tmp_path, monkeypatch):
 
     def fail(*_):
         had_ballast.append(ballast.exists())
-        raise DiskFull("no room for a socket")
+        raise DiskFull("no space for a socket")
 
     monkeypatch.setattr("danube_raft.node.supervisor.supervisor.LocalEdge", fail)
     # The user stops the node while it waits for disk space.

@@ -34,7 +34,7 @@ SUPPORT = Path(__file__).parents[2] / "support"
 def until(condition):
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, "it never came to be"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         os.sched_yield()
 
 
@@ -82,7 +82,7 @@ def files(tmp_path):
 
 @pytest.fixture
 def waiting_job(files):
-    """A child that waits for its point."""
+    """A job whose child is waiting for the hash chain."""
     job = fork_snapshot_job(files, populated_machine())
     yield job
     job.kill()

@@ -17,7 +17,7 @@ from danube_raft.node.system.signals import StopRequest
 reset_inherited_state()
 logging.basicConfig(level="INFO", format="%(message)s", stream=sys.stdout)
 if sys.argv[1] == "terminal":
-    os.open(sys.argv[2], os.O_RDWR)  # the first one that the leader of a session opens is its own
+    os.open(sys.argv[2], os.O_RDWR)  # becomes the controlling terminal
 stop = StopRequest(0 if sys.argv[1] == "embedded" else None)
 print("ready", flush=True)
 select.select([stop.descriptor], [], [])
@@ -110,7 +110,8 @@ def test_embedded_node_stops_when_pipe_closes():
 
 APPLICATION_SCRIPT = f"""
 import os, subprocess, sys
-node = subprocess.Popen([sys.executable, "-c", {NODE_SCRIPT!r}, "embedded"], stdin=subprocess.PIPE, stdout=int(sys.argv[1]), pass_fds=[int(sys.argv[1])])
+node = subprocess.Popen([sys.executable, "-c", {NODE_SCRIPT!r}, "embedded"],
+                        stdin=subprocess.PIPE, stdout=int(sys.argv[1]), pass_fds=[int(sys.argv[1])])
 if os.fork() == 0:
     os.read(int(sys.argv[2]), 1)
     os._exit(0)
@@ -139,7 +140,10 @@ def test_embedded_node_stops_although_a_fork_holds_the_pipe():
 
 def test_closed_standard_stream_is_reopened():
     """The processes of a node could not start without standard error."""
-    script = "import os; from danube_raft.node.system.inherited import reset_inherited_state as forget; forget(); os.execvp('test', ['test', '-c', '/dev/fd/2'])"
+    script = (
+        "import os; from danube_raft.node.system.inherited import reset_inherited_state; reset_inherited_state(); "
+        "os.execvp('test', ['test', '-c', '/dev/fd/2'])"
+    )
     result = subprocess.run(
         ["sh", "-c", 'exec "$@" <&- 2>&-', "sh", sys.executable, "-c", script], timeout=WAIT_S, check=False
     )

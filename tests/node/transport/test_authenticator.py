@@ -103,7 +103,7 @@ def test_request_carries_public_key_of_connection(server, keys):
     for secret in (one, other):
         server.connect(keys, secret)
         request = server.next_request()
-        assert (request.body, request.key) == (b"request", public_key(secret))
+        assert (request.body, request.public_key) == (b"request", public_key(secret))
 
 
 def test_routing_id_can_be_reused_without_cluster_key():
@@ -141,7 +141,9 @@ def test_unknown_keys_are_rejected(server, keys, tmp_path):
     assert server.next_request() is not None
 
 
-@pytest.mark.parametrize(("refusal", "is_temporary"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)])
+@pytest.mark.parametrize(
+    ("rejection_status", "is_temporary"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)]
+)
 def test_rejection_log_marks_temporary_errors_as_normal(keys, caplog, rejection_status, is_temporary):
     caplog.set_level("INFO")
     with closing(GuardedPort(keys, rejection_status=rejection_status)) as server:
@@ -159,14 +161,14 @@ def test_full_port_admits_only_trusted_keys(keys):
         assert server.next_request(REJECTION_WAIT_MS) is None
         server.connect(keys, admin)
         request = server.next_request()
-        assert request.key == public_key(admin)
+        assert request.public_key == public_key(admin)
 
 
 def test_port_without_cluster_key_is_open_until_full():
     with closing(GuardedPort(None)) as server:
         server.connect()
         request = server.next_request()
-        assert request.key == ""
+        assert request.public_key == ""
     with closing(GuardedPort(None, connections_max=1)) as server:
         server.connect()
         assert server.next_request(REJECTION_WAIT_MS) is None

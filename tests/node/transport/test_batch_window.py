@@ -30,7 +30,7 @@ def window_after_batch(percent, clients, max_s=0.1):
 @pytest.mark.parametrize(
     ("percent", "clients", "max_s"),
     [(0, 1_000, 0.1), (25, 1_000, 0.1), (90, 1, 0.1), (90, 1_000, 0)],
-    ids=["free processors", "little contention", "one client", "switched off"],
+    ids=["idle CPUs", "little contention", "one client", "switched off"],
 )
 def test_batch_does_not_wait_unless_contended_and_enabled(percent, clients, max_s):
     assert window_after_batch(percent, clients, max_s).target_size == 0

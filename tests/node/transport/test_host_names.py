@@ -55,7 +55,7 @@ def send_until_received(sender, messages, port):
     return until(try_receive, "a message")[0]
 
 
-@pytest.mark.parametrize("kind", ["link", "question", "seed"])
+@pytest.mark.parametrize("kind", ["link", "probe", "seed"])
 @pytest.mark.parametrize("addresses", [[DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
 def test_sender_connects_to_the_responding_address(context, names, listen, kind, addresses):
     if addresses == ["::1"] and not has_ipv6():
@@ -64,7 +64,7 @@ def test_sender_connects_to_the_responding_address(context, names, listen, kind,
     address, names.addresses["host1"] = f"host1:{port_number}", addresses
     port = listen(f"[::1]:{port_number}" if addresses == ["::1"] else f"127.0.0.1:{port_number}")
     message = ToPeer(HEADER, REQUEST)
-    if kind == "question":
+    if kind == "probe":
         sender = ProbeSocket(context, Config(), Counter())
         message = PeerProbe(address, HEADER, REQUEST)
     elif kind == "seed":
@@ -75,7 +75,7 @@ def test_sender_connects_to_the_responding_address(context, names, listen, kind,
     with closing(sender):
         request = send_until_received(sender, [message], port)
         assert request[1:3] == (HEADER, REQUEST)
-        if kind == "question":
+        if kind == "probe":
             port.send([(request.envelope, peer.pack(HEADER, REQUEST))])
             assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, REQUEST),)
 
@@ -106,7 +106,7 @@ def test_unresolvable_host_is_logged_once(context, names, caplog, monkeypatch):
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
         links.send([SetPeers(((7, "no-such-host:1"),))])
         for _ in range(3):
-            assert until(links.receive, "the end of a search") == [LinkDown(7)]
+            assert until(links.receive, "the result of a lookup") == [LinkDown(7)]
     (text,) = caplog.messages
     assert text.startswith("cannot connect to no-such-host:1 (node 7): cannot resolve 'no-such-host' (")
 

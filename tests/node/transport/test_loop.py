@@ -69,7 +69,7 @@ class RecordingHandler(Handler):
         self.outbox.append((edge, local.ReadReady(message.id, 0)))
 
     def tick(self, now):
-        self.calls.append("turn")
+        self.calls.append("tick")
         self.clock.append(now)
         if now >= self.timer:
             self.calls.append("timer")
@@ -79,7 +79,7 @@ class RecordingHandler(Handler):
         return self.timer
 
     def report(self, now):
-        return {"turns": len(self.calls)}
+        return {"calls": len(self.calls)}
 
     def close(self):
         self.calls.append("close")
@@ -121,7 +121,7 @@ def test_iteration_drains_ticks_once_and_sends_one_frame(context):
     frame = loop_thread.kv.socket.recv()
     loop_thread.stop()
     assert local.unpack(frame)[1] == [local.ReadReady(number, 0) for number in range(5)]
-    assert handler.calls[:8] == ["start", "turn", *[f"receive {n}" for n in range(5)], "turn"]
+    assert handler.calls[:8] == ["start", "tick", *[f"receive {n}" for n in range(5)], "tick"]
 
 
 def test_ready_is_sent_before_progress(context):
@@ -137,7 +137,7 @@ def test_status_report_accompanies_progress(context):
     assert loop_thread.supervisor.socket.poll(WAIT_MS)
     messages = [*drain(loop_thread.supervisor)]
     loop_thread.stop()
-    assert messages[2:3] == [local.StatusReport({"turns": 2})]
+    assert messages[2:3] == [local.StatusReport({"calls": 2})]
 
 
 def test_supervisor_messages_reach_the_handler(context):
@@ -169,7 +169,7 @@ def test_muted_edge_does_not_wake_the_loop(context):
     assert loop_thread.kv.socket.poll(WAIT_MS)
     loop_thread.stop()
     first = handler.calls.index("receive 1")
-    assert handler.calls[first : first + 3] == ["receive 1", "receive 2", "turn"]
+    assert handler.calls[first : first + 3] == ["receive 1", "receive 2", "tick"]
 
 
 def test_timer_wakes_the_loop(context):
@@ -188,7 +188,7 @@ def test_tick_time_is_not_older_than_its_messages(context):
     ticks = iter(range(1_000_000))
     sent_at = [next(ticks)]
 
-    class Busy(RecordingHandler):
+    class BusyHandler(RecordingHandler):
         def receive(self, edge, message, now):
             if len(sent_at) < 3:
                 sent_at.append(next(ticks))
@@ -199,7 +199,7 @@ def test_tick_time_is_not_older_than_its_messages(context):
             if len(sent_at) == 3:
                 test_edges[SUPERVISOR].send([local.Stop()])
 
-    handler = Busy()
+    handler = BusyHandler()
     loop_edges = {
         KV: LocalEdge(context, f"inproc://{KV}", True, 3),
         SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3),
@@ -207,7 +207,7 @@ def test_tick_time_is_not_older_than_its_messages(context):
     test_edges = {name: LocalEdge(context, f"inproc://{name}", False, 3) for name in loop_edges}
     test_edges[KV].send([local.ReadIndex(1)])
     Loop(handler, loop_edges, Config(), clock=lambda: next(ticks)).run()
-    assert handler.clock[1] > sent_at[-1], "all three came in the second turn"
+    assert handler.clock[1] > sent_at[-1], "all three messages arrived in the second iteration"
     for edge in (*loop_edges.values(), *test_edges.values()):
         edge.close()
 
@@ -220,7 +220,7 @@ def test_backlog_is_received_before_timers_after_pause(context, paused_ms, at_me
     """
     backlog_size, now = 50, 0
 
-    class Paused(RecordingHandler):
+    class PausedHandler(RecordingHandler):
         def receive(self, edge, message, now_ms):
             nonlocal now
             super().receive(edge, message, now_ms)
@@ -238,7 +238,7 @@ def test_backlog_is_received_before_timers_after_pause(context, paused_ms, at_me
                 self.timer = paused_ms
             self.done = f"receive {backlog_size - 1}" in self.calls
 
-    handler = Paused()
+    handler = PausedHandler()
     loop_edges = {KV: LocalEdge(context, f"inproc://{KV}", True, 3)}
     test_edges = {KV: LocalEdge(context, f"inproc://{KV}", False, 3)}
     Loop(handler, loop_edges, Config(drain_max_messages=5), clock=lambda: now).run()
@@ -259,14 +259,14 @@ def test_port_is_resumed_before_it_is_read(context):
             calls.append("receive")
             return super().receive()
 
-    class Reader(RecordingHandler):
+    class ReadingHandler(RecordingHandler):
         def tick(self, now):
             super().tick(now)
             self.done = "receive" in calls
 
     loop_edges, test_edges = (Port(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
     test_edges.send([local.ReadIndex(0)])
-    handler = Reader()
+    handler = ReadingHandler()
     handler.timer = 1_000
     readings = itertools.chain([0, 0], itertools.repeat(4_000))  # the third reading follows the wait for messages
     Loop(handler, {KV: loop_edges}, Config(), clock=lambda: next(readings)).run()
@@ -280,7 +280,7 @@ def test_socket_used_during_long_tick_is_polled_again(context):
     test_edges, loop_edges = (LocalEdge(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
     now = 0
 
-    class Busy(RecordingHandler):
+    class BusyHandler(RecordingHandler):
         def receive(self, edge, message, now):
             self.calls.append(f"receive {message.id}")
             self.done = message.id == 3
@@ -297,12 +297,12 @@ def test_socket_used_during_long_tick_is_polled_again(context):
         def next_timer(self):
             return now + WAIT_MS
 
-    handler = Busy()
+    handler = BusyHandler()
     test_edges.send([local.ReadIndex(1)])
     started_at = time.monotonic()
     Loop(handler, {KV: loop_edges}, Config(), clock=lambda: now).run()
     assert handler.calls[-1] == "receive 3"
-    assert time.monotonic() - started_at < WAIT_MS / 1_000, "it has waited for its timer"
+    assert time.monotonic() - started_at < WAIT_MS / 1_000, "the loop waited for its timer"
     loop_edges.close()
     test_edges.close()
 
@@ -315,7 +315,7 @@ def test_flood_on_one_edge_does_not_starve_others(context):
     now = 0
     order = []
 
-    class Slow(RecordingHandler):
+    class SlowHandler(RecordingHandler):
         def receive(self, edge, message, now_ms):
             nonlocal now
             now += 200
@@ -328,7 +328,7 @@ def test_flood_on_one_edge_does_not_starve_others(context):
     for edge in edges:
         for _ in range(3):
             test_edges[edge].send([local.ReadIndex(1)])
-    Loop(Slow(), loop_edges, Config(), clock=lambda: now).run()
+    Loop(SlowHandler(), loop_edges, Config(), clock=lambda: now).run()
     assert order == edges * 3
     for endpoint in (*loop_edges.values(), *test_edges.values()):
         endpoint.close()
@@ -338,11 +338,11 @@ def test_long_queue_is_split_across_iterations(context):
     """Otherwise no progress would be reported, and no credit returned, until the queue is empty."""
     ticks = iter(range(0, 100_000_000, 30))
 
-    class Counting(RecordingHandler):
+    class CountingHandler(RecordingHandler):
         def receive(self, edge, message, now):
             self.calls.append("receive")
 
-    handler = Counting()
+    handler = CountingHandler()
     loop_edges = {
         KV: LocalEdge(context, f"inproc://{KV}", True, 3),
         SUPERVISOR: LocalEdge(context, "inproc://supervisor", True, 3),
@@ -409,14 +409,14 @@ def test_loop_exits_when_stop_descriptor_closes(context):
 
 
 def test_loop_runs_until_handler_can_exit(context):
-    class Lingering(RecordingHandler):
+    class LingeringHandler(RecordingHandler):
         def can_exit(self, now):
             self.calls.append("leave")
             return "receive 7" in self.calls
 
     read_fd, write_fd = os.pipe()
     os.close(write_fd)
-    handler = Lingering()
+    handler = LingeringHandler()
     loop_edges = LocalEdge(context, f"inproc://{KV}", True, 3)
     test_edges = LocalEdge(context, f"inproc://{KV}", False, 3)
     thread = threading.Thread(target=Loop(handler, {KV: loop_edges}, Config(), (read_fd,)).run)
@@ -424,10 +424,10 @@ def test_loop_runs_until_handler_can_exit(context):
     while "leave" not in handler.calls and thread.is_alive():
         thread.join(0.01)
     test_edges.send([local.ReadIndex(7)])
-    assert test_edges.socket.poll(WAIT_MS), "the answers of the last turn leave too"
+    assert test_edges.socket.poll(WAIT_MS), "the replies of the last iteration are sent too"
     thread.join(WAIT_MS / 1000)
     assert not thread.is_alive()
-    assert handler.calls.count("leave") == 2, "it spins"
+    assert handler.calls.count("leave") == 2, "the process busy-loops"
     os.close(read_fd)
     loop_edges.close()
     test_edges.close()

@@ -158,8 +158,8 @@ def test_probe_needs_the_seeds_active_cluster_key(tmp_path, key_count):
         seed = threading.Thread(target=reply_to_probes, args=(endpoints, info, stop_event))
         seed.start()
         try:
-            stored_state = probe_seeds(one, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
+            replies = probe_seeds(one, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
         finally:
             stop_event.set()
             seed.join()
-    assert stored_state == ({one.raft_listen: info} if key_count == 2 else {})
+    assert replies == ({one.raft_listen: info} if key_count == 2 else {})
