@@ -12,6 +12,7 @@ from danube_raft.errors import ProtocolVersion
 from danube_raft.wire.arguments import is_user_name
 from danube_raft.wire.byte_key import AnyKey, key_size
 from danube_raft.wire.client import ARGS, OP, Request, parse_operation
+from danube_raft.wire.feature_levels import level_error
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_KEY_BYTES, MAX_STEPS
 from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, TxnOp, count_items, parse_condition, parse_step
@@ -42,10 +43,7 @@ def check(request: Request) -> None:
 
 
 def _needs_level_3(feature: str) -> ProtocolVersion:
-    return ProtocolVersion(
-        f"{feature} needs feature level 3, which the cluster reaches after all nodes run this version; "
-        "`danube-raft node status -o simple` shows the level"
-    )
+    return level_error(feature, 3)
 
 
 def _has_large_lease(value: Any) -> bool:

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 import seeded_log
-from kv_driver import Driver, dump, request
+from kv_driver import Driver, dump
 from kv_snapshots import encode_snapshot
 from payloads import payload
 from release import ReleaseUnavailableError, extract_release
@@ -18,9 +18,10 @@ from danube_raft.kv import limits
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
-from danube_raft.wire import level_3
+from danube_raft.wire import feature_levels
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.records import LEASE, VALUE
+from danube_raft.wire.user_operations import UserCopiesOp
 
 ACCESS_KEY = "k" * 40
 CERTIFICATE = key_of_user("app")
@@ -157,7 +158,7 @@ def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
 
 def test_user_copies_need_level_4():
     with pytest.raises(errors.ProtocolVersion, match="needs feature level 4"):
-        level_3.check(request("user_copies", False))
+        feature_levels.check_operation(UserCopiesOp.declaration, 3)
 
 
 class CopiesModel:

@@ -39,7 +39,7 @@ from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP
 from danube_raft.storage.auth_marker import AuthMarker
-from danube_raft.wire import level_1, level_2, level_3
+from danube_raft.wire import feature_levels, level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
@@ -97,13 +97,15 @@ class Admission(Service):
                 f"{min_revision[MIN_REVISION_CLUSTER_ID]}: use endpoints of one cluster only"
             )
         # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
-        kind = READ if request.fields[OP] == "lock_list" else OPERATIONS[request.fields[OP]].kind
+        declaration = OPERATIONS[request.fields[OP]]
+        kind = READ if declaration.name == "lock_list" else declaration.kind
         if not self._replica.role.is_member and kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if kind == WRITE:
             if request.size > REQUEST_BYTES:
                 raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}")
-            if self._replica.machine.feature_level < 4:
+            feature_level = self._replica.machine.feature_level
+            if feature_level < 3 or feature_level < declaration.feature_level:
                 self._check_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
@@ -124,7 +126,7 @@ class Admission(Service):
             # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
             if request.key == ANONYMOUS and self._replica.identity.node_id not in machine.member_ids:
                 raise NoLeader(NOT_CAUGHT_UP)
-        level_3.check(request.fields)
+        feature_levels.check_operation(OPERATIONS[request.fields[OP]], machine.feature_level)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space for this write.

@@ -1,0 +1,25 @@
+"""Rejects writes that the cluster's feature level does not include yet.
+
+Some nodes may still run an older release then, and they would apply a newer command as an invalid one. An operation
+declares the level that it needs. `level_1.py` and `level_2.py` also restrict arguments, and the former explains why the
+error is ProtocolVersion.
+"""
+
+from __future__ import annotations
+
+from danube_raft.errors import ProtocolVersion
+from danube_raft.wire.declarations import Declaration
+
+
+def check_operation(declaration: Declaration, feature_level: int) -> None:
+    """Raise ProtocolVersion if the operation needs a higher level than `feature_level`."""
+    if declaration.feature_level > feature_level:
+        raise level_error(f"the operation {declaration.name}", declaration.feature_level)
+
+
+def level_error(feature: str, needed_level: int) -> ProtocolVersion:
+    """Build the error for a feature that needs level 3 or higher."""
+    return ProtocolVersion(
+        f"{feature} needs feature level {needed_level}, which the cluster reaches after all nodes run this version; "
+        "`danube-raft node status -o simple` shows the level"
+    )
