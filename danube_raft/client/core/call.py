@@ -157,7 +157,7 @@ class Call:
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
         self.is_write = wire.needs_serial(op)
-        self._has_side_effects = OPERATIONS[op].kind == WRITE or op == "change_members"
+        self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session = session
         self._endpoints = endpoints
         self._op = op
@@ -214,7 +214,8 @@ class Call:
             return None
         if (self._single_attempt and self._has_started) or (self._claim is not None and not self._claim.is_active):
             raise self._build_final_error()
-        self._check_cluster(self.cluster_id)
+        if self.cluster_id:
+            self._check_cluster(self.cluster_id)
         if self._current_request_id:
             self._current_request_id = 0
             self._rotate_endpoint()

@@ -126,6 +126,8 @@ class Endpoints:
 
     def next_available(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""
+        if not self._down:
+            return index
         for offset in range(len(self.addresses)):
             candidate = (index + offset) % len(self.addresses)
             retry_at, backoff_ms = self._down.get(candidate, (0.0, 0))

@@ -96,6 +96,8 @@ keys."""
 Progress = Callable[[MemberChangeProgress], object]
 """A callback that receives every response until the change is done."""
 
+_NO_OPTION = MetaOptions.NONE
+"""A constant, because looking up a member of an enum is slow."""
 CHANGE_POLL_INTERVAL_MS = 50
 """Polling interval of a membership change."""
 
@@ -155,9 +157,10 @@ def put(
     codec: Codec, key: str | bytes, value: Any, option: MetaOptions, prev: bool, lease: SupportsIndex
 ) -> Request[PutResult]:
     """Store a value."""
-    check_option(option)
-    with_previous = prev or option is MetaOptions.WITH_PREV_KEY
-    op = PutOp(key=key, value=codec.encode(value), prev=with_previous, lease=lease_id(lease))
+    if option is not _NO_OPTION:
+        check_option(option)
+        prev = prev or option is MetaOptions.WITH_PREV_KEY
+    op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease_id(lease))
     return Request(op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec))
 
 
