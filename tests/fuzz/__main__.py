@@ -47,7 +47,7 @@ def main(arguments=None):
             print_line(str(run))
             if run.failures:
                 print_line(f"{len(run.failures)} failures; the last messages are in {run.recent_inputs_path}")
-                print_line(f"to repeat: scripts/fuzz {_replay_arguments(parsed_args)}")
+                print_line(f"replay with: scripts/fuzz {_replay_arguments(parsed_args)}")
                 print_line(cluster.describe_nodes())
                 return 1
     run.recent_inputs_path.unlink(missing_ok=True)

@@ -21,7 +21,7 @@ from danube_raft.node.etcd.messages import METHODS
 ETCD_KINDS = ("calls", "frames", "gateway")
 FUZZ_PREFIX = b"/fuzz"
 FIRST_FUZZ_LEASE = 1 << 50
-"""The first of the leases that the fuzzer grants and revokes."""
+"""The lowest lease ID that the fuzzer grants and revokes."""
 DISRUPTIVE_METHODS = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Alarm")
 READ_ONLY_METHODS = (
     "Range",
@@ -49,11 +49,11 @@ _KEYS = (
 _NUMBERS = (0, 1, 2, 1_000, (1 << 31) - 1, FIRST_FUZZ_LEASE, (1 << 63) - 1)
 _VALUES = (b"", b"v", bytes(200))
 LIST_LENGTHS = (0, 1, 2, 130)
-"""How often a list has a value. Below the first level, only a few times."""
+"""The possible lengths of a repeated field. Nested messages use only the shorter lengths."""
 
 
 class EtcdInputs:
-    """Makes the inputs for that port."""
+    """Generates inputs for the etcd port. Each public method returns the bytes of one connection."""
 
     def __init__(self, allow_large=True):
         self._large_values = (bytes(70_000), *([bytes(1_400_000)] if allow_large else []))
@@ -64,7 +64,7 @@ class EtcdInputs:
     # ---------------------------------------------------------------- messages
 
     def _fill_fields(self, rng, message, is_read, depth=0):
-        """Give some fields any value that their type may have."""
+        """Set about half of the message's fields to random values of their types, recursively."""
         for field in message.DESCRIPTOR.fields:
             if rng.random() < 0.5:
                 continue
@@ -103,7 +103,7 @@ class EtcdInputs:
         return min(rng.choice((*_NUMBERS, lowest)), highest)
 
     def _choose_request(self, rng, only_reads=False):
-        """The path of a method, and a message for it."""
+        """Return the path of a random gRPC method, and a random request message for it."""
         while True:
             path, method = rng.choice(self._methods)
             is_read = path.rpartition("/")[2] in READ_ONLY_METHODS
@@ -113,7 +113,7 @@ class EtcdInputs:
     # ---------------------------------------------------------------- HTTP/2
 
     def _request_frames(self, rng, encoder, stream_id, path, data):
-        """The frames of one request."""
+        """Yield the HTTP/2 frames of one request."""
         headers = [
             (":method", "POST"),
             (":scheme", "http"),
@@ -172,7 +172,7 @@ class EtcdInputs:
 
 
 def _to_gateway_json(message):
-    """A message as the gateway takes it; lists are left out."""
+    """Convert a message to the gateway's JSON form, omitting repeated fields."""
     fields = {}
     for field, value in message.ListFields():
         if hasattr(value, "extend"):

@@ -3,7 +3,7 @@
 With authentication enabled, the fuzzer has everything except other parties' secrets, including the public keys of both
 ports.
 
-    nobody         connects without encryption
+    anonymous      connects without encryption
     stranger       has its own access key, which no node recognizes
     user           is authenticated, but has no permissions
     removed node   has the node key of a recently removed member
@@ -27,9 +27,9 @@ RESPONSE_TIMEOUT_MS = 60_000
 
 
 class Identity(NamedTuple):
-    """A secret key, and the public keys of the client port and of the peer port.
+    """A CURVE secret key, and the public keys of the client port and the peer port.
 
-    Without these it speaks in the clear.
+    An identity without a secret key connects without encryption.
     """
 
     name: str
@@ -44,7 +44,7 @@ class Identity(NamedTuple):
         socket.connect(f"tcp://{address}")
 
     def send_requests(self, address, requests, batch_size=1_000):
-        """Send requests, so many at a time: (operation, arguments…). All must succeed."""
+        """Send `(operation, *arguments)` requests in batches, and assert that all of them succeed."""
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
             dealer.linger = 0
             dealer.rcvtimeo = RESPONSE_TIMEOUT_MS
@@ -59,11 +59,11 @@ class Identity(NamedTuple):
                     pending_count -= len(replies)
 
 
-ANONYMOUS = Identity("nobody")
+ANONYMOUS = Identity("anonymous")
 
 
 def make_keys(directory):
-    """Make the keys of a cluster as people do; the admin, and a joining node."""
+    """Generate a cluster's keys with the CLI. Returns the identities of the admin and of a joining node."""
     command = [sys.executable, "-m", "danube_raft_cli", "key", "new"]
     subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL, timeout=60)
     ((secret, _),) = credentials.read_file(directory / "cluster.key", credentials.ClusterKey)
@@ -79,7 +79,7 @@ def make_keys(directory):
 
 
 def create_unprivileged_identities(cluster, admin):
-    """Those who attack a cluster with keys, but the joining node. Removes the last node of the cluster."""
+    """Return the anonymous, unknown, permissionless and removed identities. Removes the cluster's last node."""
     unknown_client, user = (Identity(name, secrets.token_bytes(32), admin.server_keys) for name in ("stranger", "user"))
     public_key = credentials.public_key(user.secret)
     admin.send_requests(

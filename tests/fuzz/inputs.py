@@ -60,7 +60,7 @@ DISRUPTIVE_OPERATIONS = ("change_members", "compact", "alarm", "auth_enable")
 
 
 class Input(NamedTuple):
-    """What to send, and where."""
+    """The bytes of one input, its kind, and the port that it is sent to."""
 
     port: str
     kind: str
@@ -68,7 +68,7 @@ class Input(NamedTuple):
 
 
 class ClusterInfo(NamedTuple):
-    """What anybody can learn of a cluster through GetNodeInfo and `status`."""
+    """What any client can discover about a cluster through GetNodeInfo and `status`."""
 
     cluster_id: int = 0
     node_id: int = 0
@@ -80,9 +80,9 @@ class ClusterInfo(NamedTuple):
 
 
 class InputGenerator:
-    """Makes inputs of the given kinds, or of all.
+    """Generates inputs of the given kinds, or of all kinds.
 
-    `is_nondisruptive`: none that poses as a member, or harms others by right.
+    With `is_nondisruptive`, it omits inputs that impersonate a member or legitimately disrupt other clients.
     """
 
     def __init__(self, seed, cluster_info, kinds=(), *, is_nondisruptive=False, allow_large=True):
@@ -116,7 +116,7 @@ class InputGenerator:
         etcd = EtcdInputs(allow_large)
         generators_by_kind |= {kind: (partial(self._etcd_input, getattr(etcd, kind)),) for kind in ETCD_KINDS}
         assert tuple(generators_by_kind) == KINDS
-        # With keys, that port would need certificates.
+        # With authentication enabled, the etcd port would need certificates.
         enabled_kinds = set(kinds or KINDS) - ({"posing"} if is_nondisruptive else set(ETCD_KINDS))
         self._generators = [
             (kind, generator)
@@ -138,19 +138,25 @@ class InputGenerator:
     # ---------------------------------------------------------------- requests
 
     def _request_fields(self, rng, op, arguments):
-        """A request, field by field. Half of them have a session, a deadline or a minimum revision."""
+        """Return the fields of a request. Half of the requests have a session, a deadline or a minimum revision."""
         header = [None] * (client.ARGS - client.TIMEOUT_MS)
         if rng.random() < 0.5:
             session_token = (self._cluster_info.cluster_id, rng.choice((0, self._cluster_info.revision)))
             session = rng.randrange(1, 1 << 53) if rng.random() < 0.5 else 1
             serial = rng.randrange(1, 1 << 12)
             levels = (None, client.SESSION, client.LINEARIZABLE, client.STALE)
-            header = [rng.choice((None, 1, 1_000, 1 << 53)), rng.choice(levels), rng.choice((None, session_token)), session, serial,
-                      rng.choice((None, 0, serial))]  # fmt: skip
+            header = [
+                rng.choice((None, 1, 1_000, 1 << 53)),
+                rng.choice(levels),
+                rng.choice((None, session_token)),
+                session,
+                serial,
+                rng.choice((None, 0, serial)),
+            ]
         return [client.VERSION, op, rng.randrange(1, 1 << 20), *header, *arguments]
 
     def _avoids_protected_keys(self, op, arguments):
-        """Whether it leaves alone what others have written, also in the steps of a transaction."""
+        """Whether the request, including any transaction steps, writes no key of an ordinary client."""
         return not any(
             requirement.permission == permissions.WRITE
             and any(has_prefix(prefix, requirement.key) for prefix in PROTECTED_PREFIXES)
@@ -180,7 +186,7 @@ class InputGenerator:
         fields = (self._widest_read_fields if rng.random() < 0.5 else self._valid_request_fields)(rng)
         max_count = FRAME_BYTES // (len(codec.pack(fields)) + 8)
         count = max(min(rng.choice((10, 100, 1_000, FRAME_REQUESTS)), max_count), 1)
-        # Each has an id and a serial of its own: else they would be one watch, or one write.
+        # Give each request its own ID and serial, or the node would treat them as one watch or one write.
         packed = []
         for number in range(1, count + 1):
             fields[client.REQUEST_ID] = number
@@ -198,7 +204,7 @@ class InputGenerator:
                 return CLIENT_PORT, packed
 
     def _is_harmless(self, packed):
-        """Whether a node refuses this request, or it leaves alone what others have written."""
+        """Whether a node rejects this request, or the request writes no key of an ordinary client."""
         try:
             request = client.check(codec.unpack(packed))
         except (DanubeRaftError, codec.Malformed):
@@ -227,7 +233,7 @@ class InputGenerator:
 
     def _extreme_message(self, rng):
         fields = list(codec.unpack(self._peer_message(rng)[1]))
-        # Not the sender: that would be posing.
+        # Leave the sender unchanged, because changing it could impersonate a member.
         position = rng.choice([position for position in range(len(fields)) if position != 3])
         fields[position] = rng.choice(self._values.pool)
         return PEER_PORT, codec.pack(fields)
@@ -235,7 +241,7 @@ class InputGenerator:
     # ---------------------------------------------------------------- bytes
 
     def _packed_fields(self, rng):
-        """A request or a peer message, each field packed for itself."""
+        """Return a port, and the separately packed fields of a request or peer message for it."""
         port, frame = (self._request if rng.random() < 0.5 else self._peer_message)(rng)
         return port, [codec.pack(field) for field in codec.unpack(frame)]
 
@@ -243,7 +249,7 @@ class InputGenerator:
         port, fields = self._packed_fields(rng)
         size = rng.choice((1 << 16, 1 << 20, 1 << 24, (1 << 32) - 1))
         header = rng.choice((b"\xdd", b"\xdf", b"\xdb", b"\xc6", b"\xc9")) + size.to_bytes(4, "big")
-        # The headers of arrays in arrays: each makes the decoder reserve room.
+        # Repeated headers declare nested containers, and the decoder may allocate memory for each.
         fields[rng.randrange(len(fields))] = header * rng.choice((1, 1, 100))
         return port, codec.array_header(len(fields)) + b"".join(fields)
 
@@ -282,4 +288,4 @@ class InputGenerator:
 GREETING = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 _METADATA = b"\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00"
 READY = bytes((4, len(_METADATA))) + _METADATA
-"""What a client of ZeroMQ sends first (ZMTP 3.0)."""
+"""The greeting and the READY command are the first bytes that a ZeroMQ client sends (ZMTP 3.0)."""

@@ -17,7 +17,7 @@ TIMEOUT_MS = 30_000
 
 
 class Latencies(NamedTuple):
-    """In ms."""
+    """A latency summary, in milliseconds."""
 
     operations: int
     p50: float
@@ -52,26 +52,26 @@ class OrdinaryClients:
             thread.start()
 
     def finish(self):
-        """Stop, and check what they saw; how long each operation took, in ms."""
+        """Stop the clients and check their history. Returns the latency of each operation, in ms."""
         self._stop_event.set()
         for recorder in self.recorders:
             recorder.join(TIMEOUT_MS / 1000 + 5)
-            assert not recorder.is_alive(), f"{recorder.name} does not end"
+            assert not recorder.is_alive(), f"{recorder.name} did not exit"
         last_revision = self._stores[0].put(f"/{self._name}/end", ["end", 1]).revision
         until(
             lambda: all(client.failure or client.revision >= last_revision for client in self._watchers),
-            "the watchers to see the end",
+            "the watchers to reach the last revision",
             TIMEOUT_MS / 1000,
         )
         self.close()
         failures = [client.failure for client in self.recorders if client.failure]
         failures += [client.failure for client in self._watchers if client.failure]
-        assert not failures, f"honest clients ended: {failures}"
+        assert not failures, f"ordinary clients failed: {failures}"
         operations = [operation for recorder in self.recorders for operation in recorder.operations]
         errors = [
             f"{operation.client} {operation.kind}: {operation.error}" for operation in operations if operation.error
         ]
-        assert not errors, f"patient clients got errors: {errors[:5]}"
+        assert not errors, f"ordinary clients got errors: {errors[:5]}"
         watched_changes = [watcher.changes for watcher in self._watchers]
         check_all(operations, watched_changes, self._first_revision, last_revision, is_only_writer=False)
         return [(operation.ended - operation.started_at) * 1_000 for operation in operations]

@@ -11,7 +11,7 @@ TIMEOUT_S = 30
 
 
 class OrdinaryEtcdClient(threading.Thread):
-    """Works until `finish`. Any answer but the right one is a failure."""
+    """Writes and reads until `finish` is called. Any unexpected response is a failure."""
 
     def __init__(self, name, address):
         super().__init__(daemon=True)
@@ -33,7 +33,7 @@ class OrdinaryEtcdClient(threading.Thread):
                     kvs = self._post(connection, "range", key=self._key)["kvs"]
                 assert [kv["value"] for kv in kvs] == [value], f"read {kvs} after {number}"
             except (AssertionError, OSError, HTTPException, ValueError, KeyError) as error:
-                self._failure = f"an honest client of etcd's port: {type(error).__name__}: {error}"
+                self._failure = f"an ordinary client of the etcd port: {type(error).__name__}: {error}"
                 return
             self._latencies_ms.append((time.monotonic() - started_at) * 500)
 
@@ -45,12 +45,12 @@ class OrdinaryEtcdClient(threading.Thread):
             text = response.read()
             if response.status == 200:
                 return json.loads(text)
-            # All of etcd's clients try again after these.
+            # Every etcd client retries after these statuses.
             is_busy = response.status in (429, 503) and time.monotonic() < deadline
-            assert is_busy, f"{path} is answered with {response.status} {text[:200]}"
+            assert is_busy, f"{path} failed with {response.status} {text[:200]}"
 
     def finish(self):
-        """Stop; how long each operation took, in ms."""
+        """Stop the client. Returns the latency of each operation, in ms."""
         self._stop_event.set()
         self.join(2 * TIMEOUT_S)
         assert self._failure is None, self._failure

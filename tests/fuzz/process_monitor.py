@@ -13,7 +13,7 @@ MEMORY_MAX = 600 * MIB
 
 
 def peak_bytes(pid):
-    """The most memory that a process has had so far; 0 if it has ended."""
+    """The peak resident memory of a process, or 0 if it has exited."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except (FileNotFoundError, ProcessLookupError):
@@ -22,7 +22,7 @@ def peak_bytes(pid):
 
 
 class ProcessMonitor:
-    """The processes of each node."""
+    """Tracks every process of every node."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -37,7 +37,7 @@ class ProcessMonitor:
         self._nodes_with_traceback = set()
 
     def poll_failures(self):
-        """What has gone wrong since the last look: processes that ended, had too much memory, or logged a bug."""
+        """Describe each process that exited, used too much memory or logged a traceback since the last poll."""
         failures = []
         for key, process in self._processes.items():
             label = f"{key[0]}: the {key[1]} (pid {process.pid})"
@@ -51,14 +51,14 @@ class ProcessMonitor:
                 self._exited.add(key)
                 failures.append(f"{label} exited")
         for node in self._cluster.nodes:
-            # The port for etcd's clients survives a bug in a service, and only logs it.
+            # The etcd port survives an exception in a service, and only logs it.
             if node not in self._nodes_with_traceback and node.count_in_log("Traceback"):
                 self._nodes_with_traceback.add(node)
                 failures.append(f"{node.name} logged a traceback")
         return failures
 
     def __str__(self):
-        return ", ".join(
-            f"{role} {max(peak for (_, process_role), peak in self.peak_memory.items() if process_role == role) // MIB} MiB"
-            for role in dict.fromkeys(role for _, role in self.peak_memory)
-        )
+        peak_by_role = {}
+        for (_, role), peak in self.peak_memory.items():
+            peak_by_role[role] = max(peak, peak_by_role.get(role, 0))
+        return ", ".join(f"{role} {peak // MIB} MiB" for role, peak in peak_by_role.items())

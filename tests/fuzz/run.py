@@ -78,7 +78,7 @@ class FuzzRun:
         self.recent_inputs_path = Path(f"fuzz-{options.seed}.txt").absolute()
 
     def run(self):
-        """Fuzz for the configured time. Returns the fuzzer's tally."""
+        """Fuzz for the configured time. Returns the sender's totals, or None if its process failed."""
         options = self._options
         self._run_round("calm", min(BASELINE_S, options.minutes * 20))
         print_line(f"before fuzzing: {self}")

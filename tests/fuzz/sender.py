@@ -22,37 +22,37 @@ from tests.fuzz.identities import Identity
 from tests.fuzz.inputs import CLIENT_PORT, ETCD_PORT, PEER_PORT, RAW_SOCKET, ClusterInfo, InputGenerator
 
 CONNECTIONS_PER_PORT = 8
-"""Connections that speak at the same time, of each port."""
+"""The number of concurrent connections to each port."""
 NON_READING_CONNECTIONS = 3
-"""So many of them never read."""
+"""The number of connections per port that never read their replies."""
 MAX_MESSAGES_PER_CONNECTION = 2_000
-"""Messages after which a connection is replaced. One that it does not take counts as `FAILED_SEND_COST` of them."""
+"""The maximum lifetime of a connection, in messages. A failed send counts as `FAILED_SEND_COST` messages."""
 FAILED_SEND_COST = 20
 SEND_ATTEMPTS = 5
-"""So many connections are tried for an input: most of those who attack a cluster with keys have none."""
+"""The number of connections to try for one input. With authentication, most identities cannot connect."""
 MAX_RAW_SOCKETS = 3_000
-"""Bare connections that are open at the same time."""
+"""The maximum number of raw TCP connections that stay open."""
 SENDER_NICENESS = 10
 RECENT_INPUT_COUNT = 2_000
-"""The last messages that a finding is told with."""
+"""The number of recent inputs that are saved for a failure report."""
 SHOWN_BYTES = 200
 
 
 class SenderConfig(NamedTuple):
-    """What to send, to whom."""
+    """Which inputs the sender process generates, and where it sends them."""
 
     seed: int
     first_input: int
     kinds: tuple[str, ...]
     cluster_info: tuple[ClusterInfo, ...]
-    """Of each node."""
+    """One entry per node."""
     addresses: tuple[tuple[str, str], ...]
     """Client port and peer port of each node."""
     etcd_addresses: tuple[str, ...]
-    """The port for etcd's clients of each node, if they have one."""
+    """The etcd port of each node. Empty if that port is disabled."""
     per_second: int
     identities: tuple[Identity, ...]
-    """Who sends. The first speaks in the clear; if there are others, the nodes have keys."""
+    """The identities to connect with. The first is unencrypted. There are others only if authentication is enabled."""
 
 
 class SenderTotals(NamedTuple):
@@ -66,7 +66,7 @@ class InputSender:
         self._config = config
         self._rng = random.Random(config.seed)
         self._context = zmq.Context()
-        # Without keys everybody may do what is left out.
+        # Without authentication, the nodes would legitimately execute disruptive requests.
         is_nondisruptive = len(config.identities) == 1
         self._inputs = [
             InputGenerator(config.seed, cluster_info, config.kinds, is_nondisruptive=is_nondisruptive)
@@ -113,10 +113,10 @@ class InputSender:
         self.bytes_sent += len(fuzz_input.data)
 
     def _try_send(self, connection, data):
-        """Send over that connection, if it takes anything, and count its replies."""
+        """Send the data and count the connection's replies. Returns whether the connection accepted the data."""
         was_sent = connection.send(data)
         if not was_sent:
-            self.replies[f"nothing to {connection.name}: not connected, or the node reads no more"] += 1
+            self.replies[f"not sent by {connection.name}: not connected, or the node has stopped reading"] += 1
         self.replies.update(f"{outcome} to {connection.name}" for outcome in connection.read_outcomes())
         return was_sent
 
@@ -143,7 +143,7 @@ class InputSender:
         with contextlib.suppress(BlockingIOError):
             raw_socket.connect((host, int(port)))
         self._raw_sockets.append(raw_socket)
-        # The connection is there at once on a loopback address, unless the node accepts no more.
+        # A loopback connection is established immediately, unless the node has stopped accepting.
         with contextlib.suppress(OSError):
             raw_socket.send(data)
 
@@ -155,7 +155,7 @@ class FuzzConnection:
         self._socket = context.socket(zmq.DEALER)
         self._socket.linger = 0
         self._socket.sndhwm = self._socket.rcvhwm = 10
-        # What it takes is sent: nothing waits for a connection that is never made.
+        # Fail a send instead of queueing it for a connection that may never be established.
         self._socket.immediate = True
         identity.connect(self._socket, address, port == PEER_PORT)
         self.name = identity.name
@@ -164,7 +164,7 @@ class FuzzConnection:
         self.messages_left = max_messages
 
     def send(self, data):
-        """Send a body or a frame; whether the queue took it."""
+        """Send a request body or a peer frame. Returns whether the socket accepted it."""
         self.messages_left -= 1
         try:
             self._socket.send_multipart([b"", data] if self._is_client_port else [data], zmq.NOBLOCK)
@@ -174,7 +174,7 @@ class FuzzConnection:
         return True
 
     def read_outcomes(self):
-        """How each request was answered that has a reply by now."""
+        """Return the outcome of each reply that has arrived."""
         outcomes = []
         while not self._never_reads:
             try:
@@ -184,7 +184,7 @@ class FuzzConnection:
             if self._is_client_port:
                 outcomes += [_outcome_name(reply[client.R_STATUS]) for reply in client.unpack_replies(body)]
             else:
-                outcomes.append("an answer of the peer port")
+                outcomes.append("a reply from the peer port")
         return outcomes
 
     def close(self):
@@ -196,14 +196,17 @@ def _outcome_name(status):
 
 
 def _format_input(number, node_index, fuzz_input):
-    """An input as people read it."""
+    """Format an input as one line of the failure report."""
     hex_prefix = fuzz_input.data[:SHOWN_BYTES].hex()
-    return f"{time.time():.3f} {number} to n{node_index}, {fuzz_input.port}: {fuzz_input.kind}, {len(fuzz_input.data)} bytes: {hex_prefix}\n"
+    return (
+        f"{time.time():.3f} {number} to n{node_index}, {fuzz_input.port}: {fuzz_input.kind}, {len(fuzz_input.data)} "
+        f"bytes: {hex_prefix}\n"
+    )
 
 
 def run_sender(config, last_messages, stop_event, results):
-    """The process: sends until `stop_event`, then writes down the last messages and returns its `SenderTotals`."""
-    # Attackers have machines of their own. Here they take only what the nodes and the honest clients leave.
+    """Send inputs until `stop_event` is set. Then save the recent inputs, and send `SenderTotals` to `results`."""
+    # A remote client would have its own CPU, so do not compete with the nodes and the ordinary clients.
     os.nice(SENDER_NICENESS)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

@@ -20,18 +20,18 @@ from tests.fuzz.inputs import KINDS, PEER_PORT, ClusterInfo, InputGenerator
 
 INPUT_COUNT = 25_000
 INPUTS_PER_ITERATION = 20
-"""Inputs that arrive in one turn."""
+"""The number of inputs that arrive in one event-loop iteration."""
 ITERATIONS_PER_CONNECTION = 50
-"""After so many, the connection closes and an honest client looks."""
+"""After this many iterations, the fuzzer disconnects and an ordinary client checks the node."""
 FLOOD_BODY_COUNT = 50
 MAX_ITERATIONS_TO_RESPOND = 20
-"""Turns of each process after which an honest write is answered."""
+"""An ordinary write must get its response within this many iterations of each process."""
 MAX_ITERATION_CPU_S = 1.0
-"""Processor time that a process may take for one turn."""
+"""The CPU time limit for one iteration of a process."""
 
 
 class RecordingNode(SteppedNode):
-    """One that remembers what was committed, and the processor time of its longest turn."""
+    """A node that records its committed entries and the CPU time of its longest iteration."""
 
     def __init__(self):
         self.committed = []
@@ -51,7 +51,7 @@ class RecordingNode(SteppedNode):
 
 
 class FuzzTarget:
-    """A node, and what arrives at it."""
+    """A stepped node, and the generator of its inputs."""
 
     def __init__(self, seed, kinds):
         self.node = RecordingNode()
@@ -76,10 +76,10 @@ class FuzzTarget:
             self.check_still_serving(first_input)
 
     def flood(self, number):
-        """This input and an honest write arrive together. The write is answered, however long the rest takes."""
+        """Deliver an input together with an ordinary write, which must succeed even if the input takes much longer."""
         node = self.node
         _deliver_input(node, self._inputs.generate(number), b"%d" % (number // ITERATIONS_PER_CONNECTION))
-        request_id = node.send("put", "/honest", b"%d" % number)
+        request_id = node.send("put", "/ordinary", b"%d" % number)
         for _ in range(MAX_ITERATIONS_TO_RESPOND):
             for name in node.handlers:
                 node.step(name)
@@ -87,16 +87,16 @@ class FuzzTarget:
                 assert replies[0][2] == 0
                 node.replies.clear()
                 return
-        raise AssertionError(f"input {number} keeps an honest client from being served")
+        raise AssertionError(f"input {number} starves an ordinary client")
 
     def check_still_serving(self, number):
-        """An honest client writes and reads; the node is as it was."""
+        """Assert that an ordinary client can write and read, and that role, term and members are unchanged."""
         # Blocking writes is the purpose of an alarm, which any admin may activate.
         for alarm in self.node.machine.alarms.active:
             assert self.node.call("alarm", *alarm, False)[0] == 0
         value = b"%d" % number
-        assert self.node.call("put", "/honest", value)[0] == 0
-        assert self.node.call("get", "/honest")[2][1] == value
+        assert self.node.call("put", "/ordinary", value)[0] == 0
+        assert self.node.call("get", "/ordinary")[2][1] == value
         assert self._leadership() == self.initial_leadership
 
     def check_replica(self):
@@ -127,7 +127,7 @@ def test_fuzzed_node_keeps_serving_and_stays_deterministic(seed):
 
 
 def test_request_flood_does_not_starve_an_ordinary_client():
-    """One turn does a limited amount of work, and connections take turns."""
+    """Each iteration does a bounded amount of work, and connections are served round-robin."""
     target = FuzzTarget(1, {"many"})
     for number in range(FLOOD_BODY_COUNT):
         target.flood(number)

@@ -10,7 +10,7 @@ from tests.fuzz.inputs import ClusterInfo, InputGenerator
 @pytest.mark.process
 @pytest.mark.parametrize("keys", [(), ("--keys",)], ids=["open", "keys"])
 def test_real_node_survives_a_short_fuzz_run(keys, monkeypatch):
-    # The command sets it for its own process.
+    # `main` sets this environment variable. Registering it here restores it after the test.
     monkeypatch.setenv(KEY_FILE_ENV_VAR, "")
     kinds = [f"--only={kind}" for kind in ("request", "extreme", "claimed", "nested", "message", "handshake")]
     assert main(["--nodes=1", "--minutes=0.05", "--seed=1", *keys, *kinds]) == 0

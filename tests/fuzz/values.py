@@ -15,20 +15,32 @@ from danube_raft.wire import arguments, client, codec, entry, limits, peer, tran
 from danube_raft.wire.declarations import REQUIRED
 
 FUZZ_PREFIX = "/fuzz"
-"""The fuzzer's own keys are below it."""
+"""The prefix of the fuzzer's own keys."""
 
-_INTEGERS = [edge + step for edge in (0, 1 << 8, 1 << 16, 1 << 31, 1 << 32, limits.MAX_INTEGER, 1 << 63)
-             for step in (-1, 0, 1)]  # fmt: skip
-_TEXTS = ["", "/", FUZZ_PREFIX, f"{FUZZ_PREFIX}/a", f"{FUZZ_PREFIX}/b/c", f"{FUZZ_PREFIX}/\0", f"{FUZZ_PREFIX}/é\N{GRINNING FACE}", "\U0010ffff", "127.0.0.1:1",
-          FUZZ_PREFIX.ljust(limits.MAX_KEY_BYTES, "k"), "k" * (limits.MAX_KEY_BYTES + 1)]  # fmt: skip
+_INTEGERS = [
+    edge + step for edge in (0, 1 << 8, 1 << 16, 1 << 31, 1 << 32, limits.MAX_INTEGER, 1 << 63) for step in (-1, 0, 1)
+]
+_TEXTS = [
+    "",
+    "/",
+    FUZZ_PREFIX,
+    f"{FUZZ_PREFIX}/a",
+    f"{FUZZ_PREFIX}/b/c",
+    f"{FUZZ_PREFIX}/\0",
+    f"{FUZZ_PREFIX}/é\N{GRINNING FACE}",
+    "\U0010ffff",
+    "127.0.0.1:1",
+    FUZZ_PREFIX.ljust(limits.MAX_KEY_BYTES, "k"),
+    "k" * (limits.MAX_KEY_BYTES + 1),
+]
 _BYTES = [b"", b"v", bytes(32), bytes(65_536)]
 _LARGE_VALUE = bytes(limits.REQUEST_BYTES - 1_000)
 TXN_PART_SIZES = (0, 1, 2, 5, limits.MAX_STEPS)
-"""Of the parts of a transaction."""
+"""The possible numbers of conditions or steps in a transaction."""
 
 
 def _string_constants(module):
-    """The texts that a module defines: kinds of members, actions, levels of consistency."""
+    """Yield the short strings that a module defines, such as member kinds, actions and consistency levels."""
     for value in vars(module).values():
         if isinstance(value, tuple):
             yield from (item for item in value if isinstance(item, str))
@@ -46,7 +58,7 @@ def _build_pool():
         (),
     ]
     candidates = [None, True, False, 0.5, *_INTEGERS, *_TEXTS, *_BYTES, *words, *lists, *samples]
-    # Compared by their bytes, since 1 equals True.
+    # Deduplicate by encoding, because 1 equals True.
     return list({codec.pack(value): value for value in candidates}.values())
 
 
@@ -62,9 +74,10 @@ def _is_accepted(check, value):
 
 
 class ValueGenerator:
-    """Chooses from the pool. `cluster_info`: numbers of the cluster under attack, such as its ids, term and revision.
+    """Draws field values from the pool.
 
-    `allow_large`: whether values may be nearly as large as a request.
+    `cluster_info` adds numbers from the target cluster, such as its IDs, term and revision. With `allow_large`, values
+    may be nearly as large as the request limit.
     """
 
     def __init__(self, cluster_info=(), allow_large=True):
@@ -78,7 +91,7 @@ class ValueGenerator:
         self._field_cache = {}
 
     def accepted_values(self, check):
-        """The values that an argument may have."""
+        """Return the values in the pool that pass an argument's validator."""
         values = self._accepted_cache.get(check)
         if values is None:
             values = self._accepted_cache[check] = [value for value in self.pool if _is_accepted(check, value)]
@@ -86,7 +99,7 @@ class ValueGenerator:
         return values
 
     def valid_arguments(self, declarations, rng):
-        """Arguments that an operation accepts; the last optional ones may be left out."""
+        """Return arguments that an operation accepts. Trailing optional arguments may be omitted."""
         required_count = sum(argument.default is REQUIRED for argument in declarations)
         argument_count = rng.randint(required_count, len(declarations))
         return tuple([self._choose(argument.check, rng) for argument in declarations[:argument_count]])
@@ -96,7 +109,7 @@ class ValueGenerator:
         return rng.choice(self.accepted_values(check)) if builder is None else builder(rng)
 
     def _conditions(self, rng):
-        """Some conditions, or as many as there may be."""
+        """Return random transaction conditions, sometimes the maximum number."""
         conditions = []
         for field in rng.choices(list(transactions.FIELDS), k=rng.choice(TXN_PART_SIZES)):
             key_check = arguments.check_prefix if field == transactions.EMPTY else arguments.check_key
@@ -108,9 +121,9 @@ class ValueGenerator:
         return tuple(conditions)
 
     def _steps(self, rng):
-        """Some steps, or as many as there may be.
+        """Return random transaction steps, sometimes the maximum number.
 
-        Half of the transactions repeat one read: no key may be written twice.
+        Half of the results repeat one read, because random writes soon repeat a key, which is invalid.
         """
         names, size = list(transactions.STEPS), rng.choice(TXN_PART_SIZES)
         if rng.random() < 0.5:
@@ -125,14 +138,14 @@ class ValueGenerator:
         return steps
 
     def _reads(self, rng):
-        """The steps of a transaction that writes nothing."""
+        """Return the steps of a read-only transaction."""
         return tuple([self._step(name, rng) for name in rng.choices(("get", "range"), k=rng.choice(TXN_PART_SIZES))])
 
     def _step(self, name, rng):
         return name, *self.valid_arguments(transactions.STEPS[name].arguments, rng)
 
     def widest_arguments(self, declarations, rng):
-        """As `valid_arguments`, for as much as possible: the shortest of all prefixes, the first of all revisions."""
+        """Return valid arguments that select as much data as possible: the shortest prefix and the lowest revision."""
         values = list(self.valid_arguments(declarations, rng))
         for position, argument in enumerate(declarations[: len(values)]):
             accepted = self.accepted_values(argument.check)
@@ -145,14 +158,14 @@ class ValueGenerator:
         return tuple(values)
 
     def mutate_message(self, sample, rng):
-        """A message of the kind of `sample`, with other values in some of its fields."""
+        """Return a copy of the peer message `sample`, with random values in about half of its fields."""
         changed_fields = {
             name: rng.choice(self._decodable_values(sample, name)) for name in sample._fields if rng.random() < 0.5
         }
         return sample._replace(**changed_fields)
 
     def _decodable_values(self, sample, name):
-        """The values with which the decoder takes the message."""
+        """Return the values of the field `name` with which the message still decodes."""
         key = (type(sample), name)
         values = self._field_cache.get(key)
         if values is None:

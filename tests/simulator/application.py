@@ -13,22 +13,22 @@ from danube_raft.client.core.session import ClientSession
 from tests.simulator.settings import FIRST_CONCURRENT_TASK, FIRST_WATCHER
 
 SHARED_SESSION_CHANCE = 0.25
-"""In so many worlds clients share a session."""
+"""The fraction of simulations in which clients share sessions."""
 CLIENTS_PER_APPLICATION = (2, 3, 4)
-"""How many clients are one program; the last one gets those that are left."""
+"""The possible numbers of clients per application. The last application gets the remaining clients."""
 
 
 class Application:
-    """One of them; `rng` is for its session."""
+    """The state that the clients of one application share. `rng` seeds its session."""
 
     def __init__(self, rng):
         self.session = ClientSession(rng=rng)
         self.seen_revision = 0
-        """The highest revision that it was shown."""
+        """The highest revision in any response or watch event so far."""
         self.writes_in_flight = 0
-        """How many it has under way."""
+        """The number of writes that have started and not completed."""
         self.concurrent_write_count = 0
-        """How often it began a write while another was under way."""
+        """The number of writes that started while another was in flight."""
 
     def observe_revision(self, revision):
         self.seen_revision = max(self.seen_revision, revision)
@@ -42,7 +42,7 @@ class Application:
 
 
 class Applications:
-    """All of a world; `make_rng` makes a source of random numbers of its own for each name."""
+    """Assigns a simulation's clients to applications. `make_rng` returns the random stream with a given name."""
 
     def __init__(self, settings, make_rng):
         self._make_rng = make_rng
@@ -61,12 +61,12 @@ class Applications:
 
     @property
     def concurrent_write_count(self):
-        """How often a program began a write while it had another under way."""
+        """The number of writes that started while their application had another in flight."""
         return sum(application.concurrent_write_count for application in self._by_number.values())
 
 
 def _group_clients(rng, client_count, watcher_count):
-    """The first client of the program that each belongs to. None in most worlds: each client is its own."""
+    """Map each client to the first client of its application. Empty if every client is its own application."""
     if rng.random() >= SHARED_SESSION_CHANCE:
         return {}
     first_clients = []

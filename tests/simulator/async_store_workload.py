@@ -26,36 +26,36 @@ from tests.simulator.settings import DELETE_MAX_KEYS
 from tests.simulator.virtual_loop import SimulatedLink, StubContext, VirtualLoop, VirtualTimeModule
 
 ASYNC_STORE_PREFIX = "/kept/"
-"""Everything that they write is below this."""
+"""The prefix of all keys that this workload writes."""
 LOCKS_PREFIX = f"{ASYNC_STORE_PREFIX}locks/"
 FENCED_PREFIX = f"{ASYNC_STORE_PREFIX}fenced/"
-"""What the locks protect. A value is the token of its writer."""
-NAMES = ("a", "b")
-"""Of the locks, and of the keys that go together."""
+"""The prefix of the keys that the locks protect. Each value is its writer's fencing token."""
+LOCK_NAMES = ("a", "b")
+"""The names of the locks, and of the keys that share a lease."""
 LARGE_DELETE_KEY_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
-"""Keys that one delete finds."""
+"""The range of the number of keys in a large delete."""
 MIRROR_PREFIXES = ("/k/", "/", ASYNC_STORE_PREFIX)
-"""What the mirrors show."""
+"""The prefixes that a mirror may cover."""
 TTL_RANGE_MS = (300, 3_000)
 MEAN_PAUSE_S = 0.2
 FINAL_POLLS, POLL_INTERVAL_S = 100, 0.05
-"""How often a mirror is compared with its reports in the end, and the pause between two looks."""
+"""The number of final comparisons of a mirror with its change reports, and the pause between them."""
 ABANDON_S = 60
-"""More than any request or lease of theirs takes to end by itself."""
+"""An upper bound on the time until any request of this workload times out, or any lease expires."""
 
 
 class MirrorHistory:
     def __init__(self, prefix):
         self.prefix = prefix
         self.samples = []
-        """At some moments: its revision, and the records then."""
+        """(revision, {key: mod_revision}) of the mirror at each sampled moment."""
         self.reported_contents = {}
-        """What its reports of changes make of it."""
+        """{key: mod_revision}, as reconstructed from the mirror's change reports."""
         self.reported_revision = 0
-        """The last revision that it has reported."""
+        """The last revision that the mirror has reported."""
 
     def on_change(self, events):
-        """The mirror reports changes. The first report may be empty."""
+        """Check and record a change report of the mirror. The first report may be empty."""
         for event in events:
             previous_revision = None if event.previous is None else event.previous.mod_revision
             if self.reported_contents.pop(event.key, None) != previous_revision:
@@ -68,11 +68,11 @@ class MirrorHistory:
         self.reported_revision = revision
 
     def is_fully_reported(self):
-        """Whether the reports lead to the last contents."""
+        """Whether the change reports add up to the last sample."""
         return self.reported_contents == self.samples[-1][1]
 
     def sample(self, mirror):
-        """Remember what the mirror shows now."""
+        """Record the mirror's current revision and contents."""
         mod_revisions = {key: record.mod_revision for key, record in mirror.items()}
         self.samples.append((mirror.revision, mod_revisions))
 
@@ -97,7 +97,7 @@ class AsyncStoreApplication:
         self._task = None
 
     def abandon(self, schedule):
-        """Cancel the program. What it still does happens in this schedule."""
+        """Cancel the application. Its cleanup runs in `schedule`."""
         self.running = False
         self._loop.move_to(schedule)
         if self._task is not None:
@@ -119,7 +119,7 @@ class AsyncStoreApplication:
     async def _run(self):
         async with self._store:
             while self.running:
-                # A program starts again, as long as there are no nodes for it.
+                # Restart the application whenever it fails because the cluster is unavailable.
                 with suppress(errors.DanubeRaftError):
                     await self._run_with_mirror()
 
@@ -146,14 +146,14 @@ class AsyncStoreApplication:
             await self._check_final_mirror(mirror, history)
 
     async def _check_final_mirror(self, mirror, history):
-        """In the end every mirror shows everything, and has reported it."""
+        """Check that the mirror reaches the final revision, and that it has reported all of its contents."""
         while not self.counts["mirrors_complete"]:
-            # A node may have little room for reads.
+            # A node with a small queue may reject the read as overloaded.
             with suppress(errors.DanubeRaftError):
                 await mirror.wait(await self._store.revision(consistency="linearizable"))
                 self.counts["mirrors_complete"] += 1
         for _ in range(FINAL_POLLS):
-            # A report comes a moment after its revision, and others may still change something.
+            # A report slightly lags its revision, and other clients may still be writing.
             history.sample(mirror)
             if history.is_fully_reported():
                 return
@@ -161,7 +161,7 @@ class AsyncStoreApplication:
         raise Violation(f"a mirror reported {history.reported_contents} but contains {history.samples[-1][1]}")
 
     async def _write_and_await_mirror(self, mirror):
-        """Write something, and find it in the mirror."""
+        """Write a key, and check that the mirror contains it after `wait`."""
         key = f"{ASYNC_STORE_PREFIX}{self._host}"
         put_result = await self._store.put(key, self.counts["mirror_waits"])
         await mirror.wait(put_result.revision, 3_000)
@@ -172,14 +172,14 @@ class AsyncStoreApplication:
             raise Violation(f"{mirror} does not show revision {put_result.revision}, after waiting for it")
 
     async def _revoke_leased_keys(self, _mirror):
-        """Two keys end with their lease, in one revision, which a mirror reports as a whole."""
+        """Revoke a lease with two keys. They are deleted in one revision, which a mirror must report atomically."""
         lease = await self._store.lease_grant(TTL_RANGE_MS[1])
-        for name in NAMES:
+        for name in LOCK_NAMES:
             await self._store.put(f"{ASYNC_STORE_PREFIX}{self._host}/{name}", name, lease=lease)
         await self._store.lease_revoke(lease)
 
     async def _delete_many_keys(self, _mirror):
-        """Delete the same keys twice, each time with one request."""
+        """Create many keys and delete them with one request, twice under the same prefix."""
         self.counts["large_delete_rounds"] += 1
         prefix = f"{ASYNC_STORE_PREFIX}{self._store._pool.session.client_id}/{self.counts['large_delete_rounds']}/"
         for _ in range(2):
@@ -193,8 +193,8 @@ class AsyncStoreApplication:
             self.counts["large_deletes"] += 1
 
     async def _acquire_lock(self, _mirror):
-        """Take a lock, and write what it protects."""
-        name = self._rng.choice(NAMES)
+        """Acquire a lock, and write the key that it protects."""
+        name = self._rng.choice(LOCK_NAMES)
         ttl_ms = self._rng.randrange(*TTL_RANGE_MS)
         lock = self._store.lock(LOCKS_PREFIX + name, ttl_ms=ttl_ms, wait_ms=5_000)
         try:
@@ -202,7 +202,7 @@ class AsyncStoreApplication:
                 async with lock:
                     await self._use_lock(name, lock)
             else:
-                # Nothing cancels this one. It finds out when its writes have no effect.
+                # With `open`, losing the lock does not cancel the task. Only its fenced writes fail.
                 async with aclosing(await lock.open()):
                     await self._use_lock(name, lock)
         except errors.LeaseNotFound:
@@ -213,7 +213,7 @@ class AsyncStoreApplication:
         self.counts["store_locks_acquired"] += 1
         for _ in range(self._rng.randrange(5)):
             if self._rng.random() < 0.2:
-                # The next request is made, and leaves when the program goes on.
+                # The next request is created now, but is sent only when the application resumes.
                 self._loop.pause_for(self._rng.randrange(3 * lock.ttl_ms) * MS)
                 self.counts["lock_holders_paused"] += 1
             await self._write_fenced(name, lock)
@@ -255,7 +255,7 @@ class AsyncStoreWorkload:
         return all(application.is_finished for application in self.applications)
 
     def abandon(self):
-        """Let all of them end that have not, in a time of their own, in which no node answers."""
+        """Cancel the applications that are still running, in a separate schedule in which no node responds."""
         schedule = Schedule()
         schedule.now = self._schedule.now
         with pytest.MonkeyPatch.context() as patch:

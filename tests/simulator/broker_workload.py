@@ -18,19 +18,19 @@ from tests.simulator.history import OK
 from tests.simulator.schedule import MS
 
 BROKER_PREFIX = "/shared/"
-"""Everything of the brokers is below this."""
+"""The prefix of all keys that the brokers write."""
 TOPICS_PREFIX = f"{BROKER_PREFIX}topics/"
 COUNT_KEY = f"{BROKER_PREFIX}count"
 LEASED_PREFIX = f"{BROKER_PREFIX}held/"
 LOCKS_PREFIX = f"{BROKER_PREFIX}locks/"
 FENCED_PREFIX = f"{BROKER_PREFIX}fenced/"
-"""What the locks protect: `FENCED/lock`. Each value begins with the token of its writer."""
+"""The prefix of the keys that the locks protect. Each value starts with its writer's fencing token."""
 MOVES_COUNTER = "moves"
-"""A counter."""
+"""The counter that allocates an ID for each topic move."""
 TOPIC_AND_LOCK_NAMES = ("a", "b")
-"""Of the topics, and of the locks."""
+"""Each name is used for one topic and one lock."""
 KEYS_PER_LEASE = 3
-"""Keys of one lease, besides its places."""
+"""The number of keys that a broker attaches to its lease, apart from lock queue keys."""
 MEAN_PAUSE_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
 
@@ -39,13 +39,13 @@ class Broker:
     def __init__(self, client):
         self.client = client
         self.owners = {}
-        """By topic: who had it last."""
+        """By topic: the last known owner key."""
         self.count_value = b""
-        """The value of `COUNT_KEY`; empty: there was none."""
+        """The last known value of `COUNT_KEY`. Empty if the key did not exist."""
         self.lease = 0
         self.ttl_ms = 0
         self.held_lock = None
-        """The lock that it has got last, its place, and the token. It may have lost it since."""
+        """(name, queue key, token) of the last lock that the broker acquired. The broker may have lost it since."""
 
 
 class BrokerWorkload:
@@ -117,7 +117,7 @@ class BrokerWorkload:
     # ---------------------------------------------------------------- transactions
 
     def _move_topic(self, broker):
-        """Take a topic from its owner, or make it. If somebody else was faster, see who has it."""
+        """Move a topic to a random owner, or create it. If the known owner is outdated, read the current owner."""
         topic = f"{TOPICS_PREFIX}{self._rng.choice(TOPIC_AND_LOCK_NAMES)}/"
         new_owner_key = f"{topic}{self._rng.choice(list(self._brokers))}"
         owner = broker.owners.get(topic)
@@ -185,7 +185,7 @@ class BrokerWorkload:
             self._schedule.after(abandon_after_us, self._abandon_lock_request, broker, value)
 
     def _abandon_lock_request(self, broker, value):
-        """Leave the queue. The lease is left to itself, so a place that comes back stays for long enough to be seen."""
+        """Leave the lock's queue. The lease is not revoked, so a wrongly recreated queue key stays visible."""
         client = broker.client
         if not client.is_busy or client.operations[-1].args[-1] != value:
             return
@@ -204,7 +204,7 @@ class BrokerWorkload:
             broker.held_lock = (name, f"{name}/{lease}", token)
 
     def _use_lock(self, broker, name, queue_key, token):
-        """Write what it protects, or let it go."""
+        """Write the key that the lock protects, or release the lock."""
         if self._rng.random() < 0.3:
             broker.held_lock = None
             self._send(broker, "delete", queue_key)

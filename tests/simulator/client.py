@@ -13,19 +13,22 @@ from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
 
 RECONNECT_US = 20 * MS
-"""Between two looks at a connection that is not there yet."""
+"""The pause between connection attempts."""
 
 
 class Client:
-    """One client of the store. `transmit` takes (client, endpoint, body), and returns False if there is no connection; `on_complete` is
-    called with every operation whose outcome is known."""
+    """One client of the store.
+
+    `transmit(client, endpoint, body)` sends a request, and returns False if there is no connection. `on_complete`
+    receives each completed operation.
+    """
 
     def __init__(self, number, endpoints, schedule, application, transmit, on_complete):
         self.number = number
         self.application = application
         self.operations = []
         self.overloaded_count = 0
-        """How often a node said so; most are asked again and end well."""
+        """The number of `Overloaded` responses. Most of those requests succeed on a retry."""
         self._endpoints = Endpoints(endpoints)
         self._schedule = schedule
         self._transmit = transmit
@@ -46,9 +49,8 @@ class Client:
         return self._call is not None
 
     def invoke(self, op, args, consistency, timeout_ms, recorded_args=None, endpoint=None):
-        """Start an operation. `recorded_args` are what the checks shall see, if not `args`; `endpoint`: ask that
-        node only."""
-        assert self._call is None, "one operation at a time"
+        """Start an operation. The history records `recorded_args`, if given. `endpoint` restricts it to one node."""
+        assert self._call is None, "the client already has an operation in flight"
         history_args = args if recorded_args is None else recorded_args
         operation = Operation(self.number, op, history_args, consistency, self._schedule.now)
         operation.seen_revision = self.application.seen_revision
@@ -68,12 +70,15 @@ class Client:
         self._advance_call(self._timer_generation)
 
     def list_prefix(self, prefix, limit, consistency, timeout_ms, reverse=False):
-        """Ask for the first page of all records under `prefix`, with `limit` records at most."""
+        """Request the first page of the records under `prefix`, with at most `limit` records."""
         self.invoke("range", (prefix, limit, None, None, False, False, reverse), consistency, timeout_ms)
 
     def list_next_page(self, timeout_ms):
-        """Ask for the page after the one that ended last, at its revision; False: there is none. As the store does: a node
-        that is behind waits, whatever the level of the first page, and now and then it is another node."""
+        """Request the next page of the last listing, at that listing's revision. Returns False if there is none.
+
+        Like the real store, it uses a session read whatever the first page's consistency level, so that a lagging node
+        waits.
+        """
         page = self.operations[-1]
         prefix, limit, *_, reverse = page.args
         _, token, revision = page.result[:3]
@@ -82,12 +87,12 @@ class Client:
         return token is not None
 
     def abandon_operation(self):
-        """Do not wait for an answer any longer. The nodes do not learn of it."""
+        """Stop waiting for the response. The nodes are not notified."""
         assert self._call is not None
         self._complete(UNCERTAIN, (), 0)
 
     def receive_reply(self, body, node_id, sent_at):
-        """An answer has arrived, which `node` gave at virtual time `answered`."""
+        """Handle a reply that node `node_id` sent at virtual time `sent_at`."""
         call = self._call
         for reply in unpack_replies(body):
             self.overloaded_count += reply[R_STATUS] == errors.Overloaded.code
@@ -145,7 +150,7 @@ class Client:
             self._schedule.after(RECONNECT_US, self._send_attempt, generation, attempt)
 
     def _fail(self, error):
-        # What is neither (a node that cannot go on) says nothing about the write either.
+        # Any error but a rejection, including a node's fatal error, leaves the outcome unknown.
         self.operations[-1].error = f"{type(error).__name__}: {error.message}"
         self._complete(REJECTED if isinstance(error, errors.Rejected) else UNCERTAIN, (), 0)
 

@@ -7,11 +7,11 @@ session limits that clients with one request in flight never reach.
 from tests.simulator.schedule import MS
 
 WRITES_PER_BURST = 12
-"""So many tasks begin a write at the same time, which makes one message of theirs."""
+"""The number of tasks that start a write at the same instant."""
 PAUSE_US = 20 * MS
-"""600 writes per second: some hundred later ones are done while a lost one is still waited for."""
+"""600 writes per second, so hundreds of later writes complete while a lost write waits for its retry."""
 STRAGGLER_DISTANCE = 256
-"""An older write is left behind when so many have begun since."""
+"""A pending write is a straggler once this many later writes have started."""
 
 
 class ConcurrentWorkload:
@@ -21,13 +21,13 @@ class ConcurrentWorkload:
         self._tasks = tasks
         self._write_count = 0
         self._last_write_by_task = {}
-        """By task: how many writes there were with its last one."""
+        """By task: the sequence number of its last write."""
         self._running = True
         self.straggler_count = 0
-        """How often an older write was left behind."""
+        """The number of bursts during which a straggler was pending."""
 
     def write_burst(self):
-        """Some of the tasks that are free write, and so on until `stop`."""
+        """Start a write on some idle tasks, and schedule the next burst."""
         if not self._running:
             return
         idle_tasks = [task for task in self._tasks if not task.is_busy]

@@ -4,8 +4,8 @@ They model TCP and ZeroMQ, with `client/core/link.py` at one end and `ClientPort
 
 - Each direction is ordered and lossless while the connection lives. During a partition, messages are queued and
   delivered later. After `timeout_us`, the connection is dropped, and only the node is notified.
-- Occasionally a connection becomes *dead*, as if a firewall had dropped its state. Nothing passes, and the client can
-  detect this only by a timeout.
+- Occasionally a connection becomes a *black hole*, as if a firewall had dropped its state. Nothing passes, and the
+  client can detect this only by a timeout.
 - A node that stops closes its connections. The client is notified a little later, once it is reachable. Messages in
   flight may be lost, but those that arrive are a prefix of those sent.
 - A node detects a client's state only when it sends to it: the client is disconnected (`ClientDisconnected`), or has
@@ -21,15 +21,15 @@ from tests.simulator.schedule import MS, SECOND
 
 LATENCY_US = 200
 RECONNECT_US = 20 * MS
-"""Between two attempts to connect to a port that is not open."""
+"""The pause between attempts to connect to a closed port."""
 RETRANSMIT_US = 200 * MS
-"""Between two attempts to get through where the network is cut."""
+"""The pause between retransmissions during a partition."""
 CLOSE_NOTICE_MAX_US = 300 * MS
-"""How long a client may need to hear that its node has stopped."""
+"""The maximum delay until a client is notified that its node has stopped."""
 
 
 class Route:
-    """Between the machine of a client and a node. `cuts` has the pairs that are cut at the moment."""
+    """The network path between a client's host and a node. `cuts` has the currently partitioned pairs."""
 
     __slots__ = ("_cuts", "_host_and_node", "is_black_hole")
 
@@ -47,7 +47,7 @@ class Route:
 
 
 class _Direction:
-    """One direction. `on_timeout` is called when it was cut for longer than `timeout_us` with something to carry."""
+    """One direction of a connection. Calls `on_timeout` if a partition blocks data for longer than `timeout_us`."""
 
     def __init__(self, connections, route, deliver, on_timeout):
         self.in_flight = deque()
@@ -60,7 +60,7 @@ class _Direction:
         self._is_delivery_scheduled = False
 
     def send(self, body):
-        """Behind all that was sent before."""
+        """Queue a message for in-order delivery."""
         connections = self._connections
         self._last_arrival_at = max(self._last_arrival_at, connections.schedule.now + connections.draw_latency_us())
         self.in_flight.append((self._last_arrival_at, body))
@@ -89,15 +89,15 @@ class _Direction:
 
 
 class Connection:
-    """One connection, as its client sees it. `wake` is called when anything has changed here."""
+    """One connection between a client and a node. `wake` is called whenever the client's end changes."""
 
     def __init__(self, connections, identity, client_host, endpoint, wake):
         self.connected = False
-        """Whether there is, or was, a node at the other end."""
+        """Whether the handshake has completed. It stays True after the connection is lost."""
         self.lost = False
-        """Whether the client has heard that the node has gone."""
+        """Whether the client has been notified that the node closed the connection."""
         self.inbox = deque()
-        """What has arrived and was not taken."""
+        """The messages that have arrived and that the client has not read yet."""
         self.envelope = (identity, b"")
         self._connections = connections
         self._endpoint = endpoint
@@ -106,9 +106,9 @@ class Connection:
         self._wake = wake
         self._closed = False
         self._is_client_gone = False
-        """Whether the node would find nobody."""
+        """Whether the node's next send would fail."""
         self._is_node_notified = False
-        """Whether it has been told so."""
+        """Whether a send has failed, which reports the disconnect to the node."""
         self._to_node = _Direction(connections, route, self._arrive_at_node, self._time_out)
         self._to_client = _Direction(connections, route, self._arrive_at_client, self._time_out)
         connections.schedule.after(2 * connections.draw_latency_us(), self._try_handshake)
@@ -124,14 +124,14 @@ class Connection:
     # ---------------------------------------------------------------- the client's end
 
     def send(self, body):
-        """False: there is no connection."""
+        """Send a message to the node. Returns False if there is no connection."""
         if not self.connected or self.lost or self._closed:
             return False
         self._to_node.send(body)
         return True
 
     def close(self):
-        """The client leaves; what it has sent still arrives."""
+        """Close the client's end. Messages in flight are still delivered."""
         self._closed = True
         self.inbox.clear()
         if self.connected:
@@ -141,7 +141,7 @@ class Connection:
         if self._is_client_gone or self._route.is_black_hole:
             return
         if self._route.is_cut or self._to_node.in_flight:
-            # Not heard yet: if it never is, the node's own attempts to send end it.
+            # Retry the FIN. If it never arrives, the node's own sends time out instead.
             self._connections.schedule.after(RETRANSMIT_US, self._send_fin)
         else:
             self._close_node_end()
@@ -168,11 +168,11 @@ class Connection:
 
     @property
     def is_open_on_node(self):
-        """Whether the node has reason to believe that somebody is there."""
+        """Whether the node still considers the connection open."""
         return self.connected and not self._is_node_notified
 
     def send_to_client(self, body):
-        """The node sends; what it hears of that."""
+        """Send a message from the node. Returns the send failure, or None."""
         if self._is_client_gone:
             self._is_node_notified = True
             self._connections.counts["watchers_disconnected"] += 1
@@ -184,18 +184,18 @@ class Connection:
         return None
 
     def _close_node_end(self):
-        """From now on the node finds nobody here."""
+        """Make all further sends of the node fail."""
         self._is_client_gone = True
         self._to_node.in_flight.clear()
 
     def _time_out(self):
-        """Nothing got through for too long."""
+        """Drop the connection, because a partition has lasted too long."""
         self._connections.counts["watch_connections_timed_out"] += 1
         self._close_node_end()
         self._to_client.in_flight.clear()
 
     def on_node_stopped(self, deliver_in_flight):
-        """The node is gone; `deliver_in_flight`: what it has sent still arrives."""
+        """Close the connection of a stopped node. Its messages in flight are lost unless `deliver_in_flight` is set."""
         self._close_node_end()
         if not deliver_in_flight:
             self._to_client.in_flight.clear()
@@ -212,7 +212,7 @@ class Connection:
 
     def _arrive_at_node(self, body):
         if self._is_client_gone:
-            # Nobody is there any more: that is what a client hears that sends again after a long cut.
+            # The node has dropped the connection, so it resets a client that sends after a long partition.
             self._notify_client_of_close()
         else:
             self._node.receive_from_client(self.envelope, body)
@@ -224,7 +224,7 @@ class Connection:
 
 
 class Connections:
-    """All of a world. `counts` says what happened to them."""
+    """All client connections of a simulation. `counts` records the faults that affected them."""
 
     def __init__(self, schedule, rng, nodes, cuts, queue_messages):
         self.schedule = schedule
@@ -233,38 +233,38 @@ class Connections:
         self._black_hole_chance = rng.choice((0.0, 0.0, 0.1))
         self.counts = Counter()
         self.nodes = nodes
-        """By client address: who listens there now."""
+        """By client address: the node that currently listens there."""
         self.cuts = cuts
         self._rng = rng
         self._by_identity = {}
         self._connection_count = 0
 
     def heal(self):
-        """None dies silently any more; those that are dead stay so."""
+        """Stop turning new connections into black holes. Existing black holes remain."""
         self._black_hole_chance = 0.0
 
     def draw_latency_us(self):
-        """Of one message, in microseconds."""
+        """Draw the latency of one message."""
         return LATENCY_US // 2 + int(self._rng.expovariate(1 / LATENCY_US))
 
     def draw_close_notice_us(self):
-        """How long it takes to hear of an end, in microseconds."""
+        """Draw the delay until a client is notified that its connection has closed."""
         return self._rng.randrange(100, self._rng.choice((1 * MS, CLOSE_NOTICE_MAX_US)))
 
     def draw_lifetime_us(self):
-        """After how long a new connection dies, in microseconds; None: never by itself."""
+        """Draw the time until a new connection becomes a black hole, or None if it never does."""
         if self._rng.random() >= self._black_hole_chance:
             return None
         return self._rng.randrange(5 * SECOND)
 
     def count_open_on_node(self, node_id):
-        """How many connections the node has reason to believe in."""
+        """Return the number of connections that the node still considers open."""
         return sum(
             connection.node_id == node_id and connection.is_open_on_node for connection in self._by_identity.values()
         )
 
     def open(self, client_host, endpoint, wake):
-        """Begin to connect; `connected` says when it is done."""
+        """Start to connect. The connection's `connected` becomes True after the handshake."""
         self._connection_count += 1
         identity = b"connection-%d" % self._connection_count
         connection = Connection(self, identity, client_host, endpoint, wake)
@@ -272,12 +272,12 @@ class Connections:
         return connection
 
     def send_to_client(self, envelope, body):
-        """A node sends over one of them; what it hears of that."""
+        """Send a node's message over the connection in `envelope`. Returns the send failure, or None."""
         return self._by_identity[envelope[0]].send_to_client(body)
 
     def on_node_stopped(self, node_id):
         for identity, connection in list(self._by_identity.items()):
             if connection.node_id == node_id and connection.connected:
                 connection.on_node_stopped(deliver_in_flight=self._rng.random() < 0.5)
-                # A node that starts again knows nothing of it.
+                # A restarted node has no record of the connection.
                 del self._by_identity[identity]

@@ -4,10 +4,10 @@ from hashlib import blake2b
 
 
 def state_digest(machine):
-    """Of everything that entries decide, with every order that could matter.
+    """Hash all state that the log determines, including every order that can affect behaviour.
 
-    Orders that decide nothing are sorted away: a replica that began with a snapshot has others (see
-    `kv/snapshot.py`).
+    Collections whose order is irrelevant are sorted, because a replica that was loaded from a snapshot may order them
+    differently (see `kv/snapshot.py`).
     """
     history, sessions, leases = machine.history, machine.sessions, machine.leases
     parts = (

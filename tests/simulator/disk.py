@@ -33,13 +33,15 @@ from tests.simulator.memory_log import AFTER, BEFORE, NEVER, MemoryLog
 from tests.simulator.schedule import MS, SECOND
 
 ROLLBACK_ATTEMPTS = 8
-TOTAL_LOSS_CHANCE = 0.2  # how often all of the log is lost
-ROLLBACK_WITH_CORRUPT_MARK_CHANCE = 0.4  # how often it comes back older where the mark is damaged
+TOTAL_LOSS_CHANCE = 0.2  # the chance that a rollback loses the whole log
+ROLLBACK_WITH_CORRUPT_MARK_CHANCE = 0.4  # the chance that a corrupt mark comes with a log rollback
 
 
 class LogStartChange(NamedTuple):
-    """The log begins behind `index`: a snapshot that ends with (index, term) was `installed`, or it was purged up to there
-    (then `term` is 0)."""
+    """The log now starts after `index`.
+
+    If `installed`, a snapshot at (index, term) was installed. Otherwise the log was purged, and `term` is 0.
+    """
 
     index: int
     term: int
@@ -47,7 +49,7 @@ class LogStartChange(NamedTuple):
 
 
 class SimulatedMarkFile(MemoryMark):
-    """The mark on a disk: safe only after its `finish`. `track_write` is around every write."""
+    """A durable mark whose writes are durable only after `Disk.finish_sync`. `track_write` wraps each write."""
 
     def __init__(self, track_write):
         super().__init__()
@@ -68,8 +70,7 @@ LOW_FREE_BYTES = 1 << 20
 
 
 class Disk(MemoryLog):
-    """The log and its `mark`, whose syncs take virtual time, and the `folder` of snapshots. It outlives the boots of
-    its node."""
+    """A node's log, durable `mark` and snapshot `folder`. Fsyncs take virtual time. It survives node restarts."""
 
     def __init__(self, rng, on_durable):
         super().__init__()
@@ -81,30 +82,30 @@ class Disk(MemoryLog):
         self._rng = rng
         self.on_durable = on_durable
         self._pending_changes = []
-        """What is not synced; None: a write of the mark."""
+        """The changes that are not durable yet, in order. None stands for a write of the mark."""
         self._silently_corrupted = set()
-        """Names of the snapshots that were damaged while the node runs, which cannot know it."""
+        """The names of the snapshots that were corrupted while the node was running, without its knowledge."""
         self._durable_hard_state = HardState()
         self.acknowledged_hard_state = HardState()
-        """The newest term and vote that anybody may have been told of."""
+        """The newest term and vote that the node may have sent to a peer."""
         self._mean_sync_us = rng.choice((100, 300, 1_000, 5 * MS))
         self.max_extra_sync_us = 0
-        """Time that every sync takes in addition, while the disk is slow."""
+        """The maximum random delay that is added to each fsync while the disk is slow."""
         self.hangs_until = 0
         self.low_space_until = 0
-        """Until when there is hardly any room."""
+        """The virtual time until which the disk reports almost no free space."""
         self.fill_generation = 0
-        """How often it ran full since there was room the last time; 0: there is."""
+        """The number of disk-full faults since the disk last had free space. 0 means that it is not full."""
         self.busy_until = 0
-        """When the last sync that has begun will be over."""
+        """The virtual time at which the last fsync completes."""
         self.slow_syncs = 0
         self.counts = Counter()
-        """Crashes by what became of writes whose sync was not over, and what other faults did."""
+        """Counts the effects of disk faults, such as crashes that lost or kept unsynced writes."""
         self._is_sync_hung = False
         self._is_failure_armed = self._has_injected_failure = False
         self._folder_failures_at_boot = 0
 
-    # ---------------------------------------------------------------- what the world does to it
+    # ---------------------------------------------------------------- fault injection
 
     def start_sync(self, now):
         duration_us = round(self._rng.expovariate(1 / self._mean_sync_us)) + 20
@@ -126,9 +127,9 @@ class Disk(MemoryLog):
         self.acknowledged_hard_state = self._durable_hard_state
 
     def crash(self):
-        """The node is gone, and with it some of what was not synced: a power failure, or merely killed processes."""
+        """Lose a random suffix of the unsynced changes, as in a power failure, or none, as in a process crash."""
         pending_count, unsynced = len(self._pending_changes), self.database.unsynced
-        assert unsynced == self.unsynced, "every change is known"
+        assert unsynced == self.unsynced, "the disk has an untracked unsynced change"
         surviving_count = pending_count if self._rng.random() < 0.3 else self._rng.randint(0, pending_count)
         surviving_log_changes = sum(change is not None for change in self._pending_changes[:surviving_count])
         torn = self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
@@ -148,7 +149,7 @@ class Disk(MemoryLog):
 
     @property
     def unsynced(self):
-        """How many changes of the log are under way."""
+        """The number of log changes that are not durable yet."""
         return sum(change is not None for change in self._pending_changes)
 
     @property
@@ -157,20 +158,20 @@ class Disk(MemoryLog):
 
     @property
     def log_bounds(self):
-        """(purged, last) index of the log, whether they are safe or not."""
+        """(purged index, last index) of the log, including changes that are not durable yet."""
         return self._purged.index, self._last.index
 
     def _refresh_bounds(self):
-        """Learn the bounds of the log while the node is down. The first time, this gives the log its format."""
+        """Read the log's bounds while the node is down. The first call also initializes the log's format."""
         super().open()
         self.close()
 
     def readable_snapshots(self):
-        """(index, term) of the snapshots that can be read, the newest last."""
+        """Return (index, term) of each readable snapshot, newest last."""
         return tuple(map(_parse_snapshot_name, self.folder.readable_snapshots()))
 
     def presumed_intact_snapshots(self):
-        """As `good`, and those that the running node takes for good."""
+        """Return (index, term) of each snapshot that is readable or was silently corrupted, newest last."""
         readable = self.folder.readable_snapshots()
         return tuple(
             _parse_snapshot_name(name)
@@ -179,20 +180,19 @@ class Disk(MemoryLog):
         )
 
     def has_corrupt_snapshot_after(self, index):
-        """Whether there is a snapshot of a later index that cannot be read."""
+        """Whether a snapshot with a higher index exists and is unreadable."""
         readable = self.folder.readable_snapshots()
         return any(_parse_snapshot_name(name)[0] > index for name in self.folder.snapshot_names if name not in readable)
 
     def corrupt_newest_silently(self):
-        """As `corrupt_newest_snapshot`, while the node runs."""
+        """Corrupt the newest snapshot while the node is running."""
         newest = self.folder.snapshot_names[-1:]
         if self.corrupt_newest_snapshot():
             self._silently_corrupted.update(newest)
             self.counts["snapshots_silently_corrupted"] += 1
 
     def corrupt_newest_snapshot(self):
-        """A bit of the newest snapshot flips, or its end is gone; not if it is the last good one from which the log goes on.
-        Whether it was done."""
+        """Flip a bit in the newest snapshot or truncate it, unless it is the last usable one. Returns True if so."""
         readable = [
             name for name in self.folder.readable_snapshots() if _parse_snapshot_name(name)[0] >= self.log_bounds[0]
         ]
@@ -208,12 +208,12 @@ class Disk(MemoryLog):
 
     @property
     def has_state(self):
-        """Whether a node can begin with what is here: the whole log, or a snapshot from which it goes on."""
+        """Whether a node can start from this disk, which needs the whole log or a snapshot that the log continues."""
         purged, last = self.log_bounds
         return purged == 0 or any(purged <= index <= last for index, _ in self.readable_snapshots())
 
     def lose_snapshots(self, *, corrupt):
-        """While the node is down: all snapshots are gone, or `corrupt`."""
+        """Delete all snapshots of a stopped node or, with `corrupt`, corrupt all of them."""
         for name in self.folder.snapshot_names:
             if corrupt:
                 self.folder.flip_bit(name, self._rng.randrange(len(self.folder.files[name])))
@@ -222,8 +222,7 @@ class Disk(MemoryLog):
         self.counts["snapshots_lost"] += 1
 
     def fail_next_write(self, mark_failure=NEVER):
-        """An I/O error at the next write, before or after it took effect; or, where `mark` says when, at the next write of
-        the mark."""
+        """Fail the next log write, before or after it takes effect. With `mark_failure`, fail a mark write instead."""
         if self._is_failure_armed:
             return
         self._is_failure_armed = True
@@ -233,16 +232,16 @@ class Disk(MemoryLog):
             self.database.fail_next_write(self._rng.choice((BEFORE, AFTER)))
 
     def fail_next_snapshot(self):
-        """An I/O error at the next writing of a snapshot, or when it gets its name."""
+        """Fail the next write or rename of a snapshot with an I/O error."""
         operation, when = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
         self.folder.fail_next(operation, when)
 
     def fail_snapshot_read(self, successes_first):
-        """An I/O error at a reading of a snapshot, after as many `successes_first` it that go well."""
+        """Fail a snapshot read with an I/O error, after `successes_first` successful reads."""
         self.folder.fail_next(READ, successes_first=successes_first)
 
     def _protect_last_usable_snapshot(self):
-        """A node that can begin with one snapshot only, and cannot read it, rightly refuses to start."""
+        """Disarm a read fault if only one snapshot is usable, because the node would then correctly fail to start."""
         if READ not in self.folder.armed_operations:
             return
         current_log = self._log_at(self.database.durable_batch_count)
@@ -252,11 +251,11 @@ class Disk(MemoryLog):
         current_log.close()
 
     def has_failed(self):
-        """Whether something was refused since the last boot because it was told to be."""
+        """Whether an injected failure has occurred since the last boot."""
         return self._has_injected_failure or self.folder.failure_count > self._folder_failures_at_boot
 
     def heal(self):
-        """Quick and sound from now on. A sync that hangs goes on hanging: nobody knows how to end it."""
+        """End all disk faults. An fsync that already hangs still completes at its scheduled time."""
         self.max_extra_sync_us = 0
         self.hangs_until = 0
         self.low_space_until = 0
@@ -270,11 +269,11 @@ class Disk(MemoryLog):
         self.max_extra_sync_us = self._rng.choice((20 * MS, 100 * MS, 400 * MS))
 
     def hang(self, now):
-        """Syncs that begin from now on do not end for some seconds."""
+        """Block all fsyncs that start in the next few seconds until the end of that period."""
         self.hangs_until = now + self._rng.randrange(SECOND, 8 * SECOND)
 
     def free_bytes(self, now):
-        """How much room there is: plenty, or next to none. Writes take effect all the same."""
+        """Return the reported free space. Writes succeed even when it is low."""
         return LOW_FREE_BYTES if now < self.low_space_until else AMPLE_FREE_BYTES
 
     def _report_durable(self, count):
@@ -285,12 +284,14 @@ class Disk(MemoryLog):
             if change is not None:
                 self.on_durable(change)
 
-    # ---------------------------------------------------------------- what a disk must not do, and the node must notice
+    # ---------------------------------------------------------------- data loss that the node must detect
 
     def roll_back_log(self):
-        """While the node is down: the log comes back older than what the mark vouches for, which stays. What it holds now;
-        None if there is no such state of it."""
-        assert not self._pending_changes, "the node is down"
+        """Roll back a stopped node's log to before its durable mark, which stays unchanged.
+
+        Returns the recovered state of the older log, or None if no suitable older state was found.
+        """
+        assert not self._pending_changes, "the node must be down"
         for _ in range(ROLLBACK_ATTEMPTS):
             lost_batches = self._rng.randint(1, self._rng.choice((2, 20, 200)))
             batch_count = (
@@ -328,10 +329,12 @@ class Disk(MemoryLog):
         self._refresh_bounds()
 
     def prepare_for_new_id(self, old_node_id, cluster_id):
-        """While the node is down: as `DataDir.prepare_for_new_id`, make sure that the mark names the old node. Returns what the log is
-        purged up to, and the terms of its entries."""
+        """Make the durable mark of a stopped node name its old ID, as `DataDir` does before it assigns a new ID.
+
+        Returns the log's purged index, and the terms of its entries.
+        """
         if self.mark.read_mark() is None:
-            # If the disk is full, the ballast file makes room for this.
+            # On a real full disk, deleting the ballast file frees the space for this write.
             fill_generation, self.fill_generation = self.fill_generation, 0
             self.mark.folder.syncs_take_time = False
             self.mark.create(
@@ -349,8 +352,10 @@ class Disk(MemoryLog):
         return MemoryLog(self.database.copy_at(batch_count))
 
     def _is_loss_detectable(self, recovered, older_log):
-        """A promised term or vote is gone, or an entry that the mark names. (What is younger than the mark is no loss that
-        anybody could notice.)"""
+        """Whether the rollback loses an acknowledged term or vote, or the entry that the mark names.
+
+        The loss of entries that are newer than the mark is undetectable.
+        """
         known_mark = self.mark.read_mark()
         if known_mark is None:
             return False
@@ -362,20 +367,22 @@ class Disk(MemoryLog):
         return point.index >= recovered.purged.index and older_log.position_at(point.index) != point
 
     def _has_usable_snapshots(self, recovered, older_log):
-        """The log can be gone on with: its beginning is in a snapshot, and no snapshot is of what it has lost."""
+        """Whether the older log is usable: a snapshot covers its purged prefix, and no snapshot is ahead of it."""
         matches = self._match_snapshots_to_log(recovered, older_log)
         return all(matches) and (recovered.purged.index == 0 or bool(matches))
 
     def _match_snapshots_to_log(self, recovered, log):
-        """Of each good snapshot, whether this log goes on behind it."""
+        """Return, for each readable snapshot, whether `log` continues it."""
         purged, last = recovered.purged.index, recovered.last.index
         return [
             purged <= index <= last and log.position_at(index).term == term for index, term in self.readable_snapshots()
         ]
 
     def corrupt_mark(self):
-        """While the node is down: the mark cannot be read any more, or is gone; perhaps the log comes back older, too. What it
-        holds; None if that is nothing, so that there is nothing to notice."""
+        """Corrupt or delete a stopped node's durable mark, and sometimes also roll back its log.
+
+        Returns the recovered state of the log, or None if the disk is empty, so that there is no loss to detect.
+        """
         if self.mark.read_slots() is None:
             return None
         rolled_back = self.roll_back_log() if self._rng.random() < ROLLBACK_WITH_CORRUPT_MARK_CHANCE else None
@@ -400,7 +407,7 @@ class Disk(MemoryLog):
         return super().open()
 
     def write(self, writes):
-        """See LogStore; safe only after `finish`."""
+        """See LogStore. The writes are durable only after `finish_sync`."""
         for write in writes:
             with self._track_log_change(write):
                 super().write((write,))
@@ -416,7 +423,7 @@ class Disk(MemoryLog):
             try:
                 yield
             finally:
-                # What failed may have taken effect all the same.
+                # A failed write may still have taken effect.
                 if self.database.unsynced > unsynced_before:
                     self._pending_changes.append(change)
 
@@ -427,7 +434,7 @@ class Disk(MemoryLog):
             try:
                 yield
             finally:
-                # As above.
+                # A failed write may still have taken effect.
                 if self.mark.folder.unsynced > unsynced_before:
                     self._pending_changes.append(None)
 
@@ -436,7 +443,7 @@ class Disk(MemoryLog):
         if self.fill_generation:
             self._has_injected_failure = True
             self.counts["writes_failed_disk_full"] += 1
-            raise DiskFull("there is no room")
+            raise DiskFull("no space left on the simulated disk")
         try:
             yield
         except DiskFailed:
@@ -449,12 +456,12 @@ class Disk(MemoryLog):
             super().purge(index, beginning)
 
     def install_snapshot(self, index, term, chain, beginning, term_starts=()):
-        """See LogStore; safe only after `finish`."""
+        """See LogStore. The change is durable only after `finish_sync`."""
         with self._track_log_change(LogStartChange(index, term, installed=True)):
             super().install_snapshot(index, term, chain, beginning, term_starts)
 
 
 def _parse_snapshot_name(name):
-    """(index, term) of a snapshot, by its name."""
+    """Return (index, term) of a snapshot, from its file name."""
     term, index = name.removesuffix(SUFFIX).split("-")
     return int(index), int(term)

@@ -17,17 +17,17 @@ class NodeEnvironment(NamedTuple):
     network: Network
     report_fact: Callable[[Fact], None]
     send_to_client: Callable[[int, Envelope, bytes, int], ClientDisconnected | ClientQueueFull | None]
-    """Takes (node id, envelope, body, when it was made): an answer to a client.
+    """Takes (node ID, envelope, body, creation time) of a response.
 
-    What it returns is told to the kv-server.
+    Returns a send failure for the kv-server, or None.
     """
     node_id_at: Callable[[str], int]
-    """Takes an address: the id of the node that listens there; 0: none."""
+    """Returns the ID of the node that listens at an address, or 0."""
     on_node_stopped: Callable[[int], None]
-    """Takes the id of a node that has ended, and with it its connections."""
+    """Takes the ID of a node that has stopped, and closes its client connections."""
     public_key_for: Callable[[Envelope], str]
-    """Takes an envelope: the public key of that connection. Empty where nodes run without keys."""
+    """Returns the public key of an envelope's connection. Empty if authentication is disabled."""
     keys: NodeKeys | None
-    """The keys of the nodes."""
+    """The nodes' keys, or None if authentication is disabled."""
     assign_new_id: Callable[[int], None] | None = None
-    """Takes the id of a node whose disk needs a new one; None: members never change."""
+    """Takes the ID of a node that has lost data, and restarts it under a new ID. None if the membership is fixed."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tests.simulator.schedule import SECOND
 
 QUIET_FRACTION = 0.15
-"""How much of a world without faults comes in its middle."""
+"""The fraction of the fault phase, in its middle, that has no faults."""
 HEAL = "heal"
 DISK_FULL = "disk_full"
 FAIL_SNAPSHOT_READ = "fail_snapshot_read"
@@ -19,9 +19,21 @@ REVOKE = "revoke"
 UPGRADE = "upgrade"
 
 SINGLE_NODE_FAULTS = (
-    "crash", "crash_all", "kill", "kill", "pause", "pause", "pause_all", "slow_disk", "hang_disk", "fail_disk", "low_space", "torn_write", "clock_skew",
+    "crash",
+    "crash_all",
+    "kill",
+    "kill",
+    "pause",
+    "pause",
+    "pause_all",
+    "slow_disk",
+    "hang_disk",
+    "fail_disk",
+    "low_space",
+    "torn_write",
+    "clock_skew",
     "partition_client",
-)  # fmt: skip
+)
 MULTI_NODE_FAULTS = (
     "transfer_leadership",
     "isolate_leader",
@@ -32,15 +44,15 @@ MULTI_NODE_FAULTS = (
     "one_way_partition",
     "flap",
 )
-"""For two nodes and more; offered twice, since consensus is about them."""
+"""Faults that need at least two nodes. They have double weight, because they exercise consensus."""
 SNAPSHOT_FAULTS = ("crash_at_step", "corrupt_snapshot", "fail_snapshot")
-"""For worlds in which snapshots are made."""
+"""Faults for simulations with frequent snapshots."""
 FORCE_SNAPSHOT = "force_snapshot"
 FORCE_SNAPSHOT_MIN_NODES = 3
-"""With fewer, nobody goes on without the one that is left behind."""
+"""A smaller cluster cannot commit entries without the lagging node."""
 BRIDGE_MIN_NODES = 3
 RING_MIN_NODES = 4
-"""With fewer, a ring leaves nobody out of touch."""
+"""In a smaller ring, every node reaches every other node."""
 INDEPENDENT_FAULTS = {
     DISK_FULL: (0.2, 3.0),
     FAIL_SNAPSHOT_READ: (0.5, 1.5),
@@ -48,11 +60,11 @@ INDEPENDENT_FAULTS = {
     REVOKE: (1.0, 0.7),
     UPGRADE: (1.0, 1.5),
 }
-"""Kinds that are planned apart from the others: the share of the worlds that have them, and the mean pause in seconds."""
+"""Fault kinds with their own schedule: (fraction of simulations that have them, mean pause in seconds)."""
 
 
 class Fault(NamedTuple):
-    """One fault: `number` within its world, `at` virtual microseconds."""
+    """A planned fault. `number` is unique within a simulation, and `at` is in virtual microseconds."""
 
     number: int
     at: int
@@ -60,7 +72,7 @@ class Fault(NamedTuple):
 
 
 class InjectedFault(NamedTuple):
-    """A fault that was begun, and what it was in this world."""
+    """A fault that has been injected, with a description of its target and parameters."""
 
     fault: Fault
     description: str
@@ -70,7 +82,7 @@ class InjectedFault(NamedTuple):
 
 
 def fault_kinds_for(node_count):
-    """What may be chosen for a cluster of this size."""
+    """Return the fault kinds that apply to a cluster of this size, repeated according to their weight."""
     multi_node = MULTI_NODE_FAULTS if node_count > 1 else ()
     bridge = ("bridge",) if node_count >= BRIDGE_MIN_NODES else ()
     ring = ("ring",) if node_count >= RING_MIN_NODES else ()
@@ -78,12 +90,14 @@ def fault_kinds_for(node_count):
 
 
 def plan_faults(rng, node_count, duration_us, earliest_us=0, has_snapshots=False):
-    """The faults of a world of `duration_us` virtual microseconds. They begin after a moment in which the cluster comes
-    up, and not before `earliest_us`; in the middle all is mended and well for a while, so that every world gets
-    something done."""
+    """Plan the faults for a fault phase of `duration_us`.
+
+    The first fault leaves the cluster time to start, and is not before `earliest_us`. In the middle, all faults heal
+    for a while, so that clients make some progress in every simulation.
+    """
     kinds = [*rng.sample(fault_kinds_for(node_count), rng.randint(2, 6)), HEAL]
     if has_snapshots:
-        # They meet what chance hardly does.
+        # Targeted faults hit states that random timing rarely reaches.
         force_snapshot = [FORCE_SNAPSHOT] if node_count >= FORCE_SNAPSHOT_MIN_NODES else []
         kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot, *kinds]
     mean_pause_s = rng.choice((0.4, 1.0, 2.5))
@@ -96,17 +110,14 @@ def plan_faults(rng, node_count, duration_us, earliest_us=0, has_snapshots=False
             faults.append(Fault(len(faults), fault_at, HEAL))
             fault_at += round(QUIET_FRACTION * duration_us)
             continue
-        # The first is a fault: a world without any would show nothing.
+        # The first entry is never a heal, so that every simulation has a fault.
         faults.append(Fault(len(faults), fault_at, rng.choice(kinds if faults else kinds[:-1])))
         fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)
 
 
 def plan_independent_faults(kind, rng, duration_us, earliest_us, first_number):
-    """The faults of this kind in a world of `duration_us` virtual microseconds, if it has any.
-
-    Numbers from `first_number` on.
-    """
+    """Plan the faults of one kind from `INDEPENDENT_FAULTS`, numbered from `first_number`. There may be none."""
     enable_chance, mean_pause_s = INDEPENDENT_FAULTS[kind]
     faults = []
     if rng.random() >= enable_chance:

@@ -17,29 +17,29 @@ from tests.simulator.history import OK
 from tests.simulator.schedule import MS
 
 LEVEL_2_PREFIX = "/new/"
-"""Everything that they write is below this, but for `FORMERLY_RESERVED_KEY`."""
+"""The prefix of all keys that this workload writes, except `FORMERLY_RESERVED_KEY`."""
 PUT_KEYS = (f"{LEVEL_2_PREFIX}k/a", f"{LEVEL_2_PREFIX}k/\u00e9", b"/new/k/\x80", b"/new/k/\xff")
-"""Each transaction that changes anything puts one of these."""
+"""Each transaction that changes anything puts one of these keys."""
 NESTED_TXN_PREFIX = f"{LEVEL_2_PREFIX}inner/"
-"""What transactions in transactions write."""
+"""The prefix of the keys that nested transactions write."""
 RANGE_DELETE_PREFIX = f"{LEVEL_2_PREFIX}swept/"
-"""What is deleted by ranges."""
+"""The prefix of the keys that range deletes remove."""
 FORMERLY_RESERVED_KEY = "/users/taken"
-"""A key that was reserved."""
+"""A key that is reserved at feature level 1."""
 MEAN_PAUSE_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
 LEASE_ID_BASES = (1 << 60, 1 << 63)
-"""Lease IDs from these on need feature levels 2 and 3."""
+"""The lowest lease IDs that need feature levels 2 and 3, respectively."""
 REJECTED_EFFECT = "rejected_below_level"
 
 
 class FeatureLevelWorkload:
-    """All of them. Without clients nothing happens."""
+    """Drives the clients that use level 2 features. It does nothing if `clients` is empty."""
 
     def __init__(self, schedule, rng, clients):
         self.counts = Counter()
         self.successful_clients = set()
-        """Whose new requests have worked since somebody has emptied this."""
+        """The clients that have had a successful request since the simulation last cleared this set."""
         self._schedule = schedule
         self._rng = rng
         self._clients = {client.number: client for client in clients}
@@ -58,7 +58,7 @@ class FeatureLevelWorkload:
         self._running = False
 
     def have_all_succeeded(self):
-        """Whether all of them are in `successful_clients`."""
+        """Whether every client is in `successful_clients`."""
         return self.successful_clients == self._clients.keys()
 
     def on_complete(self, operation):
@@ -95,9 +95,10 @@ class FeatureLevelWorkload:
     # ---------------------------------------------------------------- requests
 
     def _conditional_txn(self, client):
-        """Put a key if it, or a range, is as expected.
+        """Build a transaction that puts a key if a condition on a key or range holds.
 
-        In the same revision, another transaction changes or keeps what is below `NESTED_TXN_PREFIX`.
+        In the same revision, a nested transaction puts a key under `NESTED_TXN_PREFIX`, and may keep its value or
+        lease.
         """
         choice = self._rng.choice
         start, end = sorted(self._rng.sample(PUT_KEYS, 2), key=_key_bytes)
@@ -154,7 +155,7 @@ class FeatureLevelWorkload:
         return "put", _choose_key(self._rng, RANGE_DELETE_PREFIX), self._unique_value(client)
 
     def _range_delete_txn(self, client):
-        """Delete some or all keys below `RANGE_DELETE_PREFIX`."""
+        """Build a transaction that deletes some or all keys under `RANGE_DELETE_PREFIX`."""
         start = self._rng.choice((RANGE_DELETE_PREFIX, _choose_key(self._rng, RANGE_DELETE_PREFIX)))
         end = self._rng.choice((f"{LEVEL_2_PREFIX}t", _choose_key(self._rng, RANGE_DELETE_PREFIX)))
         put = ("put", self._rng.choice(PUT_KEYS), self._unique_value(client))
@@ -180,7 +181,7 @@ class FeatureLevelWorkload:
 
 
 def _choose_key(rng, prefix):
-    """One of a few keys with this prefix. Some are no UTF-8."""
+    """Choose one of a few keys with this prefix. Some are not valid UTF-8."""
     return rng.choice((f"{prefix}a", f"{prefix}\u0394", prefix.encode() + b"\x80", prefix.encode() + b"\xce\xff"))
 
 

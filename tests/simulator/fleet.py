@@ -15,33 +15,36 @@ def make_member(node_id, host, kind=VOTER):
 
 
 class Fleet:
-    """`create_node` makes a node that does not run yet, with a disk of its own or that of another node."""
+    """All nodes and hosts.
+
+    `create_node(member, predecessor)` returns a stopped node, on its predecessor's disk if any.
+    """
 
     def __init__(self, founder_count, spare_hosts, create_node):
         self._create_node = create_node
         self.nodes = {}
-        """All, by id."""
+        """Every node ever created, by ID."""
         self.by_endpoint = {}
-        """Which node is on each host, by its address for clients."""
+        """The current node on each host, by client address."""
         self._by_address = {}
         for host in range(1, founder_count + spare_hosts + 1):
             self._add_node(make_member(host, host))
         self.participants = list(self.by_endpoint.values())[:founder_count]
-        """All that were ever started or are to be, also those that are gone."""
+        """The nodes that have been started or are about to be, including those that have stopped permanently."""
 
     def node_id_at(self, address):
-        """The id of the node at an address; 0: there is none."""
+        """Return the ID of the node at a peer address, or 0."""
         node = self._by_address.get(address)
         return 0 if node is None else node.node_id
 
     @property
     def active_nodes(self):
-        """All that belong to the cluster, or are about to; some may be down for a while."""
+        """The nodes that are members or are about to join. Some may be temporarily down."""
         return [node for node in self.participants if not node.removal_reason]
 
     @property
     def free_hosts(self):
-        """What is on the hosts that no node needs: one that was never started, or was removed."""
+        """The hosts that no member needs, each represented by its node, which was never started or has been removed."""
         return [
             node
             for node in self.by_endpoint.values()
@@ -49,21 +52,21 @@ class Fleet:
         ]
 
     def add_empty_node_on(self, host):
-        """A node with an empty disk takes the place of `host`, and will be started."""
+        """Return a node with an empty disk on the host of the node `host`. The caller starts it."""
         if host in self.participants:
             host = self._add_node(self._new_member_on(host))
         self.participants.append(host)
         return host
 
     def assign_new_id(self, node):
-        """The disk of `node` gets a new id, and will be started."""
+        """Return a node with a new ID that inherits the disk of `node`. The caller starts it."""
         successor = self._add_node(self._new_member_on(node), node)
         self.participants.append(successor)
         return successor
 
     def restore_old_disk(self, node):
-        """The old disk of a host is there again, in place of the present one."""
-        self._by_address[node.address].stop_permanently("its volume is gone")
+        """Put `node` and its disk back on its host, replacing the node that runs there now."""
+        self._by_address[node.address].stop_permanently("its volume was replaced")
         node.removal_reason, node.old_feature_level = "", 0
         self._register_addresses(node)
 
@@ -71,7 +74,7 @@ class Fleet:
         return Member(len(self.nodes) + 1, VOTER, host.address, host.client_address)
 
     def swap_hosts(self, node, host):
-        """Two that do not run change their hosts."""
+        """Exchange the hosts of two stopped nodes."""
         node.address, host.address = host.address, node.address
         node.client_address, host.client_address = host.client_address, node.client_address
         self._register_addresses(node)

@@ -10,14 +10,14 @@ RESTART_MAX_US = 500 * MS
 
 
 class FullDisks:
-    """Fills disks and makes room on them again."""
+    """Fills disks, and frees their space again later."""
 
     def __init__(self, schedule, nodes):
         self._schedule = schedule
         self._nodes = nodes
 
     def fill(self, rng, victim):
-        """One node has no room for a while, or now and then all: also those that are down, and start on a full disk."""
+        """Fill the victim's disk for a while, or occasionally all disks, including those of stopped nodes."""
         nodes = self._nodes if rng.random() < 0.1 else (victim,)
         duration_us = rng.randrange(200 * MS, 6 * SECOND)
         for node in nodes:
@@ -33,7 +33,7 @@ class FullDisks:
             self._free_space(node, node.disk.fill_generation, 0)
 
     def _free_space(self, node, fill_generation, down_us):
-        """If there is none since it was filled for the `fill_generation`-th time."""
+        """Free the disk's space and restart a read-only node, unless a later fault has filled the disk again."""
         if node.disk.fill_generation != fill_generation:
             return
         node.disk.fill_generation = 0

@@ -41,15 +41,15 @@ class Operation:
         self.invoked_at = invoked_at
         self.returned_at = 0
         self.node_id = self.responded_at = 0
-        """Which node gave the answer, and when."""
+        """The node that sent the response, and the time at which it did."""
         self.attempts = 0
-        """How often it was sent."""
+        """The number of times that the request was sent."""
         self.outcome = PENDING
         self.result = ()
         self.revision = 0
         """The store revision in the reply."""
         self.seen_revision = 0
-        """The highest revision that its client's program had been shown when it began."""
+        """The highest revision that the client's application had seen when the operation was invoked."""
         self.serial = 0
         """The write's serial in its client's session."""
         self.error = ""
@@ -60,7 +60,7 @@ class Operation:
 
     @property
     def steps(self):
-        """Of a transaction: the steps that it took; those of both branches if that is not known."""
+        """The steps that a transaction executed, or the steps of both branches if its outcome is unknown."""
         if self.kind != "txn":
             return ()
         _, then, otherwise = self.args
@@ -70,18 +70,18 @@ class Operation:
 
     @property
     def ttl_ms(self):
-        """The TTL that it grants, if it is a write that grants one."""
+        """The TTL that the operation grants, or None."""
         argument_index = {"put_with_ttl": 2, "compare_and_swap": 3}.get(self.kind, len(self.args))
         return self.args[argument_index] if argument_index < len(self.args) else None
 
     @property
     def requested_revision(self):
-        """The revision that a read asks for by number."""
+        """The past revision that a read requests, or None."""
         argument_index = {"get": 1, "range": 3}.get(self.kind, len(self.args))
         return self.args[argument_index] if argument_index < len(self.args) else None
 
     def complete(self, outcome, returned_at, result=(), revision=0):
-        assert self.outcome == PENDING, "an operation ends once"
+        assert self.outcome == PENDING, "the operation has already completed"
         self.outcome, self.returned_at, self.result, self.revision = outcome, returned_at, result, revision
         return self
 
@@ -89,7 +89,8 @@ class Operation:
         consistency = "" if self.consistency is None else f" {self.consistency}"
         end_text = f"…{self.returned_at / 1e6:.6f}" if self.returned_at else "…"
         return (
-            f"client {self.client} {self.invoked_at / 1e6:.6f}{end_text} {self.kind}{consistency} {describe(self.args)} -> "
+            f"client {self.client} {self.invoked_at / 1e6:.6f}{end_text} {self.kind}{consistency} "
+            f"{describe(self.args)} -> "
             f"{self.outcome} {describe(self.result)} {self.error}@{self.revision}"
         )
 
@@ -111,17 +112,17 @@ class WatchHistory:
         self.watcher_id = watcher_id
         self.options = options
         self.start_revision = start_revision
-        """The first revision that it asked for."""
+        """The first revision that the watch requested."""
         self.revision = start_revision - 1
-        """What it says of itself: all events up to here were handed out."""
+        """The revision up to which the watch claims to have delivered all events."""
         self.changes = []
-        """(revision, its events)"""
+        """(revision, events) of each delivered revision."""
         self.progress_marks = []
-        """(number of changes handed out before, revision): each progress that was told."""
+        """(number of revisions delivered before, revision) of each progress mark."""
         self.closed = False
         self.error = ""
         self.compaction_revision = 0
-        """The revision that it ended with as compacted."""
+        """The revision in the `Compacted` error that closed the watch, or 0."""
 
     @property
     def is_open(self):
@@ -130,6 +131,7 @@ class WatchHistory:
     def __repr__(self):
         end_text = self.error or ("closed" if self.closed else "open")
         return (
-            f"watch of client {self.watcher_id} {self.options} from {self.start_revision}: {len(self.changes)} revisions handed "
-            f"out, told up to {self.revision}, {end_text}"
+            f"watch of client {self.watcher_id} {self.options} from {self.start_revision}: "
+            f"{len(self.changes)} revisions "
+            f"delivered, complete up to {self.revision}, {end_text}"
         )

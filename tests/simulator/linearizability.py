@@ -12,7 +12,7 @@ a value or None.
 from typing import Any, NamedTuple
 
 FOREVER = 1 << 62
-"""When an operation of unknown outcome returns."""
+"""The return time of an operation with an unknown outcome."""
 
 PUT = "put"
 GET = "get"
@@ -23,9 +23,12 @@ _IMPOSSIBLE = object()
 
 
 class RegisterOperation(NamedTuple):
-    """One operation. `argument`: what is put, or (expected, new). `result`: what get found; what a cas found if it
-    did not swap, else `SWAPPED`; whether delete found anything, None if it did not say. `is_determinate` False: the
-    result means nothing."""
+    """One operation on the register.
+
+    `argument` is the value of a put, or (expected, new) for a compare-and-swap. `result` is the value that a get read,
+    `SWAPPED` or the value that a failed swap read, or whether a delete found a value (None if it did not report that).
+    If `is_determinate` is False, the outcome is unknown and `result` is ignored.
+    """
 
     invoked_at: int
     returned_at: int
@@ -39,15 +42,17 @@ SWAPPED = object()
 
 
 def is_linearizable(history, initial=None):
-    """Whether some order of `history` that keeps to real time gives every known result. Times are any integers;
-    operations that touch at one instant are concurrent."""
+    """Whether some order of `history` respects real time and produces every known result.
+
+    Times are arbitrary integers. Operations whose intervals share an instant are concurrent.
+    """
     return _Search(
         sorted(history, key=lambda operation: (operation.invoked_at, operation.returned_at))
     ).has_linearization(initial)
 
 
 class _Search:
-    """One search. A set of taken operations is an integer with a bit for each place in `operations`."""
+    """A depth-first search for a linearization. A set of operations is a bit mask over their indexes."""
 
     def __init__(self, operations):
         self._operations = operations
@@ -56,11 +61,11 @@ class _Search:
         self._required_mask = sum(1 << index for index in self._determinate)
 
     def has_linearization(self, value):
-        """All known operations can be taken, from this value of the register on."""
+        """Whether all determinate operations can be linearized, starting from this register value."""
         if not self._required_mask:
             return True
         visited = set()
-        # (taken, value, whether the last one taken was unknown, what is still to be tried)
+        # Each frame is (linearized mask, value, whether the last operation was indeterminate, untried candidates).
         stack = [(0, value, False, iter(self._candidates(0)))]
         while stack:
             linearized_mask, value, follows_indeterminate, candidates = stack[-1]
@@ -84,7 +89,7 @@ class _Search:
         return False
 
     def _candidates(self, linearized_mask):
-        """Places of the operations that may come next: invoked before any open known one has returned."""
+        """Return the indexes of the operations that were invoked before any pending determinate operation returned."""
         operations = self._operations
         earliest_return = FOREVER
         candidates = []
@@ -105,9 +110,12 @@ class _Search:
 
 
 def _is_redundant(operation, value, follows_indeterminate):
-    """Whether leaving something out does as well. An unknown operation is only worth taking if it changes the register
-    and the next one taken looks at what it left: all others may as well never have happened. Without this rule every
-    subset of them would be tried."""
+    """Whether the search can skip this operation here without missing a linearization.
+
+    An indeterminate operation matters only if it changes the register and the next operation observes that change.
+    Otherwise it may as well never have happened. Without this pruning, the search would try every subset of the
+    indeterminate operations.
+    """
     if follows_indeterminate and operation.kind in (PUT, DELETE):
         return operation.kind == PUT or not operation.is_determinate
     if operation.is_determinate:
@@ -118,13 +126,13 @@ def _is_redundant(operation, value, follows_indeterminate):
 
 
 def _first_pending_index(linearized_mask, required_mask):
-    """The lowest place of a known operation that is not taken."""
+    """Return the lowest index of a determinate operation that is not linearized yet."""
     pending_mask = required_mask & ~linearized_mask
     return (pending_mask & -pending_mask).bit_length() - 1
 
 
 def _apply(operation, value):
-    """The register after the operation, or `_IMPOSSIBLE` if it cannot have given its result here."""
+    """Return the register's value after the operation, or `_IMPOSSIBLE` if its result contradicts `value`."""
     kind, result, is_determinate = operation.kind, operation.result, operation.is_determinate
     if kind == PUT:
         return operation.argument

@@ -20,7 +20,7 @@ class EventTimeout(Livelock):
 
 @contextmanager
 def cpu_time_limit(seconds):
-    """Raise Hung inside the block after it has used this much CPU time. Works only in the main thread."""
+    """Raise EventTimeout in the block after it has used this much CPU time. Works only in the main thread."""
     previous_handler = signal.signal(signal.SIGVTALRM, _raise_timeout)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
     try:

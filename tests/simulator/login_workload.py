@@ -37,7 +37,7 @@ PERMISSION_RANGES = (
     (b"/guarded/c", b""),
     (b"/guarded/a", b"\0"),
 )
-"""Of the permissions. The first two are adjacent."""
+"""The key ranges of the permissions. The first two are adjacent."""
 WATCH_RANGES = (("/guarded/a", "/guarded/b"), ("/guarded/a", "/guarded/d"), ("/guarded/b", "/guarded/d"))
 USERS = ("ann", "bob")
 ROLES = ("red", "green")
@@ -54,7 +54,7 @@ FIRST_USER_WRITE_PATH = "/unused/"
 """The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
 ALARM = (1, "nospace")
 ALARM_SETTLE_US = 3_000 * MS
-"""After the faults, an activation of the alarm that is still in flight takes less time to be committed."""
+"""An upper bound on the time that an in-flight alarm activation takes to commit after the faults end."""
 
 
 class Login(NamedTuple):
@@ -154,7 +154,7 @@ class LoginWorkload:
         return all(exchange.is_finished for exchange in self.exchanges)
 
     def count_watches(self, node_id):
-        """How many of their watches this node may still have."""
+        """Return the number of this workload's watches that the node may still have."""
         return list(self._watch_nodes.values()).count(node_id)
 
     def _schedule_after_pause(self, mean_us, step, *arguments):
@@ -293,7 +293,7 @@ class LoginWorkload:
             on_response(None, ())
 
     def receive_response(self, envelope, body):
-        """Take a node's response. Returns ClientDisconnected if the client has left."""
+        """Record a node's response. Returns ClientDisconnected if the client has stopped waiting."""
         exchange, on_response = self._by_envelope[envelope]
         if HASH_PREFIX in body and (exchange.op != "user_login" or exchange.login is not None):
             raise Violation(f"a response contains a password hash: {exchange}")

@@ -16,21 +16,21 @@ from tests.simulator.settings import NODES_MAX
 from tests.simulator.snapshot_faults import NO_TARGET
 
 EFFECT_PREFIX = "members: "
-"""Of what is counted here."""
+"""The prefix of the effects that membership changes count."""
 LOSS_KINDS = ("lose_disks", "lose_data", "restore_old_disk")
 CHANGE_KINDS = ("add", "add", "add", "remove", "remove", "promote", "demote", "transfer", "move", *2 * LOSS_KINDS)
 KIND_SETS = (CHANGE_KINDS, LOSS_KINDS, (*LOSS_KINDS, "add", "move"))
-"""A world has one of these. Disks are lost only in quiet moments, which few have that do everything."""
+"""Each simulation uses one set. Disks are lost only in a stable cluster, which is rare with all kinds enabled."""
 DISK_LOST = "its disk is lost"
 VOTERS_MIN = 3
-"""With fewer, none can be spared."""
+"""A cluster with fewer voters cannot tolerate the loss of one."""
 CONCURRENT_CHANGE_COUNTS = (1, 1, 2, 3)
 LEARNER_CHANCE = 0.3
 DOWN_MAX_US = 2 * SECOND
 
 
 class MemberChanges:
-    """Makes them. `start_operator` takes an action and a node, and has an operator request that."""
+    """Injects membership changes. `start_operator(action, node)` starts an operator that requests one change."""
 
     def __init__(self, fleet, schedule, view, cluster_id, rng, start_operator):
         self.counts = Counter()
@@ -43,7 +43,7 @@ class MemberChanges:
         self._operators = []
 
     def inject_changes(self, rng):
-        """One change, or a few at once."""
+        """Start one change or several concurrent changes. Returns their description."""
         if not self._view.configuration.members:
             return NO_TARGET
         descriptions = []
@@ -56,7 +56,7 @@ class MemberChanges:
         return ", ".join(descriptions) or NO_TARGET
 
     def can_lose_state(self):
-        """Whether the other voters can do without the state of any one node, which cannot lead then."""
+        """Whether the cluster still has a quorum of electable voters if any one node loses its state."""
         return len(self._view.configuration.voters) >= VOTERS_MIN and self._is_stable()
 
     def stop(self):
@@ -64,7 +64,7 @@ class MemberChanges:
             operator.stop()
 
     def is_settled(self):
-        """Whether those that run are the members, each where it is, and no change is under way."""
+        """Whether the active nodes are exactly the members, at their recorded addresses, with no change in progress."""
         configuration = self._view.configuration
         members = {(member.node_id, member.raft_addr) for member in configuration.members}
         running = {(node.node_id, node.address) for node in self._fleet.active_nodes}
@@ -74,7 +74,7 @@ class MemberChanges:
             and not any(operator.is_busy for operator in self._operators)
         )
 
-    # ---------------------------------------------------------------- who is there
+    # ---------------------------------------------------------------- current membership
 
     def _members(self):
         return list(self._view.configuration.members)
@@ -93,7 +93,7 @@ class MemberChanges:
     # ---------------------------------------------------------------- nodes
 
     def _start_empty_node(self, host, rng, *, learner=False):
-        """A node begins on an empty disk, and has learnt of its cluster from one of the members."""
+        """Start a node on an empty disk, with the founding record that a member would have sent to it."""
         node = self._fleet.add_empty_node_on(host)
         members = self._members()
         configuration = pack_configuration(Configuration(tuple(members)))
@@ -110,7 +110,7 @@ class MemberChanges:
         return f"node {node.node_id} joins{' as a learner' if learner else ''} at {node.address}"
 
     def _choose_expendable_voters(self, rng):
-        """Voters without which the others still are a majority, if nothing else is under way."""
+        """Choose a minority of the voters at random. Returns no voters unless the cluster is stable."""
         voters = [self._node_for(member) for member in self._members() if member.kind == VOTER]
         max_count = (len(voters) - 1) // 2
         return rng.sample(voters, rng.randint(1, max_count)) if max_count and self._is_stable() else []
@@ -123,7 +123,7 @@ class MemberChanges:
         return f"nodes {_node_ids(victims)} lose their disks, nodes {successor_ids} start there" if victims else ""
 
     def _lose_data(self, rng):
-        """A log comes back older than it was, or the durable mark is damaged."""
+        """Roll back the log, or corrupt the durable mark, on a minority of the voters."""
         victims = []
         for node in self._choose_expendable_voters(rng):
             node.crash()
@@ -131,10 +131,10 @@ class MemberChanges:
                 node.may_have_lost_data = True
                 victims.append(node)
             self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
-        return f"the disks of nodes {_node_ids(victims)} have lost promises" if victims else ""
+        return f"the disks of nodes {_node_ids(victims)} have lost acknowledged data" if victims else ""
 
     def _restore_old_disk(self, rng):
-        """An old volume is mounted again, after an empty directory had taken its place."""
+        """Remount a lost volume after a node with an empty directory has replaced it."""
         nodes_by_address = {node.address: node for node in self._choose_expendable_voters(rng)}
         lost_nodes = [
             candidate
@@ -147,7 +147,7 @@ class MemberChanges:
         self._fleet.restore_old_disk(node)
         node.may_have_lost_data = True
         self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
-        return f"the old disk of node {node.node_id} is back, in place of that of node {nodes_by_address[node.address].node_id}"
+        return f"the old disk of node {node.node_id} replaces the disk of node {nodes_by_address[node.address].node_id}"
 
     def _move(self, rng):
         free_hosts = self._fleet.free_hosts

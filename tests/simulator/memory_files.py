@@ -27,15 +27,15 @@ WRITE = "write"
 COMMIT = "commit"
 READ = "read"
 SYNC = "sync"
-"""What can be made to fail: writing, giving a file its name (before or after it has it), reading, and syncing."""
+"""The operations that can fail: a write, the rename that commits a file, a read, and an fsync."""
 
 
 def _do_nothing():
-    """Hears of nothing."""
+    """The default of `MemoryFolder.on_open`."""
 
 
 class _Change(NamedTuple):
-    """A finished file has had `previous_content` as its content (None: there was none), and got `data` at `offset`."""
+    """An unsynced write of `data` at `offset` to a finished file. `previous_content` is None for a new file."""
 
     name: str
     previous_content: bytes | None
@@ -44,32 +44,34 @@ class _Change(NamedTuple):
 
 
 class MemoryFolder(FileSystem):
-    """The files by name; what ends in `.tmp` is unfinished. Of a path only the name counts."""
+    """Files by name; the directory part of a path is ignored. A name that ends in `.tmp` is an unfinished file."""
 
     def __init__(self):
         self.files = {}
         self.syncs_take_time = False
-        """Whether a sync returns before its end, and what was changed is safe only after `finish_sync`."""
+        """If True, an fsync returns immediately, and the changes are durable only after `finish_sync`."""
         self._unsynced = []
         self.dirty = set()
         """Files with content that was never synced."""
         self._armed_failures = {}
         self._successes_left = Counter()
-        """How many of what is to fail go well before that."""
+        """By operation: the number of calls that still succeed before the armed failure."""
         self.on_open = _do_nothing
-        """Hears of a node that starts, before it looks what is there."""
+        """Called when a starting node opens the directory, before it lists the files."""
         self.failure_count = 0
-        """How often something was refused."""
+        """The number of operations that have failed, for any reason."""
         self.injected_failures = Counter()
-        """How often of these because it was told to, and not for want of room; by what was being done."""
+        """By operation: the number of injected I/O errors, which excludes failures on a full disk."""
         self.is_full = False
-        """Nothing can be written for want of it."""
+        """If True, every write and commit fails with ENOSPC."""
 
-    # What a test or a simulator does to the disk.
+    # Fault injection and inspection, for tests and the simulator.
 
     def fail_next(self, operation, when=BEFORE, successes_first=0):
-        """The next `WRITE`, `COMMIT`, `READ` or `SYNC` is refused, after as many `successes_first` it that are not. `AFTER`: a commit has
-        taken effect all the same."""
+        """Fail one `WRITE`, `COMMIT`, `READ` or `SYNC`, after `successes_first` successful calls.
+
+        With `AFTER`, a commit takes effect before it fails.
+        """
         assert operation in (WRITE, COMMIT, READ, SYNC)
         assert when == BEFORE or (operation, when) == (COMMIT, AFTER)
         self._armed_failures[operation] = when
@@ -86,14 +88,14 @@ class MemoryFolder(FileSystem):
         return frozenset(self._armed_failures)
 
     def crash(self, rng):
-        """Lose power: whole files stay, unfinished and unsynced ones are kept, cut or lost."""
+        """Simulate a power failure. Each unfinished or never-synced file is kept, truncated or lost at random."""
         self.finish_sync()
         for name in sorted({*self.unfinished, *self.dirty.intersection(self.files)}):
             roll = rng.random()
             if roll < 1 / 3:
                 del self.files[name]
             elif roll < 2 / 3:
-                # A new file: whoever had it open before the crash is gone.
+                # Create a new object, so that handles from before the crash cannot modify the file.
                 self.files[name] = self.files[name][: rng.randint(0, len(self.files[name]))]
 
     @property
@@ -105,7 +107,10 @@ class MemoryFolder(FileSystem):
         self._unsynced.clear()
 
     def discard_unsynced(self, surviving=0, *, torn=False):
-        """Lose power: of the unsynced changes only the first `surviving` remain, and of the next one a part."""
+        """Revert all unsynced changes except the first `surviving`.
+
+        With `torn`, half of the next write also remains.
+        """
         lost_changes = self._unsynced[surviving:]
         for name, previous_content, _, _ in reversed(lost_changes):
             if previous_content is None:
@@ -119,11 +124,11 @@ class MemoryFolder(FileSystem):
 
     @property
     def snapshot_names(self):
-        """Names of finished files, sorted by age."""
+        """The names of the finished snapshot files, oldest first."""
         return sorted(name for name in self.files if NAME_PATTERN.fullmatch(name))
 
     def readable_snapshots(self):
-        """Those of `snapshot_names` that can be read to their end; what is to fail does not fail here."""
+        """Return the names of the snapshots that pass verification. Armed failures do not apply to these reads."""
         return [name for name in self.snapshot_names if self._is_readable(name)]
 
     def _is_readable(self, name):
@@ -148,7 +153,7 @@ class MemoryFolder(FileSystem):
     def truncate(self, name, length):
         self.files[name] = self.files[name][:length]
 
-    # What happens to it in use. All raise OSError.
+    # Hooks for the file operations.
 
     def raise_if_armed(self, operation, when=BEFORE):
         if self.is_full and operation in (WRITE, COMMIT) and when == BEFORE:
@@ -164,11 +169,11 @@ class MemoryFolder(FileSystem):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def record_change(self, name, data, offset):
-        """Remember what a finished file is like before `data` is put into it."""
+        """Record the content of a finished file before `data` is written, so that a crash can revert the write."""
         if not name.endswith(TEMP_SUFFIX):
             self._unsynced.append(_Change(name, bytes(self.files[name]), data, offset))
 
-    # Files.
+    # The methods of `FileSystem`.
 
     def open(self, path, *, create=False):
         if create:
@@ -222,7 +227,7 @@ class _MemoryFile(WritableFile):
             self._folder.raise_if_armed(WRITE)
         except OSError:
             if offset == self.size:
-                # The disk took a part of what was to be appended.
+                # A failed append leaves a partial write.
                 _write_at(self._content, data[: len(data) // 2], offset)
             raise
         self._folder.record_change(self._name, data, offset)
@@ -240,11 +245,11 @@ class _MemoryFile(WritableFile):
         self._folder.sync_directory(Path())
 
     def close(self):
-        """See File: nothing is held."""
+        """See WritableFile. There is no resource to release."""
 
 
 class _MemoryPath:
-    """A file as a Path would have it."""
+    """A readable file with the `open` method of a Path."""
 
     def __init__(self, folder, name):
         self._folder = folder
@@ -261,7 +266,7 @@ class _MemoryPath:
 
 
 class MemorySnapshots(SnapshotDir):
-    """What one process sees of the snapshots in a folder."""
+    """One process's handle on the snapshots in a `MemoryFolder`."""
 
     def __init__(self, folder, cluster_id):
         super().__init__(Path("memory"), cluster_id, folder)
@@ -273,7 +278,7 @@ class MemorySnapshots(SnapshotDir):
 
 
 class MemoryMark(MarkFile):
-    """The mark in a folder of its own, of a node that has an identity."""
+    """An initialized durable mark in its own `MemoryFolder`."""
 
     def __init__(self):
         self.folder = MemoryFolder()
@@ -281,7 +286,7 @@ class MemoryMark(MarkFile):
         super().create(initial_slots(DurableMark()))
 
     def fail_next_write(self, when=BEFORE):
-        """The next write raises DiskFailed, `BEFORE` or `AFTER` it took effect. `NEVER`: it does not, after all."""
+        """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
         if when == NEVER:
             self.folder.heal()
         else:

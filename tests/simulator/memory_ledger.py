@@ -8,7 +8,7 @@ from danube_raft.storage.data_dir import SavedIdentity
 
 
 class MemoryLedger:
-    """The ledger of one node with a node id of its own."""
+    """The durable bootstrap state of the node `node_id`."""
 
     def __init__(self, node_id, on_step=lambda _step: None):
         self._identity = SavedIdentity(node_id)
@@ -22,15 +22,15 @@ class MemoryLedger:
         return self._founding
 
     def save_founding(self, founding):
-        """Be bound to `founding` instead of any earlier promise."""
-        assert self._identity.cluster_id == 0, "a node that belongs to a cluster promises nothing"
+        """Record `founding`, replacing any earlier founding record."""
+        assert self._identity.cluster_id == 0, "a cluster member never saves a founding record"
         self._on_step("before promise")
         self._founding = founding
         self._on_step("after promise")
 
     def join_cluster(self, cluster_id):
-        promise = self._founding
-        assert promise is None or promise.cluster_id == cluster_id, "a node joins the cluster that it promised to"
+        founding = self._founding
+        assert founding is None or founding.cluster_id == cluster_id, "the founding record names another cluster"
         assert self._identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
         self._on_step("before join")
         self._identity = self._identity._replace(cluster_id=cluster_id)

@@ -18,13 +18,13 @@ from danube_raft.storage.log_store import LogStore
 BEFORE = "before"
 AFTER = "after"
 NEVER = ""
-"""When a write that was told to fail does so: before or after it took effect."""
+"""When an injected write failure occurs: before the write takes effect, after that, or never."""
 
 LOG, META = "log", "meta"
 
 
 class _Change(NamedTuple):
-    """Set `key` of `family` to `value`, or delete the keys from `key` to before `end`, or without `end` only `key`."""
+    """A put if `value` is set. Otherwise a delete of the range [key, end) or, without `end`, of `key` alone."""
 
     family: str
     key: bytes
@@ -77,27 +77,24 @@ class MemoryDatabase:
 
     def __init__(self):
         self.syncs_take_time = False
-        """Whether a synced write returns before its end, and is safe only after `sync`."""
+        """If True, a synced write returns immediately, and is durable only after `sync`."""
         self._visible = _Image()
         self._durable = _Image()
         self._unsynced = []
         self._durable_batches = []
-        """All that ever became durable."""
+        """Every batch that has become durable, in order."""
         self._open = False
         self._fail_next = NEVER
 
-    # What a test or a simulator does to the disk.
+    # Fault injection and inspection, for tests and the simulator.
 
     def fail_next_write(self, when=BEFORE):
-        """The next write raises DiskFailed, `BEFORE` or `AFTER` it took effect unsynced.
-
-        `NEVER`: it does not, after all.
-        """
+        """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
         assert when in (BEFORE, AFTER, NEVER)
         self._fail_next = when
 
     def crash(self, surviving=0):
-        """Lose power: of the unsynced batches only the first `surviving` remain. The database is closed then."""
+        """Simulate a power failure, which keeps only the first `surviving` unsynced batches and closes the database."""
         for batch in self._unsynced[:surviving]:
             self._make_durable(batch)
         self._visible = self._durable.copy()
@@ -120,7 +117,7 @@ class MemoryDatabase:
         return len(self._durable_batches)
 
     def copy_at(self, batch_count):
-        """The disk as it was when `batch_count` batches had become durable; this one stays as it is."""
+        """Return a copy of the database as it was when `batch_count` batches had become durable."""
         clone = MemoryDatabase()
         for batch in self._durable_batches[:batch_count]:
             clone._make_durable(batch)
@@ -129,11 +126,11 @@ class MemoryDatabase:
 
     @property
     def entries(self):
-        """What is stored in the log, as the operating system would show it."""
+        """The stored log entries by key, including unsynced entries."""
         return self._visible[LOG]
 
     def corrupt_entry(self, key, data):
-        """Put `data` in the place of what the log holds under `key`."""
+        """Overwrite the stored log entry at `key` with `data`."""
         for image in (self._visible, self._durable):
             image[LOG][key] = data
 
@@ -144,7 +141,7 @@ class MemoryDatabase:
     # The methods of `RocksDatabase`.
 
     def open(self):
-        assert not self._open, "a database is closed before it is opened again"
+        assert not self._open, "the database is already open"
         self._open = True
 
     def batch(self):
@@ -157,7 +154,7 @@ class MemoryDatabase:
             self._visible.apply(batch)
             self._unsynced.append(batch)
         if failure:
-            raise DiskFailed("the disk was told to fail")
+            raise DiskFailed("injected disk failure")
         if synced and not self.syncs_take_time:
             self.sync()
 
@@ -172,8 +169,8 @@ class MemoryDatabase:
     def scan(self, first):
         yield from sorted(item for item in self.entries.items() if item[0] >= first)
 
-    def convert_error(self, _error, _doing):
-        """It raises no errors of its own."""
+    def convert_error(self, _error, _operation):
+        """Return None, because this database raises no library errors that need translation."""
 
     def set_aside(self):
         batch = self.batch()
@@ -184,7 +181,7 @@ class MemoryDatabase:
         self.sync()
 
     def close(self):
-        """What is unsynced stays: a process that ends loses nothing that it wrote."""
+        """Close the database. Unsynced writes remain, because the operating system keeps them when a process exits."""
         self._open = False
 
     def _make_durable(self, batch):

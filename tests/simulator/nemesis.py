@@ -29,8 +29,11 @@ _PROCESSES = (LOG, CONSENSUS, KV)
 
 
 class Nemesis:
-    """Begins faults. `make_rng` gives each fault its own numbers; `selected_numbers`: the numbers of those to begin, None for all.
-    `client_cuts` holds (client, node) pairs between which everything is lost."""
+    """Injects the planned faults. The method `_KIND` injects a fault of that kind, and returns its description.
+
+    `make_rng` gives each fault its own random stream. `selected_numbers` restricts the run to those faults, and None
+    selects all. `client_cuts` holds the (client, node) pairs between which all messages are dropped.
+    """
 
     def __init__(
         self, schedule, make_rng, nodes, network, settings, selected_numbers, trace, changes, revoke, rolling_upgrade
@@ -84,7 +87,7 @@ class Nemesis:
             self._schedule.at(self._schedule.now + fault.at, self._inject, fault)
 
     def stop(self):
-        """No new faults; all that can be mended is mended."""
+        """Stop injecting faults, heal all active faults, and resume or restart every node."""
         self._running = False
         self._snapshot_faults.stop_all()
         self._heal()
@@ -96,7 +99,7 @@ class Nemesis:
 
     @property
     def effective_fault_count(self):
-        """How many were begun and found something to disturb."""
+        """The number of injected faults that found a target."""
         return sum(injected.fault.kind != HEAL and injected.description != NO_TARGET for injected in self.injected)
 
     def _inject(self, fault):
@@ -116,7 +119,7 @@ class Nemesis:
         return self._rng.choice(running or self._nodes)
 
     def _draw_duration_us(self, max_ms):
-        """How long a fault lasts: mostly short, at times long."""
+        """Draw the duration of a fault, which is usually short and occasionally close to `max_ms`."""
         return round(self._rng.choice((0.05, 0.3, 1.0)) * self._rng.randrange(10, max_ms) * MS)
 
     # ---------------------------------------------------------------- processes and nodes
@@ -153,7 +156,7 @@ class Nemesis:
         )
 
     def _pause_all(self):
-        """SIGSTOP for everybody, as a machine that sleeps."""
+        """Pause every process of every node, as when a host that runs all of them is suspended."""
         if not any(node.is_up for node in self._nodes):
             return NO_TARGET
         duration_us = self._draw_duration_us(6_000)
@@ -167,7 +170,7 @@ class Nemesis:
         return f"all nodes pause for {duration_us / SECOND:.3f} s"
 
     def _count_freeze(self, pause_counts):
-        """It was a freeze if nobody had a turn that wanted one."""
+        """Count the fault as effective if it delayed the consensus process of every node."""
         self.counts["all_nodes_paused"] += all(
             node.counts[_CONSENSUS_PAUSED_EFFECT] > previous_count for node, previous_count in pause_counts.items()
         )
@@ -184,7 +187,7 @@ class Nemesis:
         if not node.is_up:
             return NO_TARGET
         node.disk.slow_down()
-        return f"node {node.node_id}, up to {node.disk.max_extra_sync_us / MS:.0f} ms a sync"
+        return f"node {node.node_id}, up to {node.disk.max_extra_sync_us / MS:.0f} ms per fsync"
 
     def _hang_disk(self):
         node = self._choose_victim()
@@ -202,7 +205,7 @@ class Nemesis:
         return f"node {node.node_id}, at its next write{'' if mark_failure == NEVER else ' of the mark'}"
 
     def _low_space(self):
-        """One node is low on space, or now and then all are; what is written still fits."""
+        """Report low disk space on one node, or occasionally on all. Writes still succeed."""
         nodes = self._nodes if self._rng.random() < 0.2 else (self._choose_victim(),)
         duration_us = self._rng.randrange(SECOND, 8 * SECOND)
         for node in nodes:
@@ -213,26 +216,26 @@ class Nemesis:
         return self._full_disks.fill(self._rng, self._choose_victim())
 
     def _torn_write(self):
-        """A crash in the middle of several writes, which a slow disk lets pile up."""
+        """Slow down a disk until several writes are pending, and then crash its node."""
         node = self._choose_victim()
         if not node.is_up:
             return NO_TARGET
         node.disk.max_extra_sync_us = max(node.disk.max_extra_sync_us, TEAR_SYNC_US)
         self._crash_when_writes_pending(node, node.boot_epoch, self._schedule.now + TEAR_LIMIT_US)
-        return f"node {node.node_id}, as soon as two writes are under way"
+        return f"node {node.node_id}, as soon as two writes are pending"
 
-    def _crash_when_writes_pending(self, node, boot, deadline):
-        if not self._running or node.boot_epoch != boot or not node.is_up or self._schedule.now > deadline:
+    def _crash_when_writes_pending(self, node, boot_epoch, deadline):
+        if not self._running or node.boot_epoch != boot_epoch or not node.is_up or self._schedule.now > deadline:
             return
         if node.disk.unsynced < 2:
-            self._schedule.after(TEAR_POLL_US, self._crash_when_writes_pending, node, boot, deadline)
+            self._schedule.after(TEAR_POLL_US, self._crash_when_writes_pending, node, boot_epoch, deadline)
             return
         node.crash()
         self.counts["crashes_with_pending_writes"] += not node.is_up
         self._schedule.after(SECOND, node.boot_if_down, node.boot_epoch)
 
     def _can_lose_state(self, node):
-        """At most a minority at a time: nodes without a state lead nobody."""
+        """Whether only a minority would be without state. A node without state cannot become leader."""
         if self._changes is not None:
             return self._changes.can_lose_state()
         stateless_others = sum(not other.disk.has_state for other in self._nodes if other is not node)
@@ -241,17 +244,17 @@ class Nemesis:
     # ---------------------------------------------------------------- members
 
     def _change_members(self):
-        assert self._changes is not None, "only planned where members change"
+        assert self._changes is not None, "the simulation has no membership changes"
         return self._changes.inject_changes(self._rng)
 
     def _upgrade(self):
-        assert self._rolling_upgrade is not None, "only planned where there are two versions"
+        assert self._rolling_upgrade is not None, "the simulation has no rolling upgrade"
         return self._rolling_upgrade.upgrade_one(self._rng)
 
     # ---------------------------------------------------------------- users
 
     def _revoke(self):
-        assert self._revoke_access is not None, "only planned where there are users"
+        assert self._revoke_access is not None, "the simulation has no users"
         return self._revoke_access(self._rng)
 
     # ---------------------------------------------------------------- snapshots
@@ -300,24 +303,24 @@ class Nemesis:
         return f"node {node.node_id} {directions}{_describe_reset(reset)}"
 
     def _isolate_leader(self):
-        """The leader is alone for as long as it takes to elect another, or a few; its clients still reach it."""
+        """Isolate the leader from its peers for about one to ten election timeouts. Clients can still reach it."""
         running = [node for node in self._nodes if node.is_up]
         if not running:
             return NO_TARGET
-        # Without a leader, whoever is in the newest term.
+        # If there is no leader, choose the node with the highest term.
         leader = max(running, key=lambda node: (node.role.role == "leader", node.role.term))
         self._network.isolate(leader.node_id, inward=True, outward=True, reset=False)
         timeouts = self._rng.uniform(0.5, self._rng.choice((3.0, 10.0)))
         duration_us = round(timeouts * self._election_ms * MS)
         self._schedule.after(duration_us, self._network.rejoin, leader.node_id)
-        return f"node {leader.node_id} is alone for {duration_us / SECOND:.3f} s"
+        return f"node {leader.node_id} is isolated for {duration_us / SECOND:.3f} s"
 
     def _transfer_leadership(self):
-        """Whoever leads then is asked to hand over, to a certain node or to whoever fits; often again a moment later."""
+        """Request one to three leadership transfers, each to a specific node or to the leader's choice."""
         targets = [self._rng.choice((0, *self._node_ids())) for _ in range(self._rng.randint(1, 3))]
         for target_id in targets:
             self._schedule.after(self._draw_duration_us(2_000), self._request_transfer, target_id)
-        return f"to {', '.join(str(target_id or 'whoever fits') for target_id in targets)}"
+        return f"to {', '.join(str(target_id or 'any suitable node') for target_id in targets)}"
 
     def _request_transfer(self, target_id):
         for node in self._nodes:
@@ -332,11 +335,11 @@ class Nemesis:
 
     def _ring(self):
         pairs, distances = ring_partition(ids := self._shuffled_node_ids())
-        return f"each hears those {distances} away in {ids}{self._keep_only_links(pairs)}"
+        return f"each node reaches those {distances} away in {ids}{self._keep_only_links(pairs)}"
 
     def _bridge(self):
         pairs, sides = bridge_partition(ids := self._shuffled_node_ids())
-        return f"only node {ids[0]} hears both {sides[0]} and {sides[1]}{self._keep_only_links(pairs)}"
+        return f"only node {ids[0]} reaches both {sides[0]} and {sides[1]}{self._keep_only_links(pairs)}"
 
     def _keep_only_links(self, pairs):
         reset = self._should_reset()
@@ -358,7 +361,7 @@ class Nemesis:
         return f"from node {sender} to node {receiver}{_describe_reset(reset)}"
 
     def _flap(self):
-        """Connections of a node break again and again, while both ends go on."""
+        """Repeatedly reset some connections of a node, while both ends keep running."""
         node, flap_count = self._choose_victim().node_id, self._rng.randint(1, 8)
         others = [other for other in self._node_ids() if other != node]
         others = self._rng.sample(others, self._rng.randint(1, len(others)))
@@ -372,7 +375,7 @@ class Nemesis:
             self._network.interrupt(pairs, self._rng.randrange(20 * MS, 100 * MS))
 
     def _clog(self):
-        """Nothing comes through for a while, and then everything at once."""
+        """Hold back all frames on some links for a while, and then deliver them at once."""
         node = self._choose_victim().node_id
         duration_us = self._draw_duration_us(8_000)
         others = [other for other in self._node_ids() if other != node]
@@ -389,7 +392,7 @@ class Nemesis:
         if not (loss or duplication or reordering or extra_us):
             loss = 0.1
         self._network.degrade(loss, duplication, reordering, extra_us)
-        return f"loss {loss}, repeats {duplication}, overtaking {reordering}, up to {extra_us / MS:.0f} ms late"
+        return f"loss {loss}, duplication {duplication}, reordering {reordering}, up to {extra_us / MS:.0f} ms late"
 
     def _heal(self):
         self._network.heal()
@@ -407,14 +410,14 @@ class Nemesis:
 
 
 MARK_FAILURE_CHANCE = 0.3
-"""Of the writes that fail."""
+"""The fraction of injected write failures that hit the durable mark instead of the log."""
 _CONSENSUS_PAUSED_EFFECT = f"paused {CONSENSUS}"
 TEAR_SYNC_US = 600 * MS
-"""How long a sync takes at most where several writes shall pile up."""
+"""The maximum fsync delay that lets writes accumulate before a torn write."""
 TEAR_LIMIT_US = 6 * SECOND
 TEAR_POLL_US = 2 * MS
-"""How long the moment for a torn write is waited for, and how often it is looked for."""
+"""The time limit and the polling interval for the wait until several writes are pending."""
 
 
 def _describe_reset(reset):
-    return ", refusing" if reset else ""
+    return ", with resets" if reset else ""

@@ -19,12 +19,12 @@ from collections import Counter
 from tests.simulator.schedule import MS
 
 QUEUE_FRAMES = 96
-"""Frames under way on one link before it takes no more."""
+"""The maximum number of frames in flight on one lane of a link."""
 
 RECONNECT_US = 20 * MS
 RECONNECT_MAX_US = 500 * MS
 HOST_VANISH_CHANCE = 0.2
-"""Of the nodes that stop: their host is gone as well."""
+"""The chance that a node's host vanishes when the node stops, so that its peers get no connection reset."""
 
 
 class Link:
@@ -48,9 +48,9 @@ class Link:
         self.last_arrival_at = [0, 0]
         self.in_flight = [0, 0]
         self.disconnect_count = 0
-        """How often its connection was lost."""
+        """The number of times that the link's connection was lost."""
         self.clogged_frames = []
-        """What waits for the link to be free again: frames with their lanes."""
+        """(frame, lane) of each frame that is held back until the link is unclogged."""
         self.heal()
 
     def heal(self):
@@ -61,8 +61,11 @@ class Link:
 
 
 class Network:
-    """All links between `ids`. `counts` says what really happened to frames. `deliver` takes the receiver and a frame; `on_closed`
-    the sender and the receiver whose connection has closed, or could not be made."""
+    """The links between all nodes. `counts` records what happened to the frames.
+
+    `deliver(receiver, frame)` is called when a frame arrives. `on_closed(sender, receiver)` is called when a connection
+    closes or a connection attempt fails.
+    """
 
     def __init__(self, schedule, rng, ids, deliver, on_closed=lambda _sender, _receiver: None):
         self._schedule = schedule
@@ -83,7 +86,7 @@ class Network:
         self._stopped.add(node_id)
 
     def send(self, sender, receiver, frame, lane=0):
-        """Send a frame on a lane (0 or 1); False if the link does not take it."""
+        """Send a frame on lane 0 or 1. Returns False if the link rejects it."""
         link = self.links[sender, receiver]
         if self._is_down((sender, receiver)) or link.in_flight[lane] >= QUEUE_FRAMES:
             self.counts["frames_rejected"] += 1
@@ -179,7 +182,7 @@ class Network:
         self._unclog(pair)
 
     def isolate(self, node_id, inward, outward, reset):
-        """Nothing reaches the node (`inward`) or leaves it (`outward`) any more."""
+        """Sever the node's `inward` and `outward` links. With `reset`, senders are notified; otherwise it is silent."""
         for sender, receiver in self.links:
             if (inward and receiver == node_id) or (outward and sender == node_id):
                 self._sever((sender, receiver), reset)
@@ -193,13 +196,13 @@ class Network:
         self._sever((sender, receiver), reset)
 
     def interrupt(self, pairs, duration_us):
-        """These connections break, and can be made again after so long."""
+        """Reset the connections of these pairs, and reject new connections for `duration_us`."""
         for pair in pairs:
             self._sever(pair, reset=True)
             self._schedule.after(duration_us, self._heal_link, pair)
 
     def keep_only_links(self, pairs, reset):
-        """Only the nodes of a pair hear each other any more."""
+        """Sever all links except those between the two nodes of each pair."""
         for pair in self.links:
             if frozenset(pair) not in pairs:
                 self._sever(pair, reset)
@@ -210,7 +213,7 @@ class Network:
             self._schedule.after(duration_us, self._unclog, pair)
 
     def partition(self, side, reset):
-        """Nothing passes between `side` and the others any more."""
+        """Sever all links between the nodes in `side` and the other nodes."""
         for sender, receiver in self.links:
             if (sender in side) != (receiver in side):
                 self._sever((sender, receiver), reset)

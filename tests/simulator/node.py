@@ -71,7 +71,7 @@ _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
 
 class Node:
-    """One node of the world. `boot` starts it; `crash` ends it."""
+    """One simulated node. `boot` starts it, and `crash` stops it."""
 
     def __init__(self, member, config, founding, env, rng, drift_ppm=0, predecessor=None):
         self.node_id = node_id = member.node_id
@@ -79,32 +79,32 @@ class Node:
         self.founding = founding
         self.has_slow_jobs = True
         self._started_jobs = []
-        """What it knows of its cluster before its log says it."""
+        """Keeps every background job alive, so that garbage collection cannot affect the run."""
         self.removal_reason = ""
-        """Why it never starts again; empty: it does."""
+        """Why the node has stopped permanently. Empty if it can start again."""
         self.may_have_lost_data = False
-        """Whether its disk has lost promises, or another node has taken its place: it must not go on."""
+        """Whether the disk has lost acknowledged data, or the node was replaced. It must then give up its ID."""
         self.on_history_conflict = None
         """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
         self.replaces = () if predecessor is None else (predecessor.node_id, *predecessor.replaces)
-        """Earlier ids of its data directory."""
+        """The earlier node IDs of this data directory."""
         self.disk = Disk(rng, self._on_durable) if predecessor is None else predecessor.disk
         if predecessor is not None:
             self.disk.on_durable = self._on_durable
             purged, terms = self.disk.prepare_for_new_id(predecessor.node_id, founding.cluster_id)
             env.report_fact(DiskInherited(node_id, predecessor.node_id, purged, terms))
         self.is_up = self.is_serving = False
-        """Whether it runs, and whether clients are served."""
+        """Whether the node is running, and whether its client port is open."""
         self.old_feature_level = 0
         """The highest feature level that its version supports; 0: it runs the newest version."""
         self.boot_epoch = 0
         self.counts = Counter()
-        """What happened here that a run should have met."""
+        """Counts the effects that `run.py` checks for coverage."""
         self.role = _STARTING_ROLE
-        """As consensus last told it, in this boot."""
-        self.low_space = False  # as is this
+        """The role that consensus last reported in this boot."""
+        self.low_space = False  # as last reported in this boot
         self.read_only = False
-        """Whether it has started on a full disk."""
+        """Whether the node started on a full disk."""
         self.wall_clock = WallClock(env.schedule, rng)
         self.snapshot_steps = SnapshotSteps(node_id, self.disk, self.counts, env.report_fact)
         self._config = config
@@ -114,7 +114,7 @@ class Node:
         self._processes = {}
         self._last_arrival_at = {}
         self._peer_addresses = {}
-        """Nodes to which consensus wants a link, and their addresses."""
+        """By node ID: the address of each peer that consensus has requested a link to."""
         self._kv = None
         self._consensus = None
 
@@ -138,13 +138,13 @@ class Node:
 
     @property
     def clock_error_ms(self):
-        """How far its monotonic clock has gone astray since it began."""
+        """The accumulated drift of the node's monotonic clock."""
         return self._clock.error_ms()
 
     def _count(self, effect):
         self.counts[effect] += 1
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def boot(self):
         """Start the three processes under the next boot epoch."""
@@ -224,16 +224,16 @@ class Node:
             return
         if not self.may_have_lost_data:
             raise Violation(f"node {self.node_id} discards its ID without any data loss: {error}")
-        self.stop_permanently("promises lost")
+        self.stop_permanently("Raft state lost")
         env.assign_new_id(self.node_id)
 
     def stop_permanently(self, reason):
-        """It ends for good, and nobody starts it again."""
+        """Stop the node, and prevent all restarts."""
         self.removal_reason = reason
         self.crash()
 
     def kill(self, name):
-        """One process is killed; the supervisor ends the others and starts all three again."""
+        """Kill one process. As under the supervisor, the other processes then exit and the node restarts."""
         if self.is_up:
             self._env.trace.add(self._env.schedule.now, "kill", self.node_id, name)
             self._processes[name].is_alive = False
@@ -250,7 +250,7 @@ class Node:
             self._env.schedule.after(self._rng.randrange(100 * MS, SECOND), self.boot_if_down, boot_epoch)
 
     def boot_if_down(self, boot_epoch):
-        """Start, unless somebody else has done it since that boot."""
+        """Start the node, unless it has already been started since `boot_epoch` or has stopped permanently."""
         if not self.is_up and self.boot_epoch == boot_epoch and not self.removal_reason:
             self.boot()
 
@@ -259,7 +259,7 @@ class Node:
             self._processes[name].pause()
 
     def transfer_leadership(self, target_id):
-        """Ask for leadership to be handed to `target_id`."""
+        """Request a leadership transfer to `target_id`."""
         consensus = self._consensus
         if self.is_up:
 
@@ -293,7 +293,7 @@ class Node:
         if self.is_up:
             header, message = peer.unpack(frame)
             edge = PROBES if isinstance(message, peer.NodeInfo) else PEERS
-            # The envelope of a question is the id of the node that asks; that of a reply is the address that was asked.
+            # The envelope of a probe is the requester's ID. The envelope of its reply is the probed address.
             envelope = message.raft_addr if isinstance(message, peer.NodeInfo) else str(header.sender)
             self._processes[CONSENSUS].deliver([(edge, FromPeer((envelope.encode(),), header, message))])
 
@@ -314,7 +314,7 @@ class Node:
             self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, key))])
 
     def _route_outbox(self, name, outbox):
-        """Send everything; returns what links did not take."""
+        """Send every message in a process's outbox. Returns the send failures, each with the edge that reports it."""
         local_messages = {}
         client_failures = {}
         send_failures = _NO_FAILURES
@@ -335,7 +335,7 @@ class Node:
                 (requester_id,), reply = message
                 self._env.network.send(self.node_id, int(requester_id), reply)
             else:
-                assert edge == SUPERVISOR, f"nobody takes what is said to {edge}"
+                assert edge == SUPERVISOR, f"no route for the edge {edge}"
         for edge, messages in local_messages.items():
             self._send_to_process(name, edge, messages)
         return (
@@ -395,7 +395,7 @@ class Node:
     def _send_to_peer(self, to_peer):
         header, message = to_peer
         env = self._env
-        # Whoever listens there gets it.
+        # The frame goes to whichever node now listens at that address.
         receiver = env.node_id_at(self._peer_addresses.get(header.receiver, ""))
         if receiver in (0, self.node_id):
             env.report_fact(MessageNotSent(header, message))
@@ -427,7 +427,7 @@ class Node:
             self._env.network.send(self.node_id, receiver, peer.pack(query.header, query.message))
 
     def _send_to_client(self, message, client_failures):
-        """As `ClientPort` does: what follows in a turn to a connection that did not take something is dropped."""
+        """Send a response. Like `ClientPort`, drop the iteration's later messages to a client after a failed send."""
         if isinstance(message, OpenPort):
             self.is_serving = True
             self._env.trace.add(self._env.schedule.now, "open", self.node_id)

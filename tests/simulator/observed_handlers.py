@@ -12,10 +12,10 @@ from danube_raft.node.kv_server.handler import KvServer
 
 
 class ObservedKvServer(KvServer):
-    """The real handler; its state may be looked at."""
+    """The real kv-server, with access to its state machine."""
 
     on_snapshot_loaded: Callable[[Machine], None]
-    """Hears of a state that comes out of a snapshot, before anything is applied to it."""
+    """Called with each state that is loaded from a snapshot, before any entry is applied to it."""
 
     def _replace_state(self, machine, now):
         self.on_snapshot_loaded(machine)
@@ -27,15 +27,15 @@ class ObservedKvServer(KvServer):
 
 
 class ObservedConsensus(Consensus):
-    """The real handler; it can be asked to hand leadership over, as an administrator does."""
+    """The real consensus handler, with a direct way to request a leadership transfer."""
 
     def transfer_leadership(self, target_id, now):
-        """Whether it begins to."""
+        """Request a leadership transfer. Returns whether the transfer has started."""
         return self._core is not None and self._core.transfer_leadership(target_id, now) is None
 
 
 class ObservedSessions(Sessions):
-    """The real table; it counts the writes that had happened before."""
+    """The real session table, which also counts the writes that it deduplicates."""
 
     def __init__(self):
         super().__init__()

@@ -15,7 +15,7 @@ GRACE_MS = 100
 RETRY_MS = 200
 TOTAL_TIMEOUT_MS = 8_000
 SETTLE_MS = 10_000
-"""A request that was given up may still be carried out: a process of a node may have been stopped meanwhile."""
+"""How long an abandoned request may still take effect, for example because it is queued at a paused process."""
 RETRYABLE_ERRORS = (
     errors.NoLeader,
     errors.MembersChanging,
@@ -27,7 +27,7 @@ RETRYABLE_ERRORS = (
 
 
 class Operator:
-    """One request. `settled_at`: nothing comes of it later than that."""
+    """Requests one membership change. After the virtual time `settled_at`, no attempt can take effect any more."""
 
     operations = ()
     overloaded_count = 0
@@ -87,13 +87,13 @@ class Operator:
             if isinstance(error, RETRYABLE_ERRORS):
                 self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
                 return
-            self._complete(f"{action} refused")
+            self._complete(f"{action} rejected")
             return
         response = dict(reply[R_RESULT])
         if response["done"]:
             self._complete(f"{action} done")
             return
-        # The leader may have chosen the node; the next one would choose another.
+        # Pin the node that the leader chose, because the next leader might choose another.
         self._request = (action, node or str(response["node_id"] or ""))
         self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
 

@@ -2,12 +2,15 @@
 
 
 def ring_partition(ids):
-    """Every node hears only those next to it in the ring of `ids`, on both sides, and with an odd rest whoever is
-    opposite: each sees a majority, and no two the same one. The pairs, and how far away those are whom a node hears."""
+    """Return the connected pairs of Jepsen's majorities ring, and the distances at which nodes are connected.
+
+    Each node reaches its nearest neighbours on both sides of the ring `ids` and, if necessary, the opposite node. Every
+    node thus reaches a majority, and no two nodes reach the same majority.
+    """
     count, half = len(ids), len(ids) // 2
     distances = set(range(1, half // 2 + 1))
     if half % 2:
-        # With seven nobody is opposite: one more on each side, since links are cut in both directions.
+        # With seven nodes there is no opposite node. Links are symmetric, so add one neighbour on each side.
         distances.add(half if count % 2 == 0 else half // 2 + 1)
     pairs = {
         frozenset((ids[index], ids[(index + distance) % count])) for index in range(count) for distance in distances
@@ -16,7 +19,7 @@ def ring_partition(ids):
 
 
 def bridge_partition(ids):
-    """Two sides that only the first of `ids` hears both of. The pairs, and the sides."""
+    """Return the connected pairs and the two sides of a partition that only the first node of `ids` bridges."""
     bridge_node, *others = ids
     half = len(others) // 2
     sides = (others[:half], others[half:])

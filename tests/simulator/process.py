@@ -22,12 +22,11 @@ from tests.simulator.schedule import MS, SECOND
 MAX_MESSAGES_PER_ITERATION = 1_000
 CALLBACK_EDGE = "step"
 IDLE_US = 50
-"""After a turn that has sent nothing, a timer that is still due waits this long."""
+"""The delay of a timer that is still due after an iteration without output."""
 
 
 class MonotonicClock:
-    """A node's monotonic clock in ms: it began at some moment of its own, and runs at a rate of its own, up to
-    `drift_ppm` parts per million too fast or too slow."""
+    """A node's monotonic clock in ms, with a random origin and a drift of up to `drift_ppm` parts per million."""
 
     __slots__ = ("_offset_us", "_rate_ppm", "_schedule")
 
@@ -44,14 +43,13 @@ class MonotonicClock:
 
     def virtual_time_at(self, ms):
         """The virtual time at which this clock will show `ms`, or now if it has passed."""
-        # Rounded up, so that it really shows as much by then.
+        # Round up, so that the clock has reached `ms` at that time.
         time = -((self._offset_us - ms * MS) * 1_000_000 // self._rate_ppm)
         return max(time, self._schedule.now)
 
 
 class Process:
-    """Drives one handler. `emit` takes (process name, what it sends), and returns what did not get through, with the edge
-    that reports it."""
+    """Drives one handler. `emit(name, outbox)` sends its output, and returns (edge, failure) for each failed send."""
 
     def __init__(self, schedule, rng, clock, handler, name, emit):
         self.name = name
@@ -63,33 +61,33 @@ class Process:
         self._clock = clock
         self._emit = emit
         self._queue = deque()
-        """Messages, each with the time from which it can be received."""
+        """(arrival time, edge, message) of each incoming message."""
         self._next_iteration_at = None
         self._paused = False
         self._started = False
         self._busy = False
         self.output_created_at = 0
-        """When the last turn was: what it says leaves later, and tells of that moment."""
+        """The time of the last iteration. Its output is sent later, but reflects the state at this time."""
         self.iteration_duration_us = self._default_duration_us
-        """How long a turn takes that says something: for the log-writer, its syncs."""
+        """Returns the duration of an iteration with output. For the log-writer, that is the duration of its fsync."""
         self.finish_sync = lambda: None
-        """For the log-writer: its syncs are over."""
+        """Called at the end of an iteration, to complete the log-writer's fsync."""
         self.is_syncing = lambda: False
-        """For the log-writer: a turn that says nothing may have begun a sync too."""
+        """Returns whether the log-writer has started an fsync, which an iteration without output may also do."""
         self.on_exit = lambda: None
-        """The disk has failed, or the state is lost: the process ends, and with it the node."""
+        """Called when the process exits because its disk has failed or its state is lost."""
         self.on_state_lost = lambda: None
-        """Called before that if only the state is lost."""
+        """Called before `on_exit` if the state is lost."""
         self.on_identity_error = None
-        """The node must not go on under its id. None: in this world that cannot be."""
+        """Called when the node was removed or has lost Raft state. If None, that error fails the run."""
         self.on_history_conflict = None
-        """Called when the process exits with HistoryConflict. None: this world has only one history."""
+        """Called when the process exits with HistoryConflict. If None, that error fails the run."""
         self.is_failure_expected = lambda: False
-        """Whether the disk was made to fail. Any other error of a handler is one of the product, and ends the run."""
+        """Returns whether a disk failure was injected. Any other handler error is a product bug, and fails the run."""
         self.on_receive = None
-        """Hears of every (edge, message) when the handler takes it."""
+        """Called with each (edge, message) just before the handler receives it."""
         self.on_delayed_by_pause = lambda: None
-        """A turn, or what a turn has said, waits because the process is paused."""
+        """Called when a pause delays an iteration or its output."""
 
     def start(self, delay_us):
         self._schedule.after(delay_us, self._start)
@@ -113,7 +111,7 @@ class Process:
             self._request_iteration(time)
 
     def run_callback(self, callback):
-        """Let the process take this step, at a time of its own, as if a message had told it to."""
+        """Run `callback(now)` in one of the process's iterations, queued like a message."""
         self.deliver([(CALLBACK_EDGE, callback)])
 
     def pause(self):
@@ -199,7 +197,7 @@ class Process:
         if not self.is_alive:
             return
         if self._paused:
-            # The kernel finishes a sync; the process says nothing before it runs again.
+            # The kernel completes an fsync, but a paused process sends nothing until it resumes.
             self.on_delayed_by_pause()
             self._schedule.after(MS, self._flush_outbox, outbox)
             return

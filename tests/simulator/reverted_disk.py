@@ -36,7 +36,7 @@ REQUEST_TIMEOUT_MS = 300
 RECOVERY_TIMEOUT_US = 60 * SECOND
 CONFLICT = "history conflict"
 EFFECTS = ("disks_reverted", "history_conflicts", "conflicts_after_a_purge", "serving_nodes_compared")
-"""What must happen in some of many simulations."""
+"""The effects that must occur at least once across many simulations."""
 
 
 def choose_config(rng, node_count):
@@ -163,10 +163,10 @@ class RevertedDiskSimulation:
         """Stop, pause or only partition each of these nodes."""
         self._partition(nodes)
         for node in nodes:
-            fate = self._rng.choice(("stop", "stop", "pause", "partition"))
-            if fate == "stop":
+            fault_kind = self._rng.choice(("stop", "stop", "pause", "partition"))
+            if fault_kind == "stop":
                 node.crash()
-            elif fate == "pause":
+            elif fault_kind == "pause":
                 for name in PROCESSES:
                     node.pause(name)
 
@@ -174,7 +174,7 @@ class RevertedDiskSimulation:
         self._network.partition({node.node_id for node in nodes}, reset=False)
 
     def _run_side(self, nodes):
-        """Let these nodes work for a while. Each restart adds at least one term."""
+        """Run the workload on these nodes for a while, with restarts. Each restart adds at least one term."""
         rng = self._rng
         for restart in range(rng.choice((1, 1, 1, 2, 3))):
             if restart:
@@ -185,7 +185,7 @@ class RevertedDiskSimulation:
             self._run_for(rng.randrange(SECOND // 2, 3 * SECOND))
 
     def _replace_stopped_nodes(self):
-        """Follow the guide. If a majority has exited, only `node recover` helps, which is not simulated."""
+        """Replace the nodes that exited with a conflict. Quorum loss needs `node recover`, which is not simulated."""
         hosts = list(self._fleet.by_endpoint.values())
         stopped = [node for node in hosts if node.removal_reason == CONFLICT]
         if sum(node.is_ready and node.role.is_member for node in hosts) <= len(hosts) // 2:
@@ -204,7 +204,7 @@ class RevertedDiskSimulation:
         deadline = self.schedule.now + RECOVERY_TIMEOUT_US
         while not is_met():
             if self.schedule.now >= deadline:
-                raise Violation(f"no progress after the faults, missing {description}")
+                raise Violation(f"no progress after the faults while waiting for {description}")
             self._run_for(CHECK_INTERVAL_US)
 
     def _run_for(self, duration_us):

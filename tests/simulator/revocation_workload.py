@@ -20,11 +20,11 @@ NODE_KEYS = NodeKeys((ClusterKey(bytes(32), b"a" * 32),), b"n" * 32)
 (ADMIN,) = NODE_KEYS.admin_keys
 REVOKED_USER = "held"
 REVOCATION_PREFIX = "/held/"
-"""Each holder writes the key of its name below this."""
+"""Each key owner writes one key under this prefix, named after its client number."""
 MEAN_PAUSE_US = 60 * MS
 RETRY_US = 100 * MS
 RESTORE_MAX_US = 2 * SECOND
-"""After this time at most, the admin gives back what it took."""
+"""The maximum delay until the admin restores what it revoked."""
 DENIED_EFFECT = "writes_denied"
 
 
@@ -44,7 +44,7 @@ _PUBLIC_KEYS = {
 
 
 class RevocationWorkload:
-    """The admin, which is the first of `clients`, and the holders. Without clients nothing happens."""
+    """Drives the admin, which is the first of `clients`, and the key owners. It does nothing without clients."""
 
     def __init__(self, schedule, rng, clients):
         self.clients_by_number = {client.number: client for client in clients}
@@ -54,12 +54,12 @@ class RevocationWorkload:
         self._admin = clients[0] if clients else None
         self._key_owners = clients[1:]
         self._admin_requests = deque()
-        """What the admin does next."""
+        """The admin's pending requests, in order."""
         self._write_count = 0
         self._running = True
 
     def start(self):
-        """The admin adds the user and the keys; the holders write as soon as they may."""
+        """Create the user and its access keys, and start the key owners' writes."""
         if self._admin is None:
             return
         self._queue_admin_requests(
@@ -69,12 +69,12 @@ class RevocationWorkload:
             self._schedule.after(self._rng.randrange(SECOND), self._write, key_owner)
 
     def stop(self):
-        """No writes and no changes from now on."""
+        """Stop all writes and admin requests."""
         self._running = False
         self._admin_requests.clear()
 
     def revoke(self, rng):
-        """Take the key of a holder, or the rights of all, and give them back later. Returns what it was."""
+        """Revoke one access key or the user's write permission, and restore it later. Returns a description."""
         if self._admin_requests or not self._key_owners:
             return NO_TARGET
         key_owner = rng.choice(self._key_owners)
@@ -89,7 +89,7 @@ class RevocationWorkload:
         self._schedule.after(rng.randrange(RESTORE_MAX_US), self._queue_admin_requests, restore_request)
         return " ".join(map(str, revoke_request))
 
-    # ---------------------------------------------------------------- one thing after the other
+    # ---------------------------------------------------------------- requests
 
     def _queue_admin_requests(self, *requests):
         if self._running:
@@ -110,7 +110,7 @@ class RevocationWorkload:
     def on_complete(self, operation):
         client = self.clients_by_number[operation.client]
         if client is self._admin:
-            # Twice does no harm: whoever has a key keeps it, and that is an error which ends the request as well.
+            # A retried `user_key_add` fails with InvalidArgument if the first attempt succeeded, so it is complete too.
             if self._admin_requests and (operation.outcome == OK or operation.error.startswith("InvalidArgument")):
                 self._admin_requests.popleft()
             self._schedule.after(RETRY_US, self._send_admin_request)

@@ -13,7 +13,7 @@ DOWN_MAX_US = SECOND
 
 
 class OldKvServer(ObservedKvServer):
-    """The kv-server of the older version, as far as its feature level goes. No other process ends because of it."""
+    """A kv-server that supports only `max_feature_level`. The other processes do not depend on the feature level."""
 
     max_feature_level: int
 
@@ -36,24 +36,24 @@ def _call_at_feature_level(level, method, *arguments):
 
 
 class RollingUpgrade:
-    """Brings one node after the other to the newest version."""
+    """Upgrades the nodes to the newest version, one at a time."""
 
     def __init__(self, schedule, nodes):
         self._schedule = schedule
         self._nodes = nodes
 
     def upgrade_one(self, rng):
-        """Update a node. Returns what was done."""
+        """Upgrade and restart a random old node. Returns a description of the fault."""
         old_nodes = [node for node in self._nodes if node.old_feature_level and not node.removal_reason]
         if not old_nodes:
             return NO_TARGET
         node = rng.choice(old_nodes)
         self._upgrade(node)
         self._schedule.after(rng.randrange(DOWN_MAX_US), node.boot_if_down, node.boot_epoch)
-        return f"node {node.node_id} is updated, {len(old_nodes) - 1} are left"
+        return f"node {node.node_id} is upgraded, {len(old_nodes) - 1} old nodes remain"
 
     def upgrade_remaining(self):
-        """Update all that are left. Somebody else starts them."""
+        """Stop and upgrade all remaining old nodes. The caller restarts them."""
         for node in self._nodes:
             if node.old_feature_level:
                 self._upgrade(node)

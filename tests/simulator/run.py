@@ -31,11 +31,11 @@ CPU_LIMIT_S = 60.0
 
 
 class InsufficientCoverage(AssertionError):
-    """The run was too quiet to show anything."""
+    """The simulations exercised too little for their success to be meaningful."""
 
 
 class Report(NamedTuple):
-    """What happened in one world. `effects` counts faults begun and what they did."""
+    """The summary of a successful simulation. `effects` counts the injected faults and their consequences."""
 
     seed: int
     nodes: int
@@ -49,8 +49,11 @@ class Report(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A world that ended with an error. `signature`: what kind of error, raised where, saying what (without its
-    numbers); it tells failures apart. Where a world that does not end was stopped is chance, and left out."""
+    """A failed simulation.
+
+    `signature` identifies the kind of failure: the exception type, its location, and its message without numbers. For a
+    livelock, the location is arbitrary and therefore omitted.
+    """
 
     options: Options
     error: Exception
@@ -60,7 +63,7 @@ class Failure(NamedTuple):
 
     def __str__(self):
         faults = "\n".join(map(str, self.faults)) or "   none"
-        return f"faults:\n{faults}\nthe last events:\n{self.last_events}\nrepeat with: {replay_command(self.options)}"
+        return f"faults:\n{faults}\nthe last events:\n{self.last_events}\nreplay with: {replay_command(self.options)}"
 
 
 def replay_command(options):
@@ -82,7 +85,7 @@ def run_seed(options, echo=None):
                 simulation, faults = RevertedDiskSimulation(options.seed, echo), ()
                 simulation.run()
                 report.effects.update(simulation.effects)
-    except Exception as error:  # noqa: BLE001 -- whatever the product raises is a finding
+    except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
         signature = _failure_signature(error)
         last_events = (
             f"{simulation.trace.last()}\n{simulation.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
@@ -105,7 +108,7 @@ def _failure_signature(error):
 
 
 def simulate(options, echo=None):
-    """Run one world. What is raised carries the faults, the last events and the command that repeats it."""
+    """Run one seed. A failure raises, with a note that has the faults, the last events and the replay command."""
     result = run_seed(options, echo)
     if isinstance(result, Failure):
         result.error.add_note(f"seed {options.seed}, {result}")
@@ -189,65 +192,66 @@ def _check_activity(report, simulation):
         raise InsufficientCoverage("no fault had an effect")
 
 
-# What handlers tell their operators is of no use here, and Python would print warnings that nobody takes.
+# Without a handler, Python would print the nodes' warnings, which are expected here.
 logging.getLogger("danube_raft").addHandler(logging.NullHandler())
 
 FAULT_EFFECTS = (
-    "crashed", "boots", "killed log-writer", "killed consensus", "killed kv-server", "paused log-writer", "paused consensus",
-    "paused kv-server", "all_nodes_paused", "syncs_slowed", "syncs_hung", "writes_failed", "crashes_with_pending_writes", "entries_with_skewed_time",
-    "client_messages_dropped", "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged",
-    "low_on_space", "leadership_transfers", "writes_failed_disk_full", "snapshot_writes_failed",
-    "snapshot_reads_failed", "writes_denied",
+    "crashed", "boots", "killed log-writer", "killed consensus", "killed kv-server", "paused log-writer",
+    "paused consensus", "paused kv-server", "all_nodes_paused", "syncs_slowed", "syncs_hung", "writes_failed",
+    "crashes_with_pending_writes", "entries_with_skewed_time", "client_messages_dropped", "lost", "dropped", "delayed",
+    "duplicated", "reordered", "frames_rejected", "clogged", "low_on_space", "leadership_transfers",
+    "writes_failed_disk_full", "snapshot_writes_failed", "snapshot_reads_failed", "writes_denied",
 )  # fmt: skip
-"""What faults did, counted where it happens: a fault that is only told would else count as made. A world in which none
-of this happened shows nothing."""
+"""The consequences of faults, counted where they occur, so that a fault that silently does nothing is detected."""
 MIN_FAULTS_FOR_EFFECT = 8
-"""With fewer faults in a world, chance may leave all of them without effect."""
+"""With fewer faults, all of them may be without effect by chance."""
+COMPLETED_CHANGES = ("remove done", "promote done", "demote done", "transfer done")
 REQUIRED_EFFECTS = (
-    *FAULT_EFFECTS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn", "low_space",
-    "clocks_drifted",
-    "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition", "flap", "links_down", "heal", "slow_syncs", "ttl_keys_read_expired", "ttl_keys_expired", "ttl_keys_swapped", "past_reads",
-    "ttl_keys_read_alive", "session_reads", "concurrent_session_writes", "straggler_writes", "uncertain", "rejected", "overloaded",
-    "swapped", "truncations", "log_chunks", "reads_confirmed", "read_indexes_rejected", "watch_events", "watch_marks", "watch_pauses",
-    "watches_reopened", "watches_resumed_elsewhere", "watches_compacted", "watches_timed_out", "watchers_disconnected",
-    "transfer_leadership", "timeout_now_sent", "transfer_campaigns", "no_space_errors",
-    "crash_at_step", "force_snapshot", "corrupt_snapshot", "fail_snapshot", FAIL_SNAPSHOT_READ, "stopped at start", "stopped_receiving",
-    "snapshots_taken", "logs_purged", "snapshots_sent", "snapshots_installed", "snapshot_writes_interrupted",
-    "restarts_from_snapshot", "snapshot_fallbacks", "snapshots_lost", "snapshots_requested",
-    "disk_full", "started_read_only", "restarts_with_free_space", "read_only_commits",
-    "watcher_queues_full", "watch_frames_delayed", "watch_frames_split", "watches_ahead_of_node",
-    "prefixes_deleted", "pages_after_the_first", "ttl_keys_read_cleared",
-    "revoke", "upgrade", "upgraded", "level_2_requests", "rejected_below_level", "key_owner_writes", "digests_reported", "digests_compared", "deduplicated_writes", "reads_compacted",
-    "transactions_succeeded", "transactions_failed", "fenced_writes", "fenced_off", "locks_held", "queued_for_locks", "lock_requests_abandoned",
-    "granted_leases_expired",
-    "logins", "guarded_writes", "leases_denied", "guarded_reads", "guarded_events",
-    "watches_denied", "strict_compactions",
-    "mirrors_suspended", "mirrors_complete", "mirror_waits", "store_locks_acquired", "store_locks_lost", "store_writes_fenced_off", "lock_holders_paused", "large_deletes",
-    "change_members", *(EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, "remove done", "promote done", "demote done", "transfer done"})),
+    *FAULT_EFFECTS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn",
+    "low_space", "clocks_drifted", "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition",
+    "flap", "links_down", "heal", "slow_syncs", "ttl_keys_read_expired", "ttl_keys_expired", "ttl_keys_swapped",
+    "past_reads", "ttl_keys_read_alive", "session_reads", "concurrent_session_writes", "straggler_writes", "uncertain",
+    "rejected", "overloaded", "swapped", "truncations", "log_chunks", "reads_confirmed", "read_indexes_rejected",
+    "watch_events", "watch_marks", "watch_pauses", "watches_reopened", "watches_resumed_elsewhere", "watches_compacted",
+    "watches_timed_out", "watchers_disconnected", "transfer_leadership", "timeout_now_sent", "transfer_campaigns",
+    "no_space_errors", "crash_at_step", "force_snapshot", "corrupt_snapshot", "fail_snapshot", FAIL_SNAPSHOT_READ,
+    "stopped at start", "stopped_receiving", "snapshots_taken", "logs_purged", "snapshots_sent", "snapshots_installed",
+    "snapshot_writes_interrupted", "restarts_from_snapshot", "snapshot_fallbacks", "snapshots_lost",
+    "snapshots_requested", "disk_full", "started_read_only", "restarts_with_free_space", "read_only_commits",
+    "watcher_queues_full", "watch_frames_delayed", "watch_frames_split", "watches_ahead_of_node", "prefixes_deleted",
+    "pages_after_the_first", "ttl_keys_read_cleared", "revoke", "upgrade", "upgraded", "level_2_requests",
+    "rejected_below_level", "key_owner_writes", "digests_reported", "digests_compared", "deduplicated_writes",
+    "reads_compacted", "transactions_succeeded", "transactions_failed", "fenced_writes", "fenced_off", "locks_held",
+    "queued_for_locks", "lock_requests_abandoned", "granted_leases_expired", "logins", "guarded_writes",
+    "leases_denied", "guarded_reads", "guarded_events", "watches_denied", "strict_compactions", "mirrors_suspended",
+    "mirrors_complete", "mirror_waits", "store_locks_acquired", "store_locks_lost", "store_writes_fenced_off",
+    "lock_holders_paused", "large_deletes", "change_members",
+    *(EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, *COMPLETED_CHANGES})),
 )  # fmt: skip
-"""What must have happened in some of many worlds."""
+"""The effects that must occur at least once across many simulations."""
 RARE_EFFECTS = (*(f"stopped at {step}" for step in SNAPSHOT_STEPS), "installs_interrupted", "transfers_resumed")
 REVERTS_MIN = 100
 """From this many reverted disks on, all of their effects must have occurred."""
 RARE_EFFECTS_MIN_RUNS = 2_000
-"""From so many worlds on, these must have happened too."""
+"""From this many simulations on, `RARE_EFFECTS` are required too."""
 
 
 TWO_NODE_EFFECTS = {
-    "watches_resumed_elsewhere", "watches_ahead_of_node", "leadership_transfers", "timeout_now_sent", "transfer_campaigns",
-    "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged", "digests_compared", "links_down",
+    "watches_resumed_elsewhere", "watches_ahead_of_node", "leadership_transfers", "timeout_now_sent",
+    "transfer_campaigns", "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged",
+    "digests_compared", "links_down",
 }  # fmt: skip
-"""Of `REQUIRED_EFFECTS`, what takes two nodes, beside the faults that do."""
+"""The required effects that need at least two nodes. `fault_kinds_for` covers the faults themselves."""
 THREE_NODE_EFFECTS = {
     "truncations", "force_snapshot", "snapshots_sent",
     "snapshots_installed", "stopped_receiving", "stopped at send", *(f"stopped at {step}" for step in RECEIVER_STEPS),
     "installs_interrupted", "transfers_resumed", "snapshots_lost", "snapshots_requested",
 }  # fmt: skip
-"""Two nodes elect none that lacks anything that one of them has, and leave nobody behind."""
+"""The required effects that need at least three nodes, because two nodes cannot commit while one of them lags."""
 
 
 def min_nodes_for(name):
-    """The smallest cluster in which this can happen."""
+    """Return the smallest cluster size in which this effect can occur."""
     if name in TWO_NODE_EFFECTS:
         return 2
     if name in THREE_NODE_EFFECTS:
@@ -258,8 +262,7 @@ def min_nodes_for(name):
 
 
 def check_coverage(reports):
-    """Over a good number of seeds every kind of fault that there is for clusters of their sizes was made and had its
-    effect. Raises Idle."""
+    """Raise InsufficientCoverage unless every effect that is possible at the simulated cluster sizes has occurred."""
     reports = list(reports)
     effects = Counter()
     leader_changes = max_nodes = 0

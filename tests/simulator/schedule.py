@@ -14,13 +14,13 @@ from tests.simulator.livelock import Livelock
 
 MS = 1_000
 SECOND = 1_000_000
-"""In microseconds, the unit of all virtual time."""
+"""All virtual time is in microseconds."""
 EVENTS_MAX = 300_000
-"""Events of one virtual second: thirty times what the busiest of many worlds had."""
+"""The limit on events per virtual second, about thirty times the count of the busiest normal simulation."""
 
 
 class Schedule:
-    """The events to come, soonest first; `now` is virtual microseconds."""
+    """A priority queue of future events. `now` is the virtual time in microseconds."""
 
     __slots__ = ("_budget_resets_at", "_event_budget", "_events", "_last_rank", "_sequence", "now")
 
@@ -32,17 +32,17 @@ class Schedule:
         self._event_budget = EVENTS_MAX
 
     def at(self, time, event, *arguments):
-        """Plan `event` for `time`, which must not be in the past."""
+        """Schedule `event(*arguments)` for `time`, which must not be in the past."""
         self.at_with_rank(time, 0, event, *arguments)
 
     def at_with_rank(self, time, rank, event, *arguments):
-        """As `at`. Of the events of one time those with a lower `rank` come first, whenever they were planned."""
-        assert time >= self.now, "nothing is planned for the past"
+        """Schedule an event. Simultaneous events run in order of `rank`, and then in the order of scheduling."""
+        assert time >= self.now, "cannot schedule an event in the past"
         self._sequence += 1
         heappush(self._events, (time, rank, self._sequence, event, arguments))
 
     def new_rank(self):
-        """One above all before it."""
+        """Return a rank that is higher than all earlier ranks."""
         self._last_rank += 1
         return self._last_rank
 
@@ -50,7 +50,7 @@ class Schedule:
         self.at(self.now + delay, event, *arguments)
 
     def run_until(self, end):
-        """Let everything happen that is planned up to `end`, and be there."""
+        """Run all events up to the time `end`, and advance the clock to it."""
         events = self._events
         while events and events[0][0] <= end:
             self.now, _, _, event, arguments = heappop(events)

@@ -19,17 +19,17 @@ from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
 
 GRACE_MS = 200
-"""How much longer than its deadline a request is waited for."""
+"""How long the client waits for a response after the request's deadline."""
 
 
 class SessionlessClient:
-    """One such client; it changes to the next endpoint after each operation."""
+    """A client without a session. It switches to the next endpoint after each operation."""
 
     def __init__(self, number, endpoints, schedule, transmit, on_complete):
         self.number = number
         self.operations = []
         self.overloaded_count = 0
-        """How often a node said so."""
+        """The number of `Overloaded` responses."""
         self._endpoints = endpoints
         self._schedule = schedule
         self._transmit = transmit
@@ -53,7 +53,7 @@ class SessionlessClient:
         if self._transmit(self.number, endpoint, body):
             self._schedule.after((timeout_ms + GRACE_MS) * MS, self._time_out, request_id)
         else:
-            # Nothing was sent. Whoever is told goes on at once, so time must pass first.
+            # Nothing was sent. Complete the operation later, so that virtual time advances before the next one.
             self._schedule.after(10 * MS, self._complete, request_id, REJECTED)
 
     def receive_reply(self, body, _node, _sent_at):

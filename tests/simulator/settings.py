@@ -13,7 +13,7 @@ from danube_raft.node.kv_server.service import OWNER_SHARE_DIVISOR
 
 NODES_MAX = 7
 CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
-"""Sizes of clusters, each as often as it is chosen: with one node or two there is little to find."""
+"""Cluster sizes, repeated according to their weight. Clusters of one or two nodes expose few bugs."""
 
 
 WATCHERS_MAX = 4
@@ -21,15 +21,15 @@ SNAPSHOTS_CHANCE = 1 / 3
 MEMBER_CHANGES_CHANCE = 1 / 3
 DIGESTS_CHANCE = 1 / 4
 SESSIONLESS_CLIENT = 1_000
-"""Number of the client without a session."""
+"""The number of the client without a session. The constants below assign a range of numbers to each workload."""
 FIRST_WATCHER = 2_000
-"""Number of the first client that watches."""
+"""The number of the first watcher."""
 FIRST_LIVENESS_CLIENT = 3_000
-"""Clients that write when the faults have ended have numbers from here on."""
+"""The number of the first client that writes after the faults have ended."""
 FIRST_OPERATOR = 9_000
-"""Requests of operators have numbers from here on."""
+"""The number of the first operator that requests a membership change."""
 REVOKING_ADMIN = 8_000
-"""Number of the admin that gives and takes keys; the clients that have those follow."""
+"""The number of the admin that revokes access keys. The key owners have the following numbers."""
 KEY_OWNER_COUNT = 3
 FIRST_BROKER = 7_000
 """Number of the first broker."""
@@ -38,29 +38,28 @@ BROKERS_CHANCE = 1 / 4
 ASYNC_STORE_COUNT = 3
 ASYNC_STORES_CHANCE = 1 / 4
 DELETE_MAX_KEYS = 4
-"""In the worlds with keepers, a delete of more keys takes several revisions.
-
-All keys of the other clients fit into one.
-"""
+"""In simulations with async stores, a delete of more keys takes several revisions. Other workloads stay below it."""
 ACCESS_KEYS_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
-"""So many clients have the admin's key where there are keys. They share its places for waiting commands."""
+"""The number of clients that use the admin's access key, and therefore share its quota of waiting commands."""
 FIRST_FEATURE_CLIENT = 6_000
-"""Number of the first program that uses what is new."""
+"""The number of the first client that uses level 2 features."""
 FEATURE_CLIENT_COUNT = 2
 UPGRADE_CHANCE = 1 / 4
 UPGRADE_DIGEST_INTERVALS_MS = (200, 1_000, 4_000)
-"""The level rises after a digest."""
+"""Short digest intervals, because the feature level rises only after a digest."""
 LOGINS_CHANCE = 1 / 3
 FIRST_CONCURRENT_TASK = 10_000
-"""Number of the first of the tasks that share a store."""
+"""The number of the first task of the concurrent workload."""
 CONCURRENT_TASKS_CHANCE = 1 / 10
 
 
 class Options(NamedTuple):
-    """One world. `nodes` 0: the seed chooses from 1 to `NODES_MAX`, three most often. `seconds`: virtual time with
-    faults; the end, without faults, comes on top. `faults`: the numbers of those to make, of all that the seed plans;
-    None: all."""
+    """The inputs that determine a simulation.
+
+    With `nodes` 0, the seed chooses the cluster size. `seconds` is the virtual duration of the fault phase, which the
+    liveness phase follows. `faults` selects planned faults by number, and None selects all.
+    """
 
     seed: int
     nodes: int = 0
@@ -76,22 +75,22 @@ class Settings(NamedTuple):
     operations_per_s: float
     padding_bytes: int
     drift_ppm: int
-    """How much too fast or too slow a node's clock may be."""
+    """The maximum drift of a node's monotonic clock, in parts per million."""
     watchers: int
     snapshots: bool
-    """Whether nodes make snapshots and forget their logs all the time, and not only when a log has 64 MiB."""
+    """Whether nodes take snapshots and purge their logs after every few entries."""
     concurrent_tasks: int
-    """How many tasks share one store; 0: there is no such program."""
+    """The number of tasks in the concurrent workload, or 0."""
     member_changes: bool = False
-    """Whether the members change."""
+    """Whether the membership changes."""
     access_keys: bool = False
-    """Whether nodes run with keys, and users lose theirs."""
+    """Whether authentication is enabled, and an admin revokes access keys."""
     brokers: int = 0
-    """How many programs coordinate with each other."""
+    """The number of applications that coordinate through transactions, leases and locks."""
     async_stores: int = 0
-    """How many programs have mirrors and locks that the store keeps for them."""
+    """The number of applications that use the real store's mirrors and locks."""
     rolling_upgrade: bool = False
-    """Whether some nodes begin with an older version, and are updated one by one."""
+    """Whether some nodes start with an older version, and are upgraded one at a time."""
     old_feature_level: int = 1
     """The highest feature level that the older version supports."""
     logins: bool = False
@@ -99,7 +98,7 @@ class Settings(NamedTuple):
 
     @property
     def client_numbers(self):
-        """Of all clients that there are while there are faults. The tasks of one store share its connections."""
+        """The clients that a partition can affect. The concurrent tasks share connections, and count as one client."""
         concurrent_tasks = (FIRST_CONCURRENT_TASK,) if self.concurrent_tasks else ()
         brokers = range(FIRST_BROKER, FIRST_BROKER + self.brokers)
         feature_clients = (
@@ -112,7 +111,7 @@ class Settings(NamedTuple):
 def choose_settings(options):
     rng = random.Random(f"{options.seed}/settings")
     nodes = options.nodes or rng.choice(CLUSTER_SIZES)
-    # Nobody reads the log lines of a world that is a test.
+    # Disable the slow-request log, which no check reads.
     config = Config(slow_request_ms=0, space_check_ms=500)
     if rng.random() < 0.5:
         config = replace(
@@ -169,12 +168,11 @@ def choose_settings(options):
 
 
 def _with_rolling_upgrade(seed, settings):
-    """In a quarter of all worlds: nodes of two versions."""
+    """Enable a rolling upgrade for some seeds."""
     rng = random.Random(f"{seed}/update")
     if rng.random() >= UPGRADE_CHANCE:
         return settings
-    # Some of its programs go on writing while others end. With a queue of three messages, a mirror would never catch
-    # up.
+    # Some clients keep writing while the mirrors finish. With a queue of three messages, a mirror would never catch up.
     queue_limit = Config().client_queue_max_messages
     config = replace(
         settings.config, digest_ms=rng.choice(UPGRADE_DIGEST_INTERVALS_MS), client_queue_max_messages=queue_limit
@@ -183,10 +181,7 @@ def _with_rolling_upgrade(seed, settings):
 
 
 def _with_logins(seed, settings):
-    """In a third of all worlds: users with passwords.
-
-    They need feature level 3, which the cluster reaches after a digest.
-    """
+    """Enable logins for some seeds. Passwords need feature level 3, which the cluster reaches after a digest."""
     rng = random.Random(f"{seed}/logins")
     if rng.random() >= LOGINS_CHANCE:
         return settings
@@ -195,7 +190,7 @@ def _with_logins(seed, settings):
 
 
 def _with_concurrent_tasks(seed, settings):
-    """In a tenth of all worlds: hundreds of writes in flight at a time, and queues that have room for them."""
+    """Enable the concurrent workload for some seeds, with queues that can hold hundreds of writes."""
     rng = random.Random(f"{seed}/crowd")
     if rng.random() >= CONCURRENT_TASKS_CHANCE:
         return settings
@@ -216,7 +211,7 @@ def _with_concurrent_tasks(seed, settings):
 
 
 def _with_digests(seed, settings):
-    """In a quarter of all worlds, with snapshots or without: the states are compared all the time."""
+    """Enable frequent digests for some seeds."""
     rng = random.Random(f"{seed}/digests")
     if rng.random() >= DIGESTS_CHANCE:
         return settings
@@ -224,7 +219,7 @@ def _with_digests(seed, settings):
 
 
 def _with_snapshots(seed, settings):
-    """In a third of all worlds: snapshots after a few entries, with hardly any log before them, sent in many chunks."""
+    """Enable frequent snapshots for some seeds, with little retained log and many chunks per transfer."""
     rng = random.Random(f"{seed}/snapshots")
     if rng.random() >= SNAPSHOTS_CHANCE:
         return settings
@@ -235,7 +230,7 @@ def _with_snapshots(seed, settings):
         snapshot_max_ms=rng.choice((1_000, 5_000)),
         snapshot_tail_entries=rng.choice((0, 2, 20)),
         snapshot_tail_bytes=rng.choice((0, 300, 10_000)),
-        # Some dozen messages for what the state comes to be.
+        # Scale the chunks with the values, so that a typical state takes a few dozen chunks.
         snapshot_chunk_bytes=rng.choice((200, 1_000, 10_000)) * (1 + settings.padding_bytes // 300),
         snapshot_window_chunks=rng.choice((1, 2, 8)),
         snapshot_pin_ms=rng.choice((1_000, 3_000, 60_000)),
@@ -245,7 +240,7 @@ def _with_snapshots(seed, settings):
 
 
 def _with_watch_limits(rng, config):
-    """Limits that watches meet: a history that is soon compacted, frames that split a revision, a short queue."""
+    """Sometimes choose limits that watches reach: a short history, small frames and a short client queue."""
     if rng.random() < 0.4:
         config = replace(config, history_max_events=rng.choice((10, 40, 200)))
     if rng.random() < 0.5:

@@ -15,7 +15,7 @@ BUDGET_S = 60.0
 
 
 def shrink(failure, run=run_seed, clock=time.monotonic):
-    """The same failure with as few faults as are found in `BUDGET_S`."""
+    """Return a failure with the same signature and the fewest faults that are found within `BUDGET_S`."""
     deadline = clock() + BUDGET_S
     # Faults that had not started at the time of the failure did not contribute to it.
     numbers = [injected.fault.number for injected in failure.faults]

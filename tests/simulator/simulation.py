@@ -1,4 +1,4 @@
-"""One simulation (a *world*): nodes, network, disks, clients and faults, all derived from one seed, with every check
+"""One simulation: nodes, network, disks, clients and faults, all derived from one seed, with every check
 enabled.
 
 A run has a fault phase, followed by a liveness phase without faults. In the second phase, a leader must be elected
@@ -106,40 +106,40 @@ from tests.simulator.workload import TTL_MAX_MS, Workload
 CLUSTER_ID = 77
 LEADER_TIMEOUTS = 5
 WATCH_TIMEOUT_MS = 60_000
-"""More than a watch takes to notice that its node is dead, to find another, and to be told how far it is; also where a
-queue of three messages ends it again after every ten revisions."""
+"""The time for a watch to detect a dead node, reconnect and catch up, even if a short queue keeps closing it."""
 FIRST_FAULT_MS = 100
-"""After the first node has started: before, there is nothing to disturb."""
+"""The minimum delay between the first node's start and the first fault, so that the fault has a target."""
 OPERATIONS_MIN = 10
-"""What clients have to bring to an end in a world, however little they could do while there were faults."""
+"""The minimum number of successful operations in a simulation, including its liveness phase."""
 OPERATIONS_TIMEOUT_MS = 15_000
-"""More than that takes at the lowest rate, with clients that still wait for nodes that are gone."""
+"""The time for `OPERATIONS_MIN` operations at the lowest rate, while clients may still wait for removed nodes."""
 TASK_LATENCY_US = 300
 STRAGGLER_CHANCE = 1 / 1_000
 STRAGGLER_DELAY_US = 1_500 * MS
-"""Longer than its first attempt is waited for."""
+"""The latency of a straggler, which exceeds the timeout of its first attempt."""
 WRITE_TIMEOUT_MS = 2_000
-"""An attempt that waits for a node that is gone, and one more."""
+"""The time for one attempt that times out on a dead node, and one retry."""
 CATCH_UP_TIMEOUT_MS = 60_000
-"""More than the largest state of these worlds takes in the smallest chunks over the slowest links. No client waits for
-a node that is being helped back; that it ends is demanded here."""
+"""The time to transfer the largest simulated state in the smallest chunks over the slowest links."""
 MESSAGE_ALLOWANCE_MS = 1_000
-"""More than an election and a commit take beside their timeouts: messages, syncs, turns."""
+"""The time that messages, fsyncs and iterations add to the timeouts of an election and a commit."""
 PROBE_TTL_MS = 2_500
 LEASE_PROBE_ATTEMPTS = 3
-"""How often a lease is granted whose end is waited for, where leaders change meanwhile."""
+"""The number of attempts to observe a lease expiry without a leader change."""
 LOCAL_MESSAGE_MS = 20
-"""More than a message takes between two processes of a node."""
+"""An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
-"""More than it takes to bring a few nodes up to date, one after the other, and to tell those that were removed."""
+"""The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
 FEATURE_LEVEL_TIMEOUT_MS = 120_000
-"""More than it takes to hash the largest state of these worlds on the slowest node. In its first minute, a cluster makes so many digests that
-such a node reports none of them in time."""
+"""The time for the slowest node to hash the largest simulated state.
+
+It also covers the cluster's first minute, in which digests are too frequent for such a node to report any in time.
+"""
 ASYNC_STORES_TIMEOUT_MS = 60_000
-"""More than it takes to wait for a lock behind others, which may be lost, and for a mirror."""
+"""The time for an application to wait in a lock's queue, possibly behind lost holders, and then for its mirror."""
 NEW_ID_RESTART_MS = 50
 POLL_INTERVAL_MS = 10
-"""Between two looks at whether a demand is met."""
+"""The interval at which a liveness condition is polled."""
 
 
 class Simulation:
@@ -211,13 +211,13 @@ class Simulation:
             settings.config.client_queue_max_messages,
         )  # fmt: skip
         self.expired_ttl_keys = 0
-        """Keys with a TTL that ended by themselves, as far as that was looked at."""
+        """The number of TTL key expiries that were checked."""
         self.expired_leases = 0
-        """The same of granted leases."""
+        """The number of lease expiries that were checked."""
         self.deduplicated_writes = 0
-        """Writes whose result was not made but remembered, since they had happened before."""
+        """The number of duplicate writes in the log that returned a cached result."""
         self.concurrent_write_count = 0
-        """Writes that clients of one program began beside another one while there were faults."""
+        """The number of writes in the fault phase that started while their application had another in flight."""
         self.watchers = {FIRST_WATCHER + index: self._new_watcher(index) for index in range(settings.watchers)}
         tasks = [self._new_client(FIRST_CONCURRENT_TASK + task) for task in range(settings.concurrent_tasks)]
         self.concurrent_workload = ConcurrentWorkload(self.schedule, self._make_rng("crowd"), tasks)
@@ -246,7 +246,10 @@ class Simulation:
         )
 
     def _make_rng(self, name):
-        """Each part has its own numbers, so that a change to one leaves the others' as they were."""
+        """Return an independent random stream, so that a change to one component does not affect the others.
+
+        The name is part of the stream's seed. Renaming a stream changes every run, and invalidates recorded seeds.
+        """
         return random.Random(f"{self.options.seed}/{name}")
 
     def _new_node(self, member, predecessor):
@@ -264,13 +267,13 @@ class Simulation:
         )
 
     def _assign_new_id(self, node_id):
-        """As the supervisor does at once: the disk gets a new node id."""
+        """Restart a node that has lost data under a new ID, as the supervisor does."""
         successor = self.fleet.assign_new_id(self.nodes[node_id])
         self.schedule.after(NEW_ID_RESTART_MS * MS, successor.boot_if_down, 0)
 
     @property
     def members(self):
-        """Those that belong to the cluster now: all of them, unless members change."""
+        """The nodes in the newest committed configuration, or all active nodes before there is one."""
         member_ids = {member.node_id for member in self.checks.view.configuration.members}
         return [node for node in self.fleet.active_nodes if not member_ids or node.node_id in member_ids]
 
@@ -289,7 +292,7 @@ class Simulation:
     # ---------------------------------------------------------------- running
 
     def run(self):
-        """All of it. Raises Violation, or whatever the product raises."""
+        """Run both phases and all checks. Raises Violation, or any exception of the product."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(link, "time", VirtualTimeModule(self.schedule))
             try:
@@ -335,7 +338,7 @@ class Simulation:
     def _heal(self):
         self.trace.add(self.schedule.now, "heal")
         self.concurrent_write_count = self.applications.concurrent_write_count
-        # A sync that hangs ends when the disk says so.
+        # Healing does not complete an fsync that already hangs, so wait for it.
         hung_until = max(node.disk.busy_until for node in self.nodes.values())
         self.nemesis.stop()
         self.member_changes.stop()
@@ -347,25 +350,27 @@ class Simulation:
         # A disk that was measured just before is still reported as full.
         self.schedule.run_until(max(self.schedule.now, hung_until) + LOCAL_MESSAGE_MS * MS)
         if self.settings.member_changes:
-            # A node repeats what an operator has requested last.
+            # A node keeps retrying an operator's last request until it times out.
             self.schedule.run_until(self.schedule.now + 2 * REQUEST_TIMEOUT_MS * MS)
 
     def _check_liveness(self):
         config = self.settings.config
-        self._wait_for("a leader that all know", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
+        self._wait_for("a leader that all nodes agree on", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
         if self.settings.member_changes:
             self._wait_for(
-                "nodes that run to be the members", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
+                "the membership to match the running nodes", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
             )
-            self._wait_for("a leader that all know", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
+            self._wait_for(
+                "a leader that all nodes agree on", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader
+            )
         self._wait_for(
-            "room on every disk to be seen", 10_000, lambda: not any(node.low_space for node in self.members)
+            "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
         )
         self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_disarmed)
         self._require_writes()
         self._wait_for(f"{OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._has_enough_successes)
         if self.settings.concurrent_tasks:
-            # Long enough for one of its writes to be late, and for hundreds of others meanwhile.
+            # Run long enough for a straggler, and for hundreds of other writes in the meantime.
             self.schedule.run_until(self.schedule.now + 2 * STRAGGLER_DELAY_US)
             self._require_writes()
         self.workload.stop()
@@ -373,7 +378,9 @@ class Simulation:
         self.broker_workload.stop()
         self.async_store_workload.stop()
         self._wait_for(
-            "every program to end its mirrors and locks", ASYNC_STORES_TIMEOUT_MS, self.async_store_workload.is_finished
+            "every application to close its mirrors and locks",
+            ASYNC_STORES_TIMEOUT_MS,
+            self.async_store_workload.is_finished,
         )
         if self.settings.rolling_upgrade:
             # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
@@ -382,7 +389,7 @@ class Simulation:
             self._wait_for("the feature level to rise", FEATURE_LEVEL_TIMEOUT_MS, self._is_at_newest_feature_level)
             self.feature_level_workload.successful_clients.clear()
             self._wait_for(
-                "what the new feature level brings",
+                "a successful level 2 request of every client",
                 OPERATIONS_TIMEOUT_MS,
                 self.feature_level_workload.have_all_succeeded,
             )
@@ -390,21 +397,21 @@ class Simulation:
         self.login_workload.stop()
         self._wait_for("the last response to a user", 10_000, self.login_workload.is_finished)
         self._wait_for(
-            "every client's last answer", 10_000, lambda: not any(client.is_busy for client in self._clients.values())
+            "every client's last response", 10_000, lambda: not any(client.is_busy for client in self._clients.values())
         )
         self._wait_for("every node to catch up", CATCH_UP_TIMEOUT_MS, self._are_replicas_caught_up)
         for index, node in enumerate(self.members):
             self._probe_node(index, node)
-        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
-        self._wait_for("no lease left", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
+        self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
+        self._wait_for("all leases to expire", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
         self._probe_lease()
-        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
-        self._wait_for("progress of a watch, one is silent", WATCH_TIMEOUT_MS, self._are_watches_caught_up)
-        # An entry may have come meanwhile, such as a compaction, which changes no key.
-        self._wait_for("all replicas at the end of the log", 10_000, self._are_replicas_caught_up)
+        self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
+        self._wait_for("every watch to reach the last revision", WATCH_TIMEOUT_MS, self._are_watches_caught_up)
+        # An entry that changes no key, such as a compaction, may have been committed in the meantime.
+        self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
 
     def _require_writes(self):
-        """A write in the session of each program, beside all that the program has in flight, succeeds soon."""
+        """Require a write in each application's session to succeed promptly, despite its other writes in flight."""
         first_number = FIRST_LIVENESS_CLIENT + len(self._clients)
         clients = [
             self._new_client(first_number + index, application)
@@ -414,7 +421,7 @@ class Simulation:
             client.invoke("put", (f"/again/{client.number}", b"%d" % client.number), None, 5_000)
         unused_hosts = len(self.fleet.by_endpoint) - len(self.members)
         self._wait_for(
-            "a write of every program",
+            "a write of every application",
             WRITE_TIMEOUT_MS * (1 + unused_hosts),
             lambda: all(client.operations[-1].outcome == OK for client in clients),
         )
@@ -423,11 +430,11 @@ class Simulation:
         deadline = self.schedule.now + limit_ms * MS
         while not is_met():
             if self.schedule.now >= deadline:
-                raise Violation(f"no progress after the faults, missing {description}: waited {limit_ms} ms")
+                raise Violation(f"no progress after the faults while waiting for {description}: {limit_ms} ms passed")
             self.schedule.run_until(self.schedule.now + POLL_INTERVAL_MS * MS)
 
     def _has_leader(self):
-        """A node without a state learns of the leader when it has got one, which may take longer."""
+        """Whether all nodes agree on a leader. Nodes without state are ignored, because they need a snapshot first."""
         roles = [node.role for node in self.members if node.disk.has_state]
         return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
 
@@ -450,7 +457,7 @@ class Simulation:
         return all(len(node.machine.leases) == 0 for node in self.members)
 
     def _probe_node(self, index, node):
-        """This node takes a write, and reads every key as it is now."""
+        """Require this node to serve a write, and a linearizable read of every register."""
         client = self._new_client(self.settings.clients + index)
         writes = [("put", (key, self.workload.unique_value(client)), None) for key in self.workload.keys[:1]]
         reads = [("get", (key,), LINEARIZABLE) for key in self.workload.keys]
@@ -462,8 +469,7 @@ class Simulation:
                 raise Violation(f"node {node.node_id} does not serve: {client.operations[-1]}")
 
     def _probe_lease(self):
-        """With all leases gone, a new one ends when it is due and not much later. A change of leader, for which cluster time
-        stands still, means another attempt."""
+        """Require a new lease to expire promptly. Retry after a leader change, because it pauses cluster time."""
         config = self.settings.config
         ttl_ms = PROBE_TTL_MS + PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
         client = self._new_client(self.settings.clients + len(self.members))
@@ -471,8 +477,8 @@ class Simulation:
         for number in range(LEASE_PROBE_ATTEMPTS):
             is_over = partial(self._is_lease_probe_over, self._highest_term())
             client.invoke("put_with_ttl", (f"/ttl/probe/{number}", b"", PROBE_TTL_MS), None, 5_000)
-            self._wait_for("an answer to a grant", 6_000, lambda: not client.is_busy)
-            self._wait_for("the end of a lease that was due", limit_ms, is_over)
+            self._wait_for("the response to a lease grant", 6_000, lambda: not client.is_busy)
+            self._wait_for("a due lease to expire", limit_ms, is_over)
             if self._are_all_leases_expired():
                 return
 
@@ -548,7 +554,7 @@ class Simulation:
         return client
 
     def _new_watcher(self, index):
-        """It runs beside a client, on the same machine."""
+        """Create a watcher that shares the host, and thus the partitions, of a workload client."""
         client = self._new_client(FIRST_WATCHER + index)
         rng = self._make_rng(f"watcher {index}")
         env = WatcherEnvironment(self.schedule, self.trace, self.connections, self.checks.report_fact)
@@ -582,8 +588,7 @@ class Simulation:
         return None
 
     def _draw_latency_us(self, client):
-        """Of one message, in microseconds. What the tasks of a crowd send together arrives together, but for a task that does
-        not get to send for a while."""
+        """Draw a message's latency. The writes of one concurrent burst arrive together, except for rare stragglers."""
         if client < FIRST_CONCURRENT_TASK:
             return 100 + int(self._client_rng.expovariate(1 / 200))
         return STRAGGLER_DELAY_US if self._client_rng.random() < STRAGGLER_CHANCE else TASK_LATENCY_US

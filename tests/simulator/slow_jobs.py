@@ -8,17 +8,17 @@ from danube_raft.node.system.forked_job import SlicedJob
 
 
 def split_chunks(chunks, chunk_bytes):
-    """In parts of at most so many bytes."""
+    """Split the chunks into parts of at most `chunk_bytes`."""
     for chunk in chunks:
         for start in range(0, len(chunk), chunk_bytes):
             yield chunk[start : start + chunk_bytes]
 
 
 def make_job_starter(rng, started_jobs, is_slow=lambda: True):
-    """Begins such work: some KB a second, or some hundred. Unless `is_slow()`, it runs at the product's speed.
+    """Return a function that starts background jobs. While `is_slow()` is true, the jobs run in small, slow steps.
 
-    It stays in the list `started_jobs`. Otherwise the garbage collector would let the work of a crashed node delete its
-    file, at a time that no seed decides.
+    Every job stays in `started_jobs`. Otherwise the garbage collector would finalize the job of a crashed node, and
+    delete its file, at a nondeterministic time.
     """
 
     def start_job(name, work):

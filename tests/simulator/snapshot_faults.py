@@ -6,22 +6,22 @@ from danube_raft.node.handler import CONSENSUS, KV, LINKS, LOG
 from tests.simulator.schedule import MS, SECOND
 from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
-NO_TARGET = "nothing to disturb"
-"""What is told of a fault that found nobody."""
+NO_TARGET = "no target"
+"""The description of a fault that found no target."""
 
 LAG_TIMEOUT_US = 6 * SECOND
 LAG_POLL_US = 20 * MS
-"""How long it is waited until the others have forgotten what a node lacks, and how often it is looked for."""
+"""The time limit and the polling interval for the wait until the other nodes have purged past a lagging node."""
 DOWN_MAX_US = 2 * SECOND
 CORRUPTION_VARIANTS = 3
-"""One in so many snapshots is damaged while its node runs and sends it, and one in so many is lost with all others."""
+"""The number of variants of `corrupt_snapshot`, which are equally likely."""
 NODES_MIN = 3
 RECEIVER_STEPS = ("stage", "staged", "install", "load")
-"""Steps of a node that was left behind."""
+"""The steps of a node that receives a snapshot."""
 
 
 class SnapshotFaults:
-    """What they do ends with the other faults, by `stop_all`."""
+    """Injects snapshot faults until `stop_all` is called."""
 
     def __init__(self, schedule, nodes, network):
         self._schedule = schedule
@@ -33,60 +33,60 @@ class SnapshotFaults:
         self._running = False
 
     def force_snapshot_transfer(self, rng):
-        """A node is away until the others have forgotten what it would need; then only a snapshot helps it."""
+        """Take a follower offline until the other nodes have purged the entries that it lacks."""
         node = self._choose_non_leader(rng)
         if node is None:
             return NO_TARGET
         should_crash = rng.random() < 0.5
         self._take_offline(node, should_crash)
-        return f"node {node.node_id} is {'down' if should_crash else 'cut off'} until it needs a snapshot"
+        return f"node {node.node_id} is {'down' if should_crash else 'isolated'} until it needs a snapshot"
 
     def crash_at_step(self, rng):
-        """The node, or one process, ends when it comes to a step, or a moment later; or it is cut off for a while."""
+        """Crash a node, kill one of its processes or isolate it, when or shortly after it reaches a snapshot step."""
         running = [node for node in self._nodes if node.is_up]
         if not running:
             return NO_TARGET
-        # Those of a receiver come about the least.
+        # The receiver's steps get more weight, because they are the rarest.
         step = rng.choice((*SNAPSHOT_STEPS, *RECEIVER_STEPS, *RECEIVER_STEPS))
         target = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
         delay_us = rng.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
         down_us = rng.randrange(DOWN_MAX_US)
         lagging_node = self._choose_non_leader(rng) if step in (*RECEIVER_STEPS, "send") else None
         if lagging_node is not None:
-            # Down, since links are mended at any time.
+            # Crash the node instead of isolating it, because a partition may heal at any time.
             self._take_offline(lagging_node, should_crash=True)
         node = lagging_node if lagging_node is not None and step != "send" else rng.choice(running)
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
         if step == "send" and leaders:
             node = leaders[-1]
         if step == "start":
-            # It has to start for that.
+            # Only a restart reaches this step.
             node.crash()
             self._schedule.after(MS, node.boot_if_down, node.boot_epoch)
         boot_epoch = node.boot_epoch + (not node.is_up)
         injection = (self._inject_now, node, boot_epoch, target, down_us)
         node.snapshot_steps.set_trap(step, lambda: self._schedule.after(delay_us, *injection))
-        return f"{target or 'all'} of node {node.node_id}, {delay_us / MS} ms after it comes to {step}"
+        return f"{target or 'all'} of node {node.node_id}, {delay_us / MS} ms after it reaches the step {step}"
 
     def corrupt_snapshot(self, node, down_us, may_lose_all):
-        """The newest snapshot of a node is damaged, if another good one is left: while the node is down, or while it sends
-        that snapshot to one that was left behind. Or all snapshots of a node are lost while it is down."""
+        """Corrupt a node's newest snapshot, provided that an intact snapshot remains, or lose all of its snapshots.
+
+        The newest snapshot is corrupted while the node is down, or while the leader sends it to a lagging follower.
+        """
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
         others = [other for other in self._nodes if other.is_up and other not in leaders]
         if down_us % CORRUPTION_VARIANTS == 0 and leaders and len(others) >= NODES_MIN - 1:
             self._take_offline(others[0], should_crash=True)
             leader = leaders[-1]
             leader.snapshot_steps.set_trap("send", leader.disk.corrupt_newest_silently)
-            return (
-                f"node {others[0].node_id} is left behind; the snapshot that node {leader.node_id} sends it is damaged"
-            )
+            return f"node {others[0].node_id} lags, and node {leader.node_id} sends it a corrupt snapshot"
         node.crash()
         self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
         if down_us % CORRUPTION_VARIANTS == 1 and may_lose_all:
             node.disk.lose_snapshots(corrupt=down_us % 2 == 0)
             return f"node {node.node_id} is down, and loses all its snapshots"
         description = (
-            "its newest snapshot is damaged" if node.disk.corrupt_newest_snapshot() else "it has no two good snapshots"
+            "its newest snapshot is corrupt" if node.disk.corrupt_newest_snapshot() else "it has no spare snapshot"
         )
         return f"node {node.node_id} is down, {description}"
 

@@ -8,17 +8,17 @@ from tests.simulator.schedule import MS
 from tests.simulator.snapshot_faults import NO_TARGET
 
 MAX_SUCCESSFUL_READS = 4
-"""How many readings may go well before that: a start reads both ends of all that are there, and then one of them."""
+"""Bounds the successful reads before the failure. A start reads both ends of each snapshot, then one in full."""
 RESTART_CHANCE = 0.6
-"""So often the node starts again at once, which reads the most."""
+"""The chance of an immediate restart, which causes the most snapshot reads."""
 RESTART_MAX_US = 500 * MS
 
 
 def fail_snapshot_read(schedule, rng, node):
-    """One of the node's next readings of a snapshot fails."""
+    """Make one of the node's next snapshot reads fail. Returns a description of the fault."""
     if not node.is_up:
         return NO_TARGET
-    # One that is still starting may have nothing else to begin with: at its next start that is looked at.
+    # Restart a node that is still starting, because only a new start protects its last usable snapshot.
     successes_first, should_restart = (
         rng.randrange(MAX_SUCCESSFUL_READS),
         rng.random() < RESTART_CHANCE or not node.is_serving,
@@ -27,4 +27,5 @@ def fail_snapshot_read(schedule, rng, node):
     if should_restart:
         node.crash()
         schedule.after(rng.randrange(RESTART_MAX_US), node.boot_if_down, node.boot_epoch)
-    return f"node {node.node_id} reads {successes_first} snapshots and then fails{', from its start on' if should_restart else ''}"
+    restart = "restarts, " if should_restart else ""
+    return f"node {node.node_id} {restart}reads {successes_first} snapshots and then fails"

@@ -17,10 +17,11 @@ from tests.simulator.checks.facts import (
 from tests.simulator.schedule import MS
 
 SNAPSHOT_STEPS = ("take", "taken", "purge", "send", "stage", "staged", "install", "load", "start")
-"""Begin to write one, have written it; forget the log; send and receive a chunk; have received all; begin the log behind
-it; load it into the state machine; begin with one's own after a restart."""
+"""In order: start and finish writing a snapshot, purge the log, send a chunk, receive a chunk, receive the last chunk,
+reset the log, load the leader's snapshot, and load a local snapshot after a restart.
+"""
 STATE_LOSS_STEPS = ("discard", "request")
-"""Steps of a node that has lost its state, beside those of receiving: give it up, and request a snapshot."""
+"""The additional steps of a diverged node: discard its state, and request a snapshot."""
 
 _STEP_BY_MESSAGE = {
     local.Purge: "purge",
@@ -32,7 +33,7 @@ _STEP_BY_MESSAGE = {
 
 
 SILENCE_US = 300 * MS
-"""A transfer that says nothing for so long was broken."""
+"""A transfer counts as interrupted after this long without a chunk."""
 
 
 class _ReceivedChunk(NamedTuple):
@@ -52,10 +53,10 @@ class SnapshotSteps:
         self._is_taking = self._is_installing = False
         self._loaded_point = (0, 0)
         self._last_chunk = None
-        """The last that was taken."""
+        """The last snapshot chunk that the node received."""
 
     def set_trap(self, step, callback):
-        """Call `callback` when `step` is reached, once; in place of any trap before."""
+        """Call `callback` once, when `step` is next reached. This replaces any earlier trap."""
         assert step in (*SNAPSHOT_STEPS, *STATE_LOSS_STEPS)
         self._trap = (step, callback)
 
@@ -68,7 +69,7 @@ class SnapshotSteps:
         self._trap = None
 
     def on_local_message(self, message, to_log=False):
-        """One of the node's processes sends this to another; `to_log`: to the log-writer."""
+        """Track a message between two of the node's processes. `to_log` is set if the log-writer receives it."""
         node_id = self._node_id
         if isinstance(message, local.GetChain):
             if not to_log:
@@ -91,7 +92,7 @@ class SnapshotSteps:
             self._reach_step(step)
 
     def on_state_lost(self):
-        """The kv-server has ended because its state is wrong."""
+        """Track the exit of a kv-server whose state has diverged."""
         self._report_fact(StateDiscarded(self._node_id))
         self._reach_step("discard")
 
@@ -105,7 +106,7 @@ class SnapshotSteps:
             self._reach_step("request")
 
     def on_peer_receive(self, header, message, now):
-        """Consensus takes this of a peer, at virtual time `now`."""
+        """Track a peer message that consensus receives at virtual time `now`."""
         if isinstance(message, peer.SnapshotChunk):
             previous_chunk = self._last_chunk
             self._last_chunk = _ReceivedChunk(message.sha256, header.sender, header.term, now)
@@ -131,7 +132,7 @@ class SnapshotSteps:
             self._counts["snapshots_installed"] += 1
         elif message.index:
             self._counts["restarts_from_snapshot"] += 1
-            # One that is newer is there and cannot be read.
+            # Count a fallback if a newer snapshot exists but is unreadable.
             self._counts["snapshot_fallbacks"] += self._disk.has_corrupt_snapshot_after(message.index)
 
     def _reach_step(self, step):

@@ -68,17 +68,17 @@ def completed(
     return operation.complete(outcome, interval[1], result, revision)
 
 
-# ---------------------------------------------------------------- while a cluster runs
+# ---------------------------------------------------------------- online checks
 
 
 def configuration_entry(index, term, voters, outgoing=()):
-    """An entry that says who votes from then on."""
+    """Return a configuration entry with these voters."""
     members = tuple(Member(node, VOTER, f"node{node}:1", f"node{node}:2") for node in voters)
     return entry(index, term)._replace(kind=KIND_CONFIGURATION, payload=pack(Configuration(members, outgoing)))
 
 
 def create_disjoint_quorums(stream):
-    """Node 3 can elect itself, and the others can elect one of them."""
+    """Give node 3 a configuration in which it can elect itself, while nodes 1 and 2 can elect another leader."""
     for node in (1, 2, 3):
         stream.write(node, *([ENTRY_2] if node == 3 else []), configuration_entry(3, 1, (1, 2, 3)))
     stream.write(3, configuration_entry(4, 2, (3,)))
@@ -96,10 +96,10 @@ def snapshot_fact(index, chain=b"c"):
     return facts.SnapshotReported(1, local.SnapshotDone(index, 1, chain, 100, b"s", 0, b""))
 
 
-def frame_fact(*keys_and_revisions, more=False):
-    """What a node sends to the watch: deletes of (key, revision)."""
+def frame_fact(*keys_and_revisions, has_more=False):
+    """Return a watch frame with a delete event for each (key, revision)."""
     events = tuple((DELETE_EVENT, (key, None, 0, revision, 0, 0, 0), None) for key, revision in keys_and_revisions)
-    return facts.WatchFrameReceived(WATCH, (FRAME_EVENTS, events, keys_and_revisions[-1][1], more))
+    return facts.WatchFrameReceived(WATCH, (FRAME_EVENTS, events, keys_and_revisions[-1][1], has_more))
 
 
 def ttl_read_fact(*value, interval):
@@ -115,37 +115,70 @@ ENTRY_2, ENTRY_3 = entry(2, 1, b"x"), entry(3, 1, b"y")
 
 
 NODE_VIOLATIONS = {
-    "both lead term 1": lambda s: s.role(2, "leader", 1, 2),
-    "leads term 2 with the votes of 1 of 3": lambda s: (s.write(3, state=HardState(2, 3)), s.role(3, "leader", 2, 3)),
-    "log matching": lambda s: s.write(3, entry(2, 1, b"other")),
-    "leader completeness": lambda s: s.elect(3, 2, entry(2, 2)),
-    "instead of 3": lambda s: s.checks.report_fact(EntriesDelivered(1, (ENTRY_2,))),
-    "not on its own disk": lambda s: (s.write(3, ENTRY_2, sync=False), s.checks.report_fact(EntriesDelivered(3, (entry(1, 1), ENTRY_2)))),
-    "1 of 3 disks": lambda s: (s.write(1, ENTRY_3), s.checks.report_fact(EntriesDelivered(1, (ENTRY_3,)))),
-    "too few disks are left": lambda s: (s.write(3, ENTRY_2), s.write(2, truncate_from=2), s.write(3, truncate_from=2)),
-    "by counting": lambda s: (s.write(1, ENTRY_3), s.write(2, ENTRY_3), s.elect(2, 2, entry(4, 2)), s.send(2, 3, 2, peer.Heartbeat(1, 3, 0))),
-    "may serve a read at 1": lambda s: (s.checks.report_fact(facts.ReadIndexRequested(3, 7)), s.checks.report_fact(facts.ReadIndexReturned(3, 7, 1))),
-    "replaces .term, vote.": lambda s: s.write(2, state=HardState(1, 3)),
-    "term of node 1 goes back": lambda s: s.role(1, "follower", 0, 0),
-    "applied index of node 1": lambda s: s.checks.report_fact(EntriesApplied(1, 1)),
-    "commit index sent of node 1": lambda s: s.send(1, 3, 1, peer.Heartbeat(2, 1, 0)),
-    "votes for 1 and 3": lambda s: (s.checks.report_fact(facts.NodeBooted(2, 2)), s.send(2, 3, 1, peer.VoteReply(True))),
-    "vote that is not durable": lambda s: s.send(3, 1, 2, peer.RequestVote(1, 1, False)),
-    "acks index 2": lambda s: s.send(3, 1, 1, peer.AppendReply(True, 2, 0, 0, True)),
-    "term that is not durable": lambda s: s.send(3, 2, 5, peer.AppendReply(True, 1, 0, 0, True)),
-    "which allows disjoint quorums": lambda s: s.write(1, configuration_entry(3, 1, (1, 4, 5))),
+    "both lead term 1": lambda stream: stream.role(2, "leader", 1, 2),
+    "leads term 2 with the votes of 1 of 3": lambda stream: (
+        stream.write(3, state=HardState(2, 3)),
+        stream.role(3, "leader", 2, 3),
+    ),
+    "log matching": lambda stream: stream.write(3, entry(2, 1, b"other")),
+    "leader completeness": lambda stream: stream.elect(3, 2, entry(2, 2)),
+    "instead of 3": lambda stream: stream.checks.report_fact(EntriesDelivered(1, (ENTRY_2,))),
+    "not on its own disk": lambda stream: (
+        stream.write(3, ENTRY_2, sync=False),
+        stream.checks.report_fact(EntriesDelivered(3, (entry(1, 1), ENTRY_2))),
+    ),
+    "1 of 3 disks": lambda stream: (
+        stream.write(1, ENTRY_3),
+        stream.checks.report_fact(EntriesDelivered(1, (ENTRY_3,))),
+    ),
+    "too few disks are left": lambda stream: (
+        stream.write(3, ENTRY_2),
+        stream.write(2, truncate_from=2),
+        stream.write(3, truncate_from=2),
+    ),
+    "by counting": lambda stream: (
+        stream.write(1, ENTRY_3),
+        stream.write(2, ENTRY_3),
+        stream.elect(2, 2, entry(4, 2)),
+        stream.send(2, 3, 2, peer.Heartbeat(1, 3, 0)),
+    ),
+    "may serve a read at 1": lambda stream: (
+        stream.checks.report_fact(facts.ReadIndexRequested(3, 7)),
+        stream.checks.report_fact(facts.ReadIndexReturned(3, 7, 1)),
+    ),
+    "replaces .term, vote.": lambda stream: stream.write(2, state=HardState(1, 3)),
+    "term of node 1 goes back": lambda stream: stream.role(1, "follower", 0, 0),
+    "applied index of node 1": lambda stream: stream.checks.report_fact(EntriesApplied(1, 1)),
+    "commit index sent of node 1": lambda stream: stream.send(1, 3, 1, peer.Heartbeat(2, 1, 0)),
+    "votes for 1 and 3": lambda stream: (
+        stream.checks.report_fact(facts.NodeBooted(2, 2)),
+        stream.send(2, 3, 1, peer.VoteReply(True)),
+    ),
+    "vote that is not durable": lambda stream: stream.send(3, 1, 2, peer.RequestVote(1, 1, False)),
+    "acks index 2": lambda stream: stream.send(3, 1, 1, peer.AppendReply(True, 2, 0, 0, True)),
+    "term that is not durable": lambda stream: stream.send(3, 2, 5, peer.AppendReply(True, 1, 0, 0, True)),
+    "which allows disjoint quorums": lambda stream: stream.write(1, configuration_entry(3, 1, (1, 4, 5))),
     "two disjoint quorums": create_disjoint_quorums,
-    "index 3 is not on the disks": lambda s: (s.write(1, configuration_entry(3, 1, (1, 2, 4), (1, 2, 3))), s.write(1, configuration_entry(4, 1, (1, 2, 4)))),
-    "purges its log up to 2": lambda s: s.checks.report_fact(PurgeIssued(1, 2, ((2, 1),))),
-    "no such snapshot": lambda s: s.checks.report_fact(facts.LogStartMoved(3, 2, 1, installed=True)),
-    "and has applied 2": lambda s: s.checks.report_fact(snapshot_fact(3)),
-    "a different snapshot": lambda s: (s.checks.report_fact(snapshot_fact(2)), s.checks.report_fact(snapshot_fact(2, b"d"))),
-    "is already at 2": lambda s: s.checks.report_fact(SnapshotLoadRequested(1, 2, 1, installed=True)),
-    "does not match the log": lambda s: (s.checks.report_fact(SnapshotLoadRequested(1, 2, 1, False)), s.checks.report_fact(SnapshotLoaded(1, 2, state_digest(Machine())))),
-    "a digest of 3 in entry 3": lambda s: report_digest(s, bytes(32), digest_index=3),
-    "digest of 2 that does not match the log": lambda s: report_digest(s, bytes(32)),
-    "discards a correct state": lambda s: s.checks.report_fact(facts.StateDiscarded(2)),
-}  # fmt: skip
+    "index 3 is not on the disks": lambda stream: (
+        stream.write(1, configuration_entry(3, 1, (1, 2, 4), (1, 2, 3))),
+        stream.write(1, configuration_entry(4, 1, (1, 2, 4))),
+    ),
+    "purges its log up to 2": lambda stream: stream.checks.report_fact(PurgeIssued(1, 2, ((2, 1),))),
+    "no such snapshot": lambda stream: stream.checks.report_fact(facts.LogStartMoved(3, 2, 1, installed=True)),
+    "and has applied 2": lambda stream: stream.checks.report_fact(snapshot_fact(3)),
+    "a different snapshot": lambda stream: (
+        stream.checks.report_fact(snapshot_fact(2)),
+        stream.checks.report_fact(snapshot_fact(2, b"d")),
+    ),
+    "is already at 2": lambda stream: stream.checks.report_fact(SnapshotLoadRequested(1, 2, 1, installed=True)),
+    "does not match the log": lambda stream: (
+        stream.checks.report_fact(SnapshotLoadRequested(1, 2, 1, False)),
+        stream.checks.report_fact(SnapshotLoaded(1, 2, state_digest(Machine()))),
+    ),
+    "a digest of 3 in entry 3": lambda stream: report_digest(stream, bytes(32), digest_index=3),
+    "digest of 2 that does not match the log": lambda stream: report_digest(stream, bytes(32)),
+    "discards a correct state": lambda stream: stream.checks.report_fact(facts.StateDiscarded(2)),
+}
 
 
 @pytest.mark.parametrize("violation", NODE_VIOLATIONS)
@@ -157,14 +190,18 @@ def test_online_checks_detect_node_violation(violation):
 CLIENT_VIOLATIONS = {
     "unexpected error": [OperationCompleted(completed("put", "/k/0", b"a", outcome=REJECTED, error="Fatal: whatever"))],
     "read an older revision": [OperationCompleted(completed("get", "/k", result=(None,), revision=6, seen_revision=7))],
-    r"gone 0\.001 ms before": [OperationCompleted(GRANT), ttl_read_fact(interval=(9_000, 10_999))],
-    "its TTL was cleared": [OperationCompleted(GRANT), OperationCompleted(CLEARING_PUT), ttl_read_fact(interval=(90_000, 90_001))],
+    r"expired 0\.001 ms before": [OperationCompleted(GRANT), ttl_read_fact(interval=(9_000, 10_999))],
+    "its TTL was cleared": [
+        OperationCompleted(GRANT),
+        OperationCompleted(CLEARING_PUT),
+        ttl_read_fact(interval=(90_000, 90_001)),
+    ],
     "recreated": [OperationCompleted(GRANT), OperationCompleted(REPEATED_GRANT)],
     "5 after 5 was complete": [SUBSCRIPTION, frame_fact(("/a/1", 5)), frame_fact(("/a/2", 5))],
-    "5 was incomplete": [SUBSCRIPTION, frame_fact(("/a/1", 5), more=True), frame_fact(("/a/1", 6))],
+    "5 was incomplete": [SUBSCRIPTION, frame_fact(("/a/1", 5), has_more=True), frame_fact(("/a/1", 6))],
     "no event": [facts.WatchEventsDelivered(WATCH, 5, ())],
     "goes back to 2": [facts.WatchProgressReported(WATCH, 5), facts.WatchProgressReported(WATCH, 2)],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("violation", CLIENT_VIOLATIONS)
@@ -203,11 +240,11 @@ def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_qu
             report_fact(facts.MessageSent(peer.Header(77, 1, 2, 1, 1), peer.Heartbeat(1, 0, 0)))
 
 
-# ---------------------------------------------------------------- when it is over
+# ---------------------------------------------------------------- history checks
 
 
 def archive_from(*payloads):
-    """What these commands make, 100 ms apart."""
+    """Return the archive of a log with these commands, stamped 100 ms apart."""
     archive = Archive()
     replay(
         [Entry(i, 1, KIND_BATCH, 100 * i, 0, (1, 1, i), command) for i, command in enumerate(payloads, start=1)],
@@ -226,7 +263,7 @@ def archive_with_revisions(*revisions):
 PUT, DELETE = payload("put", "/k", b"a"), payload("delete", "/k")
 LEASE_COMMANDS = (payload("lease_grant", 50), *(payload("put", key, b"", False, 1) for key in ("/a", "/b")))
 LEASE_REVISIONS_AND_TIMES = [1, 1, 2, 3, 4], [0, 0, 0, 0, 50 * MS]
-"""By index of the log of a lease: revision and time."""
+"""The revision and the commit time at each index of a log that starts with `LEASE_COMMANDS`."""
 EXPIRY_ARCHIVE = archive_from(payload("put_with_ttl", "/ttl/1", b"a", 10), payload("expire", ((1, 0),)))
 LEASE_GRANT = completed("lease_grant", 50, result=(1,), revision=1, interval=(5_000, 5_500))
 LOCK_COMMANDS = (payload("lease_grant", 50), payload("lock", f"{LOCKS_PREFIX}a", 1))
@@ -254,34 +291,65 @@ READ_ONLY_USER_RECORD = (f"{USERS_PREFIX}{REVOKED_USER}", b'{"keys": {"1": "key"
 
 
 HISTORY_VIOLATIONS = {
-    "not linearizable": lambda: check_registers([completed("put", "/k", b"a"), completed("get", "/k", result=(None,), consistency=LINEARIZABLE, interval=(3, 4))]),
+    "not linearizable": lambda: check_registers(
+        [
+            completed("put", "/k", b"a"),
+            completed("get", "/k", result=(None,), consistency=LINEARIZABLE, interval=(3, 4)),
+        ]
+    ),
     "acknowledged and lost": lambda: check_exactly_once([completed("put", "/k", b"a", result=(2, 1, None))], []),
-    "written 2 times": lambda: check_exactly_once([completed("put", "/k", b"a", outcome=UNCERTAIN)], archive_from(PUT, PUT).events),
-    "no client wrote": lambda: check_exactly_once([completed("put", "/k", b"a", outcome=REJECTED)], archive_from(PUT).events),
-    "moved 2 times": lambda: check_exactly_once(OVERLAPPING_ALLOCATIONS[:1], archive_from(*2 * (payload("allocate_id", "ids", 3),)).events),
+    "written 2 times": lambda: check_exactly_once(
+        [completed("put", "/k", b"a", outcome=UNCERTAIN)], archive_from(PUT, PUT).events
+    ),
+    "no client wrote": lambda: check_exactly_once(
+        [completed("put", "/k", b"a", outcome=REJECTED)], archive_from(PUT).events
+    ),
+    "moved 2 times": lambda: check_exactly_once(
+        OVERLAPPING_ALLOCATIONS[:1], archive_from(*2 * (payload("allocate_id", "ids", 3),)).events
+    ),
     "twice": lambda: check_unique_ids(OVERLAPPING_ALLOCATIONS),
     "absent key": lambda: check_key_lifetimes([tombstone("/a", 4)]),
     "the key was": lambda: check_reads([completed("get", "/k", result=(None,))], archive_from(PUT)),
     "has applied 0": lambda: check_replicas({1: replay([])}, replay([entry(1, 1, PUT)])),
-    "differs from the replayed log": lambda: check_replicas({1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])),
+    "differs from the replayed log": lambda: check_replicas(
+        {1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])
+    ),
     "a gap: 4": lambda: check_revisions(archive_with_revisions(2, 4)),
     "more than one": lambda: check_revisions(archive_with_revisions(2, 2)),
-    "has ": lambda: check_prefixes([completed("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))], archive_from(PUT)),
+    "has ": lambda: check_prefixes(
+        [completed("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))], archive_from(PUT)
+    ),
     "unexplained removal of /k": lambda: check_removals([], archive_from(PUT, DELETE)),
-    "acknowledged but not applied": lambda: check_removals([completed("delete", "/k", result=(1, None), revision=3)], archive_from(PUT, PUT)),
+    "acknowledged but not applied": lambda: check_removals(
+        [completed("delete", "/k", result=(1, None), revision=3)], archive_from(PUT, PUT)
+    ),
     "more than one command": lambda: check_revisions(archive_from(PUT, payload("txn", *MOVE_TXN_AND_RESULT[0]))),
-    "instead of": lambda: check_transactions([completed("txn", *MOVE_TXN_AND_RESULT[0], result=MOVE_TXN_AND_RESULT[1], revision=3)], archive_from(PUT, DELETE, PUT)),
-    "ends lease 1 with": lambda: check_leases([], archive_from(*LEASE_COMMANDS, payload("delete", "/a")), *LEASE_REVISIONS_AND_TIMES, 0),
-    "ended 3.0 ms early": lambda: check_leases([LEASE_GRANT], archive_from(*LEASE_COMMANDS, payload("expire", ((1, 0),))), *LEASE_REVISIONS_AND_TIMES, 0),
-    "the queue was": lambda: check_locks([completed("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))], archive_from(*LOCK_COMMANDS)),
+    "instead of": lambda: check_transactions(
+        [completed("txn", *MOVE_TXN_AND_RESULT[0], result=MOVE_TXN_AND_RESULT[1], revision=3)],
+        archive_from(PUT, DELETE, PUT),
+    ),
+    "ends lease 1 with": lambda: check_leases(
+        [], archive_from(*LEASE_COMMANDS, payload("delete", "/a")), *LEASE_REVISIONS_AND_TIMES, 0
+    ),
+    "ended 3.0 ms early": lambda: check_leases(
+        [LEASE_GRANT], archive_from(*LEASE_COMMANDS, payload("expire", ((1, 0),))), *LEASE_REVISIONS_AND_TIMES, 0
+    ),
+    "the queue was": lambda: check_locks(
+        [completed("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))], archive_from(*LOCK_COMMANDS)
+    ),
     "written with token 2": lambda: check_locks([LOCK_REQUEST], archive_from(*STALE_TOKEN_COMMANDS)),
     "expired early": lambda: check_expiries([GRANT], EXPIRY_ARCHIVE, [1, 2, 3], [0, 1_500, 5_000], 0),
     "a former holder has written": lambda: check_mirrors([], archive_from(*DECREASING_TOKEN_COMMANDS)),
-    "while no key had write permission": lambda: check_revocations([entry(1, 1, payload("put", f"{REVOCATION_PREFIX}1", b"v"))], [READ_ONLY_USER_RECORD, (f"{REVOCATION_PREFIX}1", b"v", 3, 3, 1, 0, 0)]),
-    "a node of 0.1.0 cannot apply": lambda: check_level_1([entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]),
+    "while no key had write permission": lambda: check_revocations(
+        [entry(1, 1, payload("put", f"{REVOCATION_PREFIX}1", b"v"))],
+        [READ_ONLY_USER_RECORD, (f"{REVOCATION_PREFIX}1", b"v", 3, 3, 1, 0, 0)],
+    ),
+    "a node of 0.1.0 cannot apply": lambda: check_level_1(
+        [entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]
+    ),
     "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], archive_from(PUT)),
     "serves 3 watches over 2": lambda: check_no_leaked_watches(1, 3, 2),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("violation", HISTORY_VIOLATIONS)

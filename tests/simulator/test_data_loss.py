@@ -17,7 +17,7 @@ OLD_NODE_ID, NEW_NODE_ID, CLUSTER_ID = 7, 8, 4711
 
 
 def disk_after_random_writes(seed):
-    """The disk of a node that has stopped after some writes; some have replaced the end of its log."""
+    """Return the disk of a node that stopped after random writes, some of which truncated its log."""
     rng = random.Random(seed)
     disk = Disk(rng, lambda _: None)
     keeper = MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID)

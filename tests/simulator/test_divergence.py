@@ -23,14 +23,14 @@ WRITER_CLIENT, DIGEST_CLIENT = 5_000, 5_001
 
 
 def divergence_settings(seed, nodes):
-    """Snapshots all the time, so that there is something to falsify, and a digest when it is asked for."""
+    """Return settings with frequent snapshots, which the scenario corrupts, and with digests only on request."""
     config = replace(
         Config(slow_request_ms=0),
         digest_ms=0,
         snapshot_log_bytes=1_000,
         snapshot_backoff_max_ms=100,
         snapshot_tail_entries=20,
-        # Many chunks, so that there is time to disturb their transfer.
+        # Use many chunks, so that a crash can interrupt the transfer.
         snapshot_chunk_bytes=40,
         snapshot_window_chunks=1,
     )
@@ -49,9 +49,9 @@ def divergence_settings(seed, nodes):
 
 
 class DivergenceScenario:
-    """Makes one node wrong and has it found, step by step.
+    """Corrupts one node's state, requests a digest that exposes it, and follows the recovery.
 
-    What it changes is the past of a key, which no client looks at.
+    Only a past version of one key is corrupted, which no client reads.
     """
 
     def __init__(self, simulation, *, victim_is_leader, crash_step, leader_crashes):
@@ -85,12 +85,12 @@ class DivergenceScenario:
 
     def _corrupt_follower(self):
         if not self._are_all_ready():
-            # Who lacks something might get a snapshot of the wrong state.
+            # A lagging node might otherwise receive a snapshot of the corrupt state.
             return False
         followers = [node for node in self.simulation.nodes.values() if node.is_up and node.role.role == "follower"]
         for node in followers:
             files = [bytes(node.disk.folder.files[name]) for name in node.disk.folder.snapshot_names]
-            # With its whole log the node would make its state anew at once.
+            # A node with its whole log would immediately rebuild the correct state.
             is_purged = node.disk.log_bounds[0] and not node.disk.unsynced
             if is_purged and files and all(TRUE_VALUE in file and b"later" in file for file in files):
                 node.crash()
@@ -117,11 +117,11 @@ class DivergenceScenario:
         self._is_digest_requested, self._boot_epoch = True, victim.boot_epoch
 
     def _are_all_ready(self):
-        """Who has not caught up leaves a digest out."""
+        """Whether all nodes have caught up. A lagging node would skip the digest."""
         return all(node.is_up and node._kv is not None and node._kv.ready for node in self.simulation.nodes.values())
 
     def _set_trap(self, victim):
-        # Before what it says there can have arrived.
+        # Crash after one microsecond, before the step's message can arrive.
         victim.snapshot_steps.set_trap(
             self.crash_step, lambda: self.simulation.schedule.after(1, self._crash_and_restart, victim)
         )
@@ -146,7 +146,7 @@ class DivergenceScenario:
 
 
 def run_scenario(monkeypatch, seed, nodes=3, *, victim_is_leader=False, crash_step="", leader_crashes=0):
-    """The world is run to its end: all replicas equal the log then, and every node serves."""
+    """Run the scenario. Asserts that the first digest exposes one diverged node, and that the second is unanimous."""
     monkeypatch.setattr(
         "tests.simulator.simulation.choose_settings", lambda options: divergence_settings(options.seed, nodes)
     )
@@ -156,7 +156,7 @@ def run_scenario(monkeypatch, seed, nodes=3, *, victim_is_leader=False, crash_st
     )
     simulation.run()
     digests = simulation.checks.digests
-    assert scenario.victim is not None, "nothing was falsified"
+    assert scenario.victim is not None, "no node's state was corrupted"
     assert digests.replaced_count == 1
     assert scenario.victim.counts["snapshots_requested"] > 0
     assert not simulation.checks.view.corrupted_nodes

@@ -48,7 +48,7 @@ def test_disk_reports_writes_durable_only_after_fsync():
     disk.open()
     disk.write((log_write(1), log_write(2)))
     assert synced == []
-    assert len(disk.read(1, 2, 1_000)) == 2, "it can be read at once"
+    assert len(disk.read(1, 2, 1_000)) == 2, "an unsynced write must be readable"
     disk.finish_sync()
     assert synced == [1, 2]
 
@@ -110,7 +110,7 @@ def test_failed_mark_write_may_or_may_not_survive_a_crash(when, surviving_counts
         disk.crash()
         slots = disk.mark.read_slots()
         has_survived = decode(slots[0]) == (7, DurableMark())
-        assert not has_survived or disk.open().last.index == 1, "the log was written before"
+        assert not has_survived or disk.open().last.index == 1, "the mark survived without the earlier log write"
         outcomes.add(int(has_survived))
     assert outcomes == surviving_counts
 
@@ -119,7 +119,7 @@ def test_failed_mark_write_may_or_may_not_survive_a_crash(when, surviving_counts
 
 
 class TwoNodeNetwork:
-    """Two nodes and what arrived where."""
+    """A network of two nodes that records delivered frames and closed connections."""
 
     def __init__(self, seed=1):
         self.schedule = Schedule()
@@ -148,7 +148,7 @@ def test_cut_link_silently_drops_new_and_in_flight_frames():
     net.network.isolate(2, inward=True, outward=False, reset=False)
     assert all(net.send(5))
     assert net.drain() == []
-    assert net.network.send(2, 1, b"0"), "the other direction is sound"
+    assert net.network.send(2, 1, b"0"), "the other direction must still work"
     assert net.drain() == [0]
     net.network.heal()
     net.send(1)
@@ -156,7 +156,7 @@ def test_cut_link_silently_drops_new_and_in_flight_frames():
 
 
 def test_closed_connection_is_reported_until_it_heals():
-    """As ZeroMQ does: at once, and then with every refused attempt."""
+    """Like ZeroMQ, the network reports the close immediately, and then every failed connection attempt."""
     net = TwoNodeNetwork()
     net.network.cut(1, 2, reset=True)
     net.schedule.run_until(SECOND)
@@ -168,7 +168,7 @@ def test_closed_connection_is_reported_until_it_heals():
     assert net.closed_links == []
     net.network.cut(1, 2, reset=False)
     net.drain()
-    assert net.closed_links == [], "no packet tells of it"
+    assert net.closed_links == [], "a silent cut must not be reported"
     net.network.heal()
     net.network.interrupt([(2, 1)], 30 * MS)
     net.drain()
@@ -190,7 +190,7 @@ def test_vanished_host_does_not_close_its_connections():
 
 
 class EchoHandler(Handler):
-    """A handler that says what it hears, and wants a turn at `wake_at`."""
+    """A handler that echoes every message, and has one timer at `wake_at`."""
 
     def __init__(self):
         self.outbox = []
@@ -267,7 +267,7 @@ def test_process_output_waits_for_fsync_and_is_lost_on_exit():
     assert len(sync_times) == 1
 
 
-@pytest.mark.parametrize("method_name", ["turn", "receive"])
+@pytest.mark.parametrize("method_name", ["tick", "receive"])
 @pytest.mark.parametrize("error", [DiskFailed("worn out"), Corrupt("bad bytes")])
 def test_handler_error_fails_the_run_unless_it_was_injected(error, method_name):
     def raise_error(*_):
@@ -313,7 +313,7 @@ def write_test_snapshot(disk, index):
 
 
 def test_disk_crash_can_revert_a_purge():
-    """Nobody waits for its sync; who took it for done would miss the entries that come back."""
+    """Nothing waits for the fsync of a purge, so purged entries can reappear after a crash."""
     outcomes = set()
     for seed in range(20):
         disk, durable_changes = disk_with_entries(5, seed)
@@ -344,14 +344,14 @@ def test_snapshot_install_point_is_durable_only_after_fsync():
 
 
 def loadable_snapshot_indexes(disk):
-    """Which snapshots can be read by a node that starts."""
+    """Return the indexes of the snapshots that a starting node can read."""
     store = MemorySnapshots(disk.folder, 77)
     store.open()
     return [meta.index for meta in store.list_snapshots().candidates]
 
 
 def test_read_fault_spares_the_only_usable_snapshot():
-    """One from before the log begins is none, nor one of an entry that the log does not hold."""
+    """A snapshot from before the start of the log is not usable, and neither is one that conflicts with the log."""
     disk, _ = disk_with_entries(9)
     write_test_snapshot(disk, 4)
     write_test_snapshot(disk, 8)
@@ -371,7 +371,7 @@ def test_read_fault_spares_the_only_usable_snapshot():
 
 
 def test_slow_job_writes_the_same_snapshot_in_more_steps():
-    """A world that made other files than a node would show nothing of them."""
+    """The simulator tests the product's snapshots only if its slow jobs write identical files."""
     machine = populated_machine()
 
     def run_job(start_job):
@@ -395,7 +395,7 @@ def test_slow_job_writes_the_same_snapshot_in_more_steps():
     assert max(poll_counts) > 1
 
 
-# ---------------------------------------------------------------- shapes of partitions
+# ---------------------------------------------------------------- partial partitions
 
 
 def reachable_senders(links, node):
@@ -406,7 +406,7 @@ def reachable_senders(links, node):
 
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
 def test_ring_partition_gives_each_node_a_different_majority(nodes):
-    """With less it would be cut off like anybody else, and with everybody there would be no ring."""
+    """A minority would be an ordinary partition, and reaching all nodes would be no partition at all."""
     simulation = Simulation(Options(1, nodes))
     assert simulation.nemesis._ring()
     senders = {node: reachable_senders(simulation.network.links, node) | {node} for node in simulation.nodes}

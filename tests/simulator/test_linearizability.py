@@ -33,39 +33,49 @@ def indeterminate(operation):
 
 
 LINEARIZABLE_HISTORIES = {
-    "nothing": [],
-    "one after the other": [put(1, 2, "a"), get(3, 4, "a"), delete(5, 6, True), get(7, 8, None)],
-    "a read during a write may see either": [put(1, 9, "a"), get(2, 3, None), get(4, 5, "a")],
-    "two writes at once, the first in the list last": [put(1, 9, "a"), put(2, 8, "b"), get(10, 11, "a")],
-    "a swap that meets its value": [put(1, 2, "a"), swap(3, 4, "a", "b"), get(5, 6, "b")],
-    "a swap that is refused tells what is there": [put(1, 2, "a"), swap(3, 4, "x", "b", "a")],
-    "a swap of nothing": [swap(1, 2, None, "a"), swap(3, 4, None, "b", "a")],
-    "an unknown write that never happened": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, None)],
-    "an unknown write that happened late": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, "a")],
-    "an unknown delete between two reads": [put(1, 2, "a"), indeterminate(delete(3, 4, True)), get(5, 6, "a"), get(7, 8, None)],
-    "an unknown swap that found something else": [put(1, 2, "a"), indeterminate(swap(3, 4, "b", "c")), get(5, 6, "a")],
-    "a delete that found the unknown write": [indeterminate(put(1, 2, "a")), delete(3, 4, True)],
-    "deletes that do not say what they found": [delete(1, 2, None), put(3, 4, "a"), delete(5, 6, None), get(7, 8, None)],
+    "empty history": [],
+    "sequential operations": [put(1, 2, "a"), get(3, 4, "a"), delete(5, 6, True), get(7, 8, None)],
+    "reads concurrent with a write": [put(1, 9, "a"), get(2, 3, None), get(4, 5, "a")],
+    "concurrent writes in reverse order": [put(1, 9, "a"), put(2, 8, "b"), get(10, 11, "a")],
+    "successful swap": [put(1, 2, "a"), swap(3, 4, "a", "b"), get(5, 6, "b")],
+    "failed swap returns the current value": [put(1, 2, "a"), swap(3, 4, "x", "b", "a")],
+    "swap on an absent key": [swap(1, 2, None, "a"), swap(3, 4, None, "b", "a")],
+    "indeterminate write never applied": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, None)],
+    "indeterminate write applied late": [indeterminate(put(1, 2, "a")), get(3, 4, None), get(5, 6, "a")],
+    "indeterminate delete between two reads": [
+        put(1, 2, "a"),
+        indeterminate(delete(3, 4, True)),
+        get(5, 6, "a"),
+        get(7, 8, None),
+    ],
+    "indeterminate swap that failed": [put(1, 2, "a"), indeterminate(swap(3, 4, "b", "c")), get(5, 6, "a")],
+    "delete observes an indeterminate write": [indeterminate(put(1, 2, "a")), delete(3, 4, True)],
+    "deletes without a result": [delete(1, 2, None), put(3, 4, "a"), delete(5, 6, None), get(7, 8, None)],
     "operations that touch are concurrent": [put(1, 5, "a"), get(5, 6, None)],
-}  # fmt: skip
+}
 
 NON_LINEARIZABLE_HISTORIES = {
     "a stale read": [put(1, 2, "a"), put(3, 4, "b"), get(5, 6, "a")],
     "a lost write": [put(1, 2, "a"), get(3, 4, None)],
-    "a read of what nobody wrote": [put(1, 2, "a"), get(3, 4, "b")],
+    "a read of an unwritten value": [put(1, 2, "a"), get(3, 4, "b")],
     "a read from the future": [get(1, 2, "a"), put(3, 4, "a")],
     "two reads in opposite order": [put(1, 9, "a"), put(1, 9, "b"), get(10, 11, "a"), get(12, 13, "b")],
     "new, then old": [put(1, 2, "a"), put(3, 9, "b"), get(4, 5, "b"), get(6, 7, "a")],
-    "a swap that met a value that was gone": [put(1, 2, "a"), put(3, 4, "b"), swap(5, 6, "a", "c")],
+    "a swap of an overwritten value": [put(1, 2, "a"), put(3, 4, "b"), swap(5, 6, "a", "c")],
     "two swaps of the same value": [put(1, 2, "a"), swap(3, 9, "a", "b"), swap(3, 9, "a", "c")],
-    "a swap refused though its value was there": [put(1, 2, "a"), swap(3, 4, "a", "b", "a")],
-    "a delete that missed": [put(1, 2, "a"), delete(3, 4, False)],
-    "a delete that found nothing there": [delete(1, 2, True)],
-    "a delete that does not say, and did nothing": [put(1, 2, "a"), delete(3, 4, None), get(5, 6, "a")],
-    "an unknown write that happened twice": [indeterminate(put(1, 2, "a")), get(3, 4, "a"), delete(5, 6, True), get(7, 8, "a")],
-    "an unknown write before it was invoked": [get(1, 2, "a"), indeterminate(put(3, 4, "a"))],
-    "a refused swap that took effect": [put(1, 2, "a"), swap(3, 4, "x", "b", "a"), get(5, 6, "b")],
-}  # fmt: skip
+    "a swap fails despite a matching value": [put(1, 2, "a"), swap(3, 4, "a", "b", "a")],
+    "a delete misses an existing key": [put(1, 2, "a"), delete(3, 4, False)],
+    "a delete removes an absent key": [delete(1, 2, True)],
+    "a delete without a result has no effect": [put(1, 2, "a"), delete(3, 4, None), get(5, 6, "a")],
+    "indeterminate write applied twice": [
+        indeterminate(put(1, 2, "a")),
+        get(3, 4, "a"),
+        delete(5, 6, True),
+        get(7, 8, "a"),
+    ],
+    "indeterminate write applied before its invocation": [get(1, 2, "a"), indeterminate(put(3, 4, "a"))],
+    "a failed swap takes effect": [put(1, 2, "a"), swap(3, 4, "x", "b", "a"), get(5, 6, "b")],
+}
 
 
 @pytest.mark.parametrize("name", LINEARIZABLE_HISTORIES)
@@ -150,7 +160,7 @@ def test_checker_agrees_with_brute_force_search():
 
 @pytest.mark.parametrize("is_valid", [True, False])
 def test_checker_is_fast_with_many_indeterminate_writes(is_valid):
-    """The memory of failed places is what keeps this from being exponential, above all where there is no order."""
+    """Without memoization, the search takes exponential time, especially for a non-linearizable history."""
     rng = random.Random(6)
     history = []
     value = None
@@ -163,7 +173,7 @@ def test_checker_is_fast_with_many_indeterminate_writes(is_valid):
         if step % 300 == 0:
             history.append(indeterminate(put(step, step, f"never {step}")))
     if not is_valid:
-        history.append(get(6_100, 6_101, "nobody wrote this"))
-    started_at = time.monotonic()
+        history.append(get(6_100, 6_101, "never written"))
+    started_at = time.process_time()
     assert is_linearizable(history) == is_valid
-    assert time.monotonic() - started_at < 20
+    assert time.process_time() - started_at < 20

@@ -26,7 +26,7 @@ def reschedule_forever(schedule, delay):
 
 
 class LivelockedSimulation(Simulation):
-    """A world whose events go round in circles after its last fault."""
+    """A simulation whose events repeat forever at one instant, after the fault phase."""
 
     def _heal(self):
         super()._heal()
@@ -34,7 +34,7 @@ class LivelockedSimulation(Simulation):
 
 
 class HungSimulation(Simulation):
-    """A world in which one call does not come back."""
+    """A simulation in which one call never returns."""
 
     def _heal(self):
         while True:
@@ -43,7 +43,7 @@ class HungSimulation(Simulation):
 
 @pytest.mark.parametrize(
     ("simulation_class", "signature", "limit_s"),
-    # The circle is told by its events, however long a busy machine takes for them.
+    # A livelock is detected by its event count, so its CPU time limit must not expire first.
     [(LivelockedSimulation, "Livelock: events", 30.0), (HungSimulation, "EventTimeout: one event", 0.5)],
 )
 def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, limit_s, monkeypatch):
@@ -53,7 +53,7 @@ def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, 
     failure = run_seed(Options(1, 3, 0.5))
     assert isinstance(failure, Failure)
     assert failure.signature.startswith(signature)
-    assert "repeat with: scripts/simulate --seed 1" in format_failure(failure)
+    assert "replay with: scripts/simulate --seed 1" in format_failure(failure)
 
 
 # ---------------------------------------------------------------- workers
@@ -72,7 +72,7 @@ def eventually(is_met):
 
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
 def test_workers_exit_when_the_parent_is_killed(signal_number):
-    """Else they would keep the cores busy with worlds that nobody hears of, as long as such a world takes."""
+    """Orphaned workers would keep using CPU until their simulations finish."""
     arguments = [sys.executable, "-m", "tests.simulator", "--seeds", "2", "--seconds", "20000"]
     with subprocess.Popen(arguments, cwd=ROOT, stdout=subprocess.DEVNULL) as parent:
         eventually(lambda: len(child_pids(parent.pid)) == 2)

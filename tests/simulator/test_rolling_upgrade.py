@@ -12,13 +12,13 @@ from tests.simulator.simulation import Simulation
 
 
 def upgrade_settings(options):
-    """The settings of this world, with an update and a digest every 200 ms, whichever version leads."""
+    """Return the seed's settings, with a rolling upgrade from level 1 and a digest every 200 ms."""
     settings = choose_settings(options)
     return settings._replace(rolling_upgrade=True, old_feature_level=1, config=replace(settings.config, digest_ms=200))
 
 
 def test_old_node_exits_if_the_feature_level_rises_early(monkeypatch):
-    """Otherwise the worlds would say nothing about when it may."""
+    """If old nodes tolerated a premature rise, the simulations could not detect that bug."""
     monkeypatch.setattr(Digests, "supported_level", lambda *_: 2)
     monkeypatch.setattr("tests.simulator.simulation.choose_settings", upgrade_settings)
     with pytest.raises(NewerFormat):

@@ -18,7 +18,7 @@ def make_failure(numbers, signature="Violation in x.take"):
 
 
 def runner_failing_with(*required):
-    """A world that fails whenever it has all these faults."""
+    """Return a fake runner that fails whenever all required faults are selected, and the list of its calls."""
     runs = []
 
     def run(options):
@@ -37,7 +37,7 @@ def test_shrinking_keeps_only_the_required_faults(required):
 
 
 class FailsAfterCrash(Simulation):
-    """A world that fails once a node has crashed."""
+    """A simulation that fails if a node has crashed."""
 
     def _check_history(self):
         if self.nemesis.counts["crash"]:
@@ -60,5 +60,5 @@ def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     assert f"shrunk from {len(failure.faults)} to 1 faults" in text
     assert f"crash: node {injected.description.split()[1]}" in text
     assert (
-        f"repeat with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {injected.fault.number} --trace" in text
+        f"replay with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {injected.fault.number} --trace" in text
     )

@@ -48,10 +48,7 @@ def run_command(*arguments, **environment):
 
 @pytest.mark.timeout(LIMIT_S)
 def test_first_seeds_pass_and_cover_most_fault_effects():
-    """In so few worlds, chance may leave out some.
-
-    Of a hundred and more, the command itself demands each, and much besides.
-    """
+    """A few effects may be missing from 16 seeds by chance. From 100 seeds on, the command requires all of them."""
     result = run_command("--seed", "1", "--seeds", "16")
     assert result.returncode == 0, result.stdout + result.stderr
     assert "16 of 16 seeds" in result.stdout
@@ -71,8 +68,10 @@ for seed in (6, 9):
 
 @pytest.mark.timeout(LIMIT_S)
 def test_trace_is_independent_of_the_hash_seed():
-    """Else a failure could not be repeated, and replicas in one process, which share its hash seed, would agree on what real ones would
-    not. Order among the keys of one prefix is where hashing would show."""
+    """Failures must be reproducible, and simulated replicas share one hash seed, which real replicas do not.
+
+    The seeds include a prefix delete, because the order of its keys is where hash order would show.
+    """
     outputs = []
     for hash_seed in ("1", "4711"):
         result = subprocess.run(
@@ -97,9 +96,9 @@ def test_permission_model_ignores_a_late_duplicate():
 
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_killed_leader_is_replaced_within_an_election_timeout(seed, monkeypatch):
-    """Its connections close, which tells the others."""
+    """The followers detect the failure from their closed connections."""
     monkeypatch.setattr("tests.simulator.network.HOST_VANISH_CHANCE", 0.0)
-    # Some worlds have such short pauses that every other vote is split.
+    # Use the default timeouts. With the short timeouts of some seeds, half of the elections split the vote.
     config = Config(slow_request_ms=0)
     monkeypatch.setattr(
         "tests.simulator.simulation.choose_settings", lambda options: choose_settings(options)._replace(config=config)
@@ -122,7 +121,7 @@ def test_killed_leader_is_replaced_within_an_election_timeout(seed, monkeypatch)
 
 
 class AlwaysFailing(Simulation):
-    """A world whose check fails at some moment."""
+    """A simulation whose history check always fails."""
 
     def _check_history(self):
         raise AssertionError("planted")
@@ -134,7 +133,7 @@ def test_failure_includes_the_replay_command(monkeypatch):
         simulate(Options(3, 1, 2.0))
     (note,) = caught.value.__notes__
     assert "the last events:" in note
-    assert note.endswith("repeat with: scripts/simulate --seed 3 --nodes 1 --seconds 2 --trace")
+    assert note.endswith("replay with: scripts/simulate --seed 3 --nodes 1 --seconds 2 --trace")
 
 
 def test_replay_command_reproduces_the_trace():
@@ -146,7 +145,7 @@ def test_replay_command_reproduces_the_trace():
 
 @pytest.mark.parametrize("nodes", range(1, NODES_MAX + 1))
 def test_coverage_requires_the_effects_possible_at_each_size(nodes):
-    """Links take two nodes: else `--nodes 1` would always end as a failure."""
+    """Network faults need two nodes, so `--nodes 1` must not require them."""
     effects = Counter({name: 1 for name in REQUIRED_EFFECTS if min_nodes_for(name) <= nodes})
     report = Report(1, nodes, 10.0, 100, 90, 2, 4, effects, "")
     check_coverage([report])

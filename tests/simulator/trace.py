@@ -22,10 +22,7 @@ class Trace:
         self._echo = echo
 
     def add(self, time, *details, payload=None):
-        """One event.
-
-        `details` is made of strings, integers, and tuples of such; `payload` is what the line shows of it.
-        """
+        """Record an event. `details` has strings, integers and tuples, and is hashed. `payload` is only printed."""
         self._digest.update(repr((time, details)).encode())
         self._recent_events.append((time, details, payload))
         if self._echo is not None:

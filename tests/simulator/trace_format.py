@@ -56,7 +56,7 @@ def _format_kill(details, _payload):
 
 
 def _format_completion(_details, payload):
-    return f"ended: {payload}"
+    return f"completed: {payload}"
 
 
 def _format_request(details, payload):
@@ -87,6 +87,6 @@ _FORMATTERS = {
     "crash": _template_formatter("node {0} crashes"),
     "open": _template_formatter("node {0} serves clients"),
     "fault": _template_formatter("FAULT {0} {1}"),
-    "heal": _template_formatter("all faults end"),
+    "heal": _template_formatter("all faults heal"),
     "state": _template_formatter("the state of all replicas is {0}"),
 }

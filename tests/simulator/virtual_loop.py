@@ -16,11 +16,11 @@ from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
 KEEPALIVE_PROBES = 2
-"""So often TCP asks a silent host whether it is there, before it gives up the connection."""
+"""The number of unanswered TCP keep-alive probes before a connection is closed."""
 
 
 class VirtualTimeModule:
-    """In place of the module `time` of `client/core/link.py`."""
+    """Replaces the `time` module in `client/core/link.py`."""
 
     def __init__(self, schedule):
         self._schedule = schedule
@@ -30,36 +30,36 @@ class VirtualTimeModule:
 
 
 class StubContext:
-    """In place of a ZeroMQ context."""
+    """Replaces a ZeroMQ context."""
 
     def term(self):
-        """There is nothing to end."""
+        """Do nothing, because there are no sockets."""
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """What asyncio and the asynchronous store need of a loop."""
+    """The subset of an event loop that asyncio and the asynchronous store need."""
 
     def __init__(self, schedule):
         self.schedule = schedule
         self._paused_until = 0
         self._pending_handles = {}
-        """When each callback is to be called that was not called yet."""
+        """By handle: the scheduled time of each callback that has not run yet."""
         self._readers = {}
         self._last_descriptor = 0
         self._error = None
 
     def pause_for(self, delay):
-        """Do nothing for so many virtual microseconds. What happens meanwhile is processed afterwards."""
+        """Run no callbacks for `delay` virtual microseconds. Callbacks that become due run afterwards."""
         self._paused_until = self.schedule.now + delay
 
     def move_to(self, schedule):
-        """Go on in another schedule."""
+        """Move the loop and its pending callbacks to another schedule."""
         self.schedule = schedule
         for handle, time in self._pending_handles.items():
             schedule.at(time, self._run, handle)
 
     async def sleep(self, seconds):
-        """Let so much virtual time pass."""
+        """Wait for this many virtual seconds."""
         timer = self.create_future()
         self.call_later(seconds, resolve_future, timer)
         await timer
@@ -99,7 +99,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return handle
 
     def call_later(self, delay, callback, *args, context=None):
-        # A timer of asyncio never comes early.
+        # Add a microsecond, because an asyncio timer never fires early.
         return self.call_at(self.time() + delay + 1 / SECOND, callback, *args, context=context)
 
     def create_future(self):
@@ -129,24 +129,24 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return False
 
     def _timer_handle_cancelled(self, _handle):
-        """The event finds out that it is stale."""
+        """Do nothing, because `_run` skips cancelled handles."""
 
     # ---------------------------------------------------------------- for links
 
     def new_descriptor(self):
-        """One that no other link has."""
+        """Return an unused file descriptor number."""
         self._last_descriptor += 1
         return self._last_descriptor
 
     def notify_readable(self, descriptor):
-        """Something has happened to the link with this descriptor."""
+        """Schedule the reader of this descriptor, if it has one."""
         reader = self._readers.get(descriptor)
         if reader is not None:
             self.call_soon(reader)
 
 
 class SimulatedLink(link.Link):
-    """A connection of a world behind the surface of `client/core/link.py`."""
+    """A simulated connection with the interface of the link in `client/core/link.py`."""
 
     def __init__(self, connections, client_host, loop, endpoint):
         self.endpoint = endpoint
@@ -154,13 +154,13 @@ class SimulatedLink(link.Link):
         self._wake = partial(loop.notify_readable, self._descriptor)
         self._connection = connections.open(client_host, endpoint, self._wake)
         self._failed_probes = 0
-        """Probes in a row without an answer."""
+        """The number of consecutive unanswered probes."""
         self._open = True
         self._schedule = connections.schedule
         self._send_keepalive_probe()
 
     def _send_keepalive_probe(self):
-        """As TCP does: a connection that nothing passes is closed after a while."""
+        """Simulate TCP keep-alive, which closes a connection that stays partitioned."""
         self._failed_probes = self._failed_probes + 1 if self._connection.is_cut else 0
         if self._failed_probes > KEEPALIVE_PROBES:
             self._wake()
@@ -176,7 +176,7 @@ class SimulatedLink(link.Link):
         return self._connection.lost or self._failed_probes > KEEPALIVE_PROBES
 
     def prepare_diagnosis(self):
-        """Nobody refuses a key here."""
+        """Do nothing, because simulated connections never reject an access key."""
 
     def is_ready(self, flags):
         readable = flags & zmq.POLLIN and self._connection.inbox

@@ -5,11 +5,11 @@ from tests.simulator.schedule import MS
 
 _EPOCH_MS = 1_700_000_000_000
 _SKEW_THRESHOLD_MS = 60_000
-"""One that is wrong by as much was moved by a fault: entries are younger, clocks by themselves more exact."""
+"""A larger error can come only from a clock fault. It exceeds both the normal offset and the age of a new entry."""
 
 
 class WallClock:
-    """`offset_ms`: how far ahead it is."""
+    """A wall clock that is `offset_ms` ahead of the true time."""
 
     def __init__(self, schedule, rng):
         self.offset_ms = rng.randrange(-10_000, 10_000)
@@ -22,5 +22,5 @@ class WallClock:
         return _EPOCH_MS + self._schedule.now // MS
 
     def is_entry_time_skewed(self, entry):
-        """Whether an entry of now has its time from a clock that was moved."""
+        """Whether a new entry has its timestamp from a clock that a fault has skewed."""
         return entry.kind == KIND_BATCH and abs(entry.wall_ms - self.true_ms()) > _SKEW_THRESHOLD_MS

@@ -40,15 +40,15 @@ FROM_LISTING = "listing"
 FROM_PAST = "past"
 
 START_REQUEST_TIMEOUT_MS = 5_000
-"""Deadline of the request that a watch begins with."""
+"""The timeout of the request that determines a watch's start revision."""
 
 
 class WatcherProfile(NamedTuple):
-    """What a watching program is like. Chances are per revision that is handed out."""
+    """The behaviour of a watching application. The chances apply to each delivered revision."""
 
     options: WatchOptions
     start_mode: str
-    """One of PRESENT, LISTING (of its first prefix) and PAST."""
+    """`FROM_PRESENT`, `FROM_PAST`, or `FROM_LISTING` for a listing of the first prefix."""
     pause_chance: float
     pause_max_s: float
     reopen_chance: float
@@ -86,9 +86,9 @@ class WatcherEnvironment(NamedTuple):
 
 
 class Watcher:
-    """One program with one watch at a time.
+    """An application with one watch at a time.
 
-    `client_host`: whose cuts it shares; `client`: asks what a watch begins with.
+    It shares the partitions of `client_host`, and requests its start revision through `client`.
     """
 
     def __init__(self, client, client_host, endpoints, profile, env, rng):
@@ -106,25 +106,25 @@ class Watcher:
         self._connect_deadline_ms = 0.0
         self._serving_node_id = 0
         self._watch_id = 0
-        """Request id of its subscription."""
+        """The request ID of the current subscription."""
         self._timer_generation = 0
         self._paused = False
         self._is_healed = False
 
     def start(self):
-        """Begin to watch, from where the habits say."""
+        """Open the first watch, according to the profile's start mode."""
         if self._profile.start_mode == FROM_PAST:
             self._open_watch(1)
         else:
             self._request_start_revision(self._profile.start_mode)
 
     def heal(self):
-        """From now on read without pause, and keep the watch."""
+        """Stop pausing and reopening the watch."""
         self._is_healed = True
         if self._paused:
             self._resume(self._timer_generation)
 
-    # ---------------------------------------------------------------- where to begin
+    # ---------------------------------------------------------------- start revision
 
     def _request_start_revision(self, start_mode):
         if start_mode == FROM_LISTING:
@@ -134,7 +134,7 @@ class Watcher:
             self.client.invoke("get", ("/",), None, START_REQUEST_TIMEOUT_MS)
 
     def on_complete(self, operation):
-        """An operation of the store has ended: it says where to begin, or is asked again."""
+        """Open the watch after the revision that the completed request returned, or retry a failed request."""
         if operation.outcome != OK:
             start_mode = FROM_LISTING if operation.kind == "range" else FROM_PRESENT
             self._env.schedule.after(100 * MS, self._request_start_revision, start_mode)
@@ -228,11 +228,11 @@ class Watcher:
             self.counts["watches_compacted"] += 1
         self._drop_connection()
         self._stream = None
-        # Several prefixes cannot be listed at once; what the program would do with each is no matter here.
+        # Several prefixes cannot be listed in one request, so such a watch restarts at the current revision.
         self._request_start_revision(FROM_LISTING if len(self._profile.options.prefixes) == 1 else FROM_PRESENT)
 
     def _record_progress(self, stream):
-        """Nothing waits to be handed out: what has arrived is complete."""
+        """Record the watch's progress. All received events have been delivered at this point."""
         watch, revision = self.watches[-1], stream.next_revision - 1
         if revision > watch.revision:
             self._env.report_fact(WatchProgressReported(watch, revision))
@@ -249,7 +249,7 @@ class Watcher:
             self._connection = None
 
     def _connect(self, stream):
-        """One step towards a subscription at the next endpoint; False: wait."""
+        """Take one step towards a subscription at the next endpoint. Returns False if the watcher must wait."""
         connection, now = self._connection, self._now_ms()
         if connection is None or self._connect_deadline_ms == 0:
             self._drop_connection()
@@ -284,7 +284,7 @@ class Watcher:
         self._serving_node_id = connection.node_id
 
     def _poll_connection(self, stream):
-        """Take what has arrived, say what is due, see whether the node is still there; False: wait."""
+        """Receive frames, send due messages and detect a dead node. Returns False if the watcher must wait."""
         connection = self._connection
         is_lost = connection.lost
         self._drain(stream, connection)
@@ -299,7 +299,7 @@ class Watcher:
         return False
 
     def _drain(self, stream, connection):
-        """One message at a time until there is something to hand out."""
+        """Receive messages one at a time, until a revision is ready for delivery."""
         while not stream.ready_revisions and stream.connected and stream.error is None:
             if not connection.inbox:
                 return

@@ -26,7 +26,7 @@ COVERAGE_SEEDS = 100
 
 
 class Campaign(NamedTuple):
-    """Which worlds to run: `seed_count` of them from `first_seed` on, for `limit_s` real seconds at most (0: no limit)."""
+    """`seed_count` consecutive seeds, to be run for at most `limit_s` real seconds (0: no limit)."""
 
     first_seed: int
     seed_count: int
@@ -37,7 +37,7 @@ class Campaign(NamedTuple):
 
 
 def run_worker(campaign, parent_pid):
-    """The seeds of one worker of the process `parent_pid`; a line for each."""
+    """Run this worker's share of the seeds, and print one JSON line for each. Returns the exit code."""
     die_with_parent(parent_pid)
     deadline = time.monotonic() + campaign.limit_s if campaign.limit_s else None
     exit_code = 0
@@ -56,7 +56,7 @@ def run_worker(campaign, parent_pid):
 
 
 def run_campaign(campaign):
-    """All seeds; returns the exit code."""
+    """Run all seeds in worker processes, and print the totals. Returns the exit code."""
     totals = _Totals(campaign)
     signal.signal(signal.SIGTERM, _exit_on_signal)
     workers = [_start_worker(campaign, worker_index) for worker_index in range(min(WORKERS, campaign.seed_count))]
@@ -110,16 +110,18 @@ class _Totals:
         total_text = f" of {campaign.seed_count}" if not campaign.limit_s else ""
         return (
             f"{len(reports)}{total_text} seeds from {campaign.first_seed} in {elapsed_s / 60:.1f} min, "
-            f"{len(reports) / elapsed_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours ({virtual_s / elapsed_s:.0f} times "
+            f"{len(reports) / elapsed_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours "
+            f"({virtual_s / elapsed_s:.0f} times "
             f"real time), {sum(report.succeeded for report in reports)} of "
             f"{sum(report.operations for report in reports)} operations succeeded, "
-            f"{sum(report.elections for report in reports)} elections, {sum(report.faults for report in reports)} faults, "
+            f"{sum(report.elections for report in reports)} elections, "
+            f"{sum(report.faults for report in reports)} faults, "
             f"{len(self.failed_seeds)} failed"
         )
 
 
 def _collect_results(totals, workers):
-    """Take the lines of all workers until they are through, or until the first that fails and does not go on."""
+    """Read results until all workers have exited or, without `keep_going`, until one has failed."""
     last_progress_at = time.monotonic()
     with selectors.DefaultSelector() as selector:
         for worker in workers:
@@ -148,10 +150,14 @@ def _record_result(totals, result):
 
 def _start_worker(campaign, worker_index):
     arguments = [
-        f"--seed={campaign.first_seed + worker_index}", f"--seeds={campaign.seed_count - worker_index}", f"--minutes={campaign.limit_s / 60}",
-        f"--nodes={campaign.nodes}", f"--seconds={campaign.seconds}", f"--worker-of={os.getpid()}",
+        f"--seed={campaign.first_seed + worker_index}",
+        f"--seeds={campaign.seed_count - worker_index}",
+        f"--minutes={campaign.limit_s / 60}",
+        f"--nodes={campaign.nodes}",
+        f"--seconds={campaign.seconds}",
+        f"--worker-of={os.getpid()}",
         *(["--keep-going"] if campaign.keep_going else []),
-    ]  # fmt: skip
+    ]
     return subprocess.Popen([sys.executable, "-m", "tests.simulator", *arguments], stdout=subprocess.PIPE, text=True)
 
 

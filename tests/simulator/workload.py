@@ -24,7 +24,7 @@ _OPERATION_WEIGHTS = (
 
 
 class Workload:
-    """Keeps all clients busy until `stop`. `operations_per_s`: operations per second, all clients together."""
+    """Keeps all clients busy until `stop` is called. `operations_per_s` is the total rate of all clients."""
 
     def __init__(self, schedule, rng, key_count, operations_per_s, padding_bytes):
         self.keys = tuple(f"/k/{number}" for number in range(key_count))
@@ -37,10 +37,10 @@ class Workload:
         self._last_read_records = {}
         self._ttl_keys = {}
         self._cleared_ttl_keys = {}
-        """As `_ttl_keys`, of keys whose TTL was cleared."""
+        """By client: the (key, value, TTL) with which its key was written before the TTL was cleared."""
         self._timer_generations = {}
         self._pending_read_backs = set()
-        """Clients that have just renewed their lease."""
+        """The clients that have just renewed their TTL key, and read it next."""
         self._write_count = 0
         self._running = True
 
@@ -49,7 +49,7 @@ class Workload:
         self._schedule_action(client, self._draw_pause_us(), self._send_next)
 
     def add_sessionless_client(self, client):
-        """Let this client write too, without a session."""
+        """Add a client that only puts keys, without a session."""
         self._sessionless_client = client
         self._schedule.after(self._draw_pause_us(), self._send_sessionless_put)
 
@@ -83,7 +83,7 @@ class Workload:
         self._schedule.after(delay, self._run_action, client, generation, action)
 
     def _run_action(self, client, generation, action):
-        # A client that is busy by now goes on when that ends.
+        # A client that has become busy schedules its next action when its operation completes.
         if self._running and not client.is_busy and self._timer_generations[client.number] == generation:
             action(client)
 
@@ -99,14 +99,14 @@ class Workload:
                 self._schedule.at(max(renew_at, self._schedule.now), self._renew_ttl, client, operation.args)
         elif operation.kind == "compare_and_swap" and operation.key.startswith("/ttl/"):
             if not operation.result[0]:
-                # It had ended before: the next one gets another name.
+                # The key has already expired, so the client switches to a new key.
                 self._cleared_ttl_keys.pop(operation.client, None)
         elif operation.kind == "get" and operation.requested_revision is None:
             record = operation.result[0]
             if operation.key.startswith("/k/"):
                 self._last_read_records[operation.client, operation.key] = record
             elif record is None:
-                # Gone: the next one gets another name.
+                # The key is absent, so the client switches to a new key.
                 self._ttl_keys.pop(operation.client, None)
                 self._cleared_ttl_keys.pop(operation.client, None)
 
@@ -141,7 +141,7 @@ class Workload:
                 consistency = LINEARIZABLE
             elif name == "get stale":
                 consistency = STALE
-            # Now and then from any node, which may be behind what this client has seen.
+            # Sometimes read from a random node, which may lag behind what this client has seen.
             endpoint_index = self._rng.randrange(client.endpoint_count) if self._rng.random() < 0.4 else None
             client.invoke("get", (key,), consistency, timeout_ms, endpoint=endpoint_index)
 
@@ -153,7 +153,7 @@ class Workload:
             )
 
     def _swap(self, client, key, timeout_ms):
-        """Expect what this client saw last, by value or by revision; the checks are told the value."""
+        """Swap against the last record read, by value or by revision. The history always records the expected value."""
         record = self._last_read_records.get((client.number, key))
         new_value = self.unique_value(client)
         known_value = None if record is None else record[1]
@@ -161,7 +161,7 @@ class Workload:
         client.invoke("compare_and_swap", (key, expected, new_value), None, timeout_ms, (key, known_value, new_value))
 
     def _read_past_revision(self, client, key, timeout_ms):
-        """As it was at a revision that this client knows to have been."""
+        """Read a key or a listing at a recent revision that the client has already seen."""
         revision = max(1, client.application.seen_revision - self._rng.randrange(30))
         if self._rng.random() < 0.5:
             client.invoke("get", (key, revision), None, timeout_ms)
@@ -211,7 +211,7 @@ class Workload:
         client.invoke("put_with_ttl", ttl_args, None, timeout_ms)
 
     def _clear_ttl_or_delete(self, client, ttl_args, timeout_ms):
-        """The key loses its TTL, or is deleted under it."""
+        """Clear the key's TTL, or delete the key while its TTL is active."""
         key, value, _ = self._ttl_keys.pop(client.number)
         roll = self._rng.random()
         if roll < 0.2:
@@ -224,7 +224,7 @@ class Workload:
             client.invoke("compare_and_swap", (key, value, self.unique_value(client)), None, timeout_ms)
 
     def _use_cleared_key(self, client, timeout_ms):
-        """Look at the key, grant it its TTL again, or be done with it."""
+        """Read the key whose TTL was cleared, grant it a TTL again, or delete it."""
         key, _, ttl_ms = self._cleared_ttl_keys[client.number]
         roll = self._rng.random()
         if roll < 0.6:

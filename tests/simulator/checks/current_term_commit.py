@@ -30,5 +30,6 @@ class CurrentTermCommit:
             term = self._view.replicas[header.sender].term_at(index)
             if term != header.term:
                 raise Violation(
-                    f"node {header.sender} leads term {header.term} and commits index {index} of term {term} by counting"
+                    f"node {header.sender} leads term {header.term} and commits index {index} of term "
+                    f"{term} by counting"
                 )

@@ -83,9 +83,10 @@ class DigestAgreement:
                     self._last_checked_index = entry.index
                     self._check_reports(entry)
         elif isinstance(fact, EntriesApplied):
-            if fact.upto >= self._exposed_at_index.get(fact.node, fact.upto + 1):
+            if fact.last_index >= self._exposed_at_index.get(fact.node, fact.last_index + 1):
                 raise Violation(
-                    f"node {fact.node} continues after entry {self._exposed_at_index[fact.node]}, which shows that its state is wrong"
+                    f"node {fact.node} continues after entry {self._exposed_at_index[fact.node]}, which shows that "
+                    "its state is wrong"
                 )
         elif isinstance(fact, NodeBooted):
             self._boot_epochs[fact.node] = fact.boot_epoch

@@ -34,6 +34,7 @@ class ElectionQuorum:
             _, voter_set = self._view.configurations.newest(self._view.replicas[fact.node].log)
             if not voter_set.is_quorum(votes):
                 raise Violation(
-                    f"node {fact.node} leads term {fact.role.term} with the votes of {len(votes & voter_set.all_voters)} of "
+                    f"node {fact.node} leads term {fact.role.term} with the votes of "
+                    f"{len(votes & voter_set.all_voters)} of "
                     f"{len(voter_set.all_voters)} disks"
                 )

@@ -11,7 +11,7 @@ written by only one operation, so each event identifies its cause.
 - Each put in a transaction counts as a write. transactions.py checks atomicity.
 - A lock request has no serial, so each transmission may create its queue key.
 
-removals.py checks deletes, and mirrors.py checks the keepers' writes.
+removals.py checks deletes, and mirrors.py checks the writes of async_store_workload.py.
 """
 
 from collections import Counter
@@ -34,7 +34,7 @@ IGNORED_PREFIXES = (
     NESTED_TXN_PREFIX,
     GUARDED_PREFIX,
 )
-"""Keys that the store or the keepers write, and keys that only transactions.py or logins.py checks."""
+"""Keys that the store itself writes, and keys that other checks cover."""
 _VALUE_ARGUMENT_INDEX = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 
 
@@ -102,5 +102,6 @@ def _check_counters(operations, events):
     for counter in sorted(increments.keys() | max_writes.keys()):
         if not min_writes[counter] <= increments[counter] <= max_writes[counter]:
             raise Violation(
-                f"counter {counter} moved {increments[counter]} times for {min_writes[counter]} to {max_writes[counter]} allocations"
+                f"counter {counter} moved {increments[counter]} times for {min_writes[counter]} to "
+                f"{max_writes[counter]} allocations"
             )

@@ -21,8 +21,9 @@ class NodeBooted(NamedTuple):
 
 
 class DiskInherited(NamedTuple):
-    """A new node starts with the disk of node `predecessor`, which may have lost votes or acknowledged entries. `terms` are the
-    terms of its log entries after `purged_index`.
+    """A new node starts with the disk of `predecessor`, which may have lost votes or acknowledged entries.
+
+    `terms` are the terms of its log entries after `purged_index`.
     """
 
     node: int
@@ -57,12 +58,12 @@ class LogStartMoved(NamedTuple):
 
 
 class PurgeIssued(NamedTuple):
-    """Consensus requested a purge of the log up to `upto`. `snapshots` lists (index, term), newest last, of the node's
+    """Consensus requested a purge of the log up to `last_index`. `snapshots` lists (index, term), newest last, of the node's
     snapshots that are readable now or were silently corrupted since it started.
     """
 
     node: int
-    upto: int
+    last_index: int
     snapshots: tuple[tuple[int, int], ...]
 
 
@@ -85,10 +86,10 @@ class SnapshotLoadRequested(NamedTuple):
 
 
 class SnapshotLoaded(NamedTuple):
-    """The state machine was loaded from a snapshot that covers the entries up to `upto` and has this digest."""
+    """The state machine was loaded from a snapshot that covers the entries up to `last_index` and has this digest."""
 
     node: int
-    upto: int
+    last_index: int
     digest: str
 
 
@@ -107,10 +108,10 @@ class EntriesDelivered(NamedTuple):
 
 
 class EntriesApplied(NamedTuple):
-    """The kv-server has applied everything up to `upto`."""
+    """The kv-server has applied everything up to `last_index`."""
 
     node: int
-    upto: int
+    last_index: int
 
 
 class ReadIndexRequested(NamedTuple):
@@ -121,11 +122,11 @@ class ReadIndexRequested(NamedTuple):
 
 
 class ReadIndexReturned(NamedTuple):
-    """Consensus returned the read index `upto`, or -1 if it could not be confirmed."""
+    """Consensus returned the read index `last_index`, or -1 if it could not be confirmed."""
 
     node: int
     read_id: int
-    upto: int
+    last_index: int
 
 
 class MessageSent(NamedTuple):
@@ -215,10 +216,33 @@ class WatchProgressReported(NamedTuple):
 
 
 Fact = (
-    NodeBooted | DiskInherited | WriteIssued | WriteSynced | LogStartMoved | PurgeIssued | SnapshotReported | SnapshotLoadRequested | SnapshotLoaded | RoleReported | EntriesDelivered | EntriesApplied
-    | ReadIndexRequested | ReadIndexReturned | MessageSent | MessageNotSent | MessageReceived | OperationCompleted | WatchEventsDelivered | WatchProgressReported
-    | LowSpaceDetected | StartedReadOnly | SnapshotRequested | StateDiscarded | WatchSubscribed | WatchFrameReceived
-)  # fmt: skip
+    NodeBooted
+    | DiskInherited
+    | WriteIssued
+    | WriteSynced
+    | LogStartMoved
+    | PurgeIssued
+    | SnapshotReported
+    | SnapshotLoadRequested
+    | SnapshotLoaded
+    | RoleReported
+    | EntriesDelivered
+    | EntriesApplied
+    | ReadIndexRequested
+    | ReadIndexReturned
+    | MessageSent
+    | MessageNotSent
+    | MessageReceived
+    | OperationCompleted
+    | WatchEventsDelivered
+    | WatchProgressReported
+    | LowSpaceDetected
+    | StartedReadOnly
+    | SnapshotRequested
+    | StateDiscarded
+    | WatchSubscribed
+    | WatchFrameReceived
+)
 
 
 class Violation(AssertionError):

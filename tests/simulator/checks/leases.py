@@ -4,7 +4,8 @@
   deletes only one kind of leased key individually: a waiter in a lock's queue.
 - A lease that was not revoked expires no earlier than one TTL after the client invoked the last acknowledged grant or
   renewal. Before that time, no response reports that the lease does not exist.
-- Every lease eventually expires. After the faults end, `world.py` waits until no lease is left, and grants one more.
+- Every lease eventually expires. After the faults end, `simulation.py` waits until no lease is left, and grants one
+  more.
 
 The leader's clock measures the TTL, and may run fast by `drift_ppm`.
 """

@@ -72,7 +72,7 @@ def _check_response(response, queues):
 
 def _check_fenced_write(event, queue):
     value = event[VALUE]
-    assert value is not None, "nobody deletes it"
+    assert value is not None, "the workload never deletes a fenced key"
     token = int(value.partition(b" ")[0])
     if [waiter[0] for waiter in queue[:1]] != [token]:
         raise Violation(f"written with token {token}, while the queue was {queue}: {event}")

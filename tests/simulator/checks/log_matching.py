@@ -28,7 +28,8 @@ class LogMatching:
             first_seen = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
             if first_seen != (entry, previous_term):
                 raise Violation(
-                    f"log matching: node {fact.node} has {entry} after term {previous_term}, elsewhere it is {first_seen}"
+                    f"log matching: node {fact.node} has {entry} after term {previous_term}, elsewhere "
+                    f"it is {first_seen}"
                 )
             if entry.index > 1:
                 previous = self._entries.get((entry.index - 1, previous_term))

@@ -16,7 +16,7 @@ def check_mirrors(applications, archive):
     for application in applications:
         last_revision = 0
         for history in application.mirror_histories:
-            # A keeper's mirrors are consecutive, and a store never lists a revision older than one it has seen.
+            # An application's mirrors are consecutive, and a store never lists a revision older than one it has seen.
             last_revision = _check_states(history, archive, last_revision)
     tokens = {}
     for event in archive.events:

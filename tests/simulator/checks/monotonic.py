@@ -27,9 +27,9 @@ class Monotonicity:
 
     def observe(self, fact):
         if isinstance(fact, EntriesApplied):
-            self._check_not_decreasing(self._applied_indexes, "applied index", fact.node, fact.upto)
-            if fact.upto > self._view.replicas[fact.node].state_index:
-                raise Violation(f"node {fact.node} has applied {fact.upto}, which was not delivered to it")
+            self._check_not_decreasing(self._applied_indexes, "applied index", fact.node, fact.last_index)
+            if fact.last_index > self._view.replicas[fact.node].state_index:
+                raise Violation(f"node {fact.node} has applied {fact.last_index}, which was not delivered to it")
         elif isinstance(fact, RoleReported):
             self._check_not_decreasing(self._terms, "term", fact.node, fact.role.term)
             self._check_not_decreasing(self._commit_indexes, "commit index", fact.node, fact.role.commit_index)

@@ -1,4 +1,4 @@
-"""The checks that run during a simulation, one fact at a time. Checks of the whole history run after it (`world.py`).
+"""The checks that run during a simulation, one fact at a time. History checks run after it (`simulation.py`).
 
 Each check lists the fact types that it needs in `fact_types`, so a fact is dispatched only to those checks.
 """

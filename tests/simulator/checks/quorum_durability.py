@@ -56,6 +56,7 @@ class QuorumDurability:
             voter_set.is_quorum(holders) for voter_set in configurations
         ):
             raise Violation(
-                f"node {node} treats index {index} of term {term} as committed; {len(holders & self._voter_set.all_voters)} of "
+                f"node {node} treats index {index} of term {term} as committed; "
+                f"{len(holders & self._voter_set.all_voters)} of "
                 f"{len(self._voter_set.all_voters)} disks hold it"
             )

@@ -60,7 +60,8 @@ class QuorumIntersection:
         for required_index in (previous_index, term_start_index):
             if not old_voters.is_quorum(self._view.nodes_with_entry(required_index, replica.term_at(required_index))):
                 raise Violation(
-                    f"node {node} changes the members at {entry.index}, and index {required_index} is not on the disks of a quorum"
+                    f"node {node} changes the members at {entry.index}, and index {required_index} is not on the "
+                    "disks of a quorum"
                 )
         if _can_be_disjoint(
             _PotentialQuorum(old_voters, old_voters.all_voters), _PotentialQuorum(new_voters, new_voters.all_voters)
@@ -74,7 +75,8 @@ class QuorumIntersection:
         for first, second in combinations(quorums, 2):
             if first.voter_set != second.voter_set and _can_be_disjoint(first, second):
                 raise Violation(
-                    f"two disjoint quorums: node {quorums[first]} needs {first.voter_set} and may have {sorted(first.supporters)}, node "
+                    f"two disjoint quorums: node {quorums[first]} needs {first.voter_set} and may have "
+                    f"{sorted(first.supporters)}, node "
                     f"{quorums[second]} needs {second.voter_set} and may have {sorted(second.supporters)}"
                 )
 

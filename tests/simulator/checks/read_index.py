@@ -27,9 +27,10 @@ class ReadIndexFreshness:
             self._commit_index_at_request.setdefault(fact.node, {})[fact.read_id] = commit_index
         elif isinstance(fact, ReadIndexReturned):
             commit_index = self._commit_index_at_request[fact.node].get(fact.read_id, 0)
-            if 0 <= fact.upto < commit_index:
+            if 0 <= fact.last_index < commit_index:
                 raise Violation(
-                    f"node {fact.node} may serve a read at {fact.upto}, requested when {commit_index} was committed"
+                    f"node {fact.node} may serve a read at {fact.last_index}, requested when "
+                    f"{commit_index} was committed"
                 )
         elif isinstance(fact, NodeBooted):
             self._commit_index_at_request[fact.node] = {}

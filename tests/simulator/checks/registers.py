@@ -67,7 +67,7 @@ def _is_linearizable_read(operation):
 
 def _to_register_operation(operation, kind, argument, extract_result):
     if operation.outcome != OK:
-        assert operation.outcome == UNCERTAIN, "every operation has ended"
+        assert operation.outcome == UNCERTAIN, "an operation is still pending"
         return RegisterOperation(operation.invoked_at, FOREVER, kind, argument, None, is_determinate=False)
     return RegisterOperation(operation.invoked_at, operation.returned_at, kind, argument, extract_result(operation))
 

@@ -6,7 +6,8 @@
 - A key without a lease is removed only by a client. Each removal that no acknowledged delete explains must therefore be
   due to a delete with an unknown outcome. Such a delete removes each key that it covers at most once, and only after it
   was invoked.
-- A key with a lease may also expire; expiries.py checks that it was due. The keepers check their own deletes.
+- A key with a lease may also expire; expiries.py checks that it was due. async_store_workload.py checks its own
+  deletes.
 """
 
 from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
@@ -19,7 +20,7 @@ from tests.simulator.login_workload import USERS as LOGIN_USERS
 from tests.simulator.revocation_workload import REVOKED_USER
 
 USER_KEYS = {prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)}
-"""The records and copies that the operator of logins.py deletes."""
+"""The user records and their copies, which the operator of `login_workload.py` deletes."""
 
 
 def check_removals(operations, archive):
@@ -88,5 +89,6 @@ def _check_cause(event, indeterminate, archive, unexplained):
     max_removals = sum(_can_delete_key(delete, key) and delete.seen_revision < revision for delete in indeterminate)
     if removal_count > max_removals:
         raise Violation(
-            f"unexplained removal of {key}: {removal_count} times up to revision {revision}, for {max_removals} deletes of unknown outcome"
+            f"unexplained removal of {key}: {removal_count} times up to revision {revision}, for {max_removals} "
+            "deletes of unknown outcome"
         )

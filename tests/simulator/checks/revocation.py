@@ -28,16 +28,17 @@ def check_revocations(committed, events):
         name, value = event[KEY], event[VALUE]
         if name in USER_RECORD_KEYS:
             if value is None:
-                assert name.startswith(USER_COPIES_PREFIX), "the user stays"
+                assert name.startswith(USER_COPIES_PREFIX), "the workload never deletes the user"
                 continue
             user = json.loads(value)
             permitted_keys = user["keys"] if user["write"] else {}
         elif has_prefix(name, REVOCATION_PREFIX):
-            assert value is not None, "nobody deletes it"
+            assert value is not None, "the workload never deletes these keys"
             permitted_key = permitted_keys.get(name.removeprefix(REVOCATION_PREFIX))
             if senders[value] != permitted_key:
                 raise Violation(
-                    f"written with key {senders[value]}, while {permitted_key or 'no key'} had write permission: {event}"
+                    f"written with key {senders[value]}, while {permitted_key or 'no key'} had write "
+                    f"permission: {event}"
                 )
 
 

@@ -27,7 +27,7 @@ from tests.simulator.checks.reference import ReferenceState
 
 
 class SnapshotConsistency:
-    """`good` returns (index, term) of a node's currently readable snapshots, newest last."""
+    """`readable_snapshots` returns (index, term) of a node's currently readable snapshots, newest last."""
 
     fact_types = (LogStartMoved, SnapshotLoaded, SnapshotLoadRequested, PurgeIssued, MessageSent, SnapshotReported)
 
@@ -55,12 +55,14 @@ class SnapshotConsistency:
 
     def _check_purge(self, fact):
         state_index = self._view.replicas[fact.node].state_index
-        if fact.upto > state_index:
-            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, and has applied {state_index}")
+        if fact.last_index > state_index:
+            raise Violation(f"node {fact.node} purges its log up to {fact.last_index}, and has applied {state_index}")
         # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
-        covering_snapshots = [point for point in fact.snapshots if fact.upto <= point[0] <= state_index]
+        covering_snapshots = [point for point in fact.snapshots if fact.last_index <= point[0] <= state_index]
         if len(covering_snapshots) < 2:
-            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.snapshots}")
+            raise Violation(
+                f"node {fact.node} purges its log up to {fact.last_index}, with the snapshots {fact.snapshots}"
+            )
 
     def _check_install(self, fact):
         if (fact.index, fact.term) not in self._readable_snapshots(fact.node):
@@ -101,12 +103,12 @@ class SnapshotConsistency:
             raise Violation(f"{fact}, but its state machine is already at {replica.state_index}")
 
     def _check_loaded_state(self, fact):
-        if fact.upto != self._view.replicas[fact.node].loaded_index:
-            raise Violation(f"node {fact.node} has loaded {fact.upto}, which consensus did not request")
-        if fact.digest == self._reference.digest_at(fact.upto):
+        if fact.last_index != self._view.replicas[fact.node].loaded_index:
+            raise Violation(f"node {fact.node} has loaded {fact.last_index}, which consensus did not request")
+        if fact.digest == self._reference.digest_at(fact.last_index):
             self._view.corrupted_nodes.discard(fact.node)
         elif fact.node not in self._view.corrupted_nodes:
-            raise Violation(f"node {fact.node} has loaded a state of {fact.upto} that does not match the log")
+            raise Violation(f"node {fact.node} has loaded a state of {fact.last_index} that does not match the log")
 
     def _count_needless_transfer(self, header, message):
         if message.offset == 0:

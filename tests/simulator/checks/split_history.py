@@ -72,7 +72,7 @@ class SplitHistoryChecks:
             self._applied_states.pop(self._nodes[fact.node].disk, None)
         elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.ForwardReadReply):
             self._read_leaders[fact.message.id] = self._leadership(fact.header.sender, fact.header.term)
-        elif isinstance(fact, ReadIndexReturned) and fact.upto >= 0:
+        elif isinstance(fact, ReadIndexReturned) and fact.last_index >= 0:
             node = self._nodes[fact.node]
             own_leadership = self._leadership(fact.node, node.role.term)
             self._serving_under[fact.node] = self._read_leaders.pop(
@@ -107,7 +107,8 @@ class SplitHistoryChecks:
         )
         if differing_keys:
             raise Violation(
-                f"two serving nodes differ: nodes {first} and {second}, at index {older.applied_index}, in {min(differing_keys)}"
+                f"two serving nodes differ: nodes {first} and {second}, at index {older.applied_index}, in "
+                f"{min(differing_keys)}"
             )
 
     def _check_committed(self, node, state):

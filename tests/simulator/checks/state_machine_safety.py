@@ -1,7 +1,7 @@
 """State machine safety: no two nodes ever apply different entries at the same index (Raft paper, Figure 3 and §5.4.3).
 
 It follows that committed entries never change. Within a boot, entries are delivered in order, without gaps or
-duplicates, and only after they are durable on that node (`handed ≤ min(commit, durable)`). There is no gap after a
+duplicates, and only after they are durable on that node (`delivered ≤ min(commit, durable)`). There is no gap after a
 loaded snapshot. If the leader's snapshot replaced a lost state, entries that it already covers may still be delivered.
 """
 

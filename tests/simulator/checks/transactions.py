@@ -143,7 +143,7 @@ class _BranchModel:
 
     @staticmethod
     def _does_record_match(record, field, relation, expected):
-        """A key that does not exist has no value, and zeros for the rest."""
+        """Whether the comparison holds for a record. An absent key has no value, and all its other fields are 0."""
         if record is None:
             return field != "value" and _RELATIONS[relation](0, expected)
         return _RELATIONS[relation](record[_FIELDS[field]], expected)
@@ -190,8 +190,17 @@ class _BranchModel:
         return (self._current_record(key),)
 
     def _range(
-        self, prefix, limit=None, keys_only=False, start="", end=None, _revision=None, order="key", descending=False, *extra_arguments,
-    ):  # fmt: skip
+        self,
+        prefix,
+        limit=None,
+        keys_only=False,
+        start="",
+        end=None,
+        _revision=None,
+        order="key",
+        descending=False,
+        *extra_arguments,
+    ):
         keys = {*self._archive.keys_at(prefix, self._previous_revision), *self._changes}
         keys = self._keys_in_range([key for key in keys if has_prefix(key, prefix)], start, end)
         records = [record for record in map(self._current_record, sorted(keys, key=key_bytes)) if record is not None]

@@ -103,9 +103,9 @@ class TtlNeverEarly:
         self.live_read_count += not is_absent
         self.cleared_read_count += deadline == FOREVER
         if is_absent and deadline == FOREVER:
-            raise Violation(f"gone, though its TTL was cleared: {read}")
+            raise Violation(f"a key expired although its TTL was cleared: {read}")
         if is_absent and read.returned_at < deadline:
-            raise Violation(f"gone {(deadline - read.returned_at) / MS} ms before its deadline: {read}")
+            raise Violation(f"a key expired {(deadline - read.returned_at) / MS} ms before its deadline: {read}")
 
 
 def _written_value(write):

@@ -114,7 +114,7 @@ class ClusterView:
         elif isinstance(fact, SnapshotRequested):
             self.replicas[fact.node].loaded_index = 0
         elif isinstance(fact, DiskInherited):
-            # The votes and acknowledgements of node `old` remain valid.
+            # The votes and acknowledgements of the predecessor remain valid.
             replica, predecessor = self.replicas[fact.node], self.replicas[fact.predecessor]
             replica.purged_index = fact.purged_index
             replica.durable_log = [*predecessor.durable_log[: fact.purged_index], *fact.terms]

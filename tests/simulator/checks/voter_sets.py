@@ -60,10 +60,7 @@ class ConfigurationHistory:
                     insort(self._entries, configuration_entry)
 
     def newest(self, log, max_index=None):
-        """The index and ballot of the newest configuration in a log, optionally up to `max_index`.
-
-        Index 0 means none.
-        """
+        """The index and voters of a log's newest configuration, optionally up to `max_index`. Index 0 means none."""
         end = len(log) if max_index is None else min(max_index, len(log))
         for entry_index, term, voter_set in reversed(self._entries):
             if entry_index <= end and log[entry_index - 1] == term:
