@@ -74,7 +74,7 @@ class OrdinaryClients:
         assert not errors, f"ordinary clients got errors: {errors[:5]}"
         watched_changes = [watcher.changes for watcher in self._watchers]
         check_all(operations, watched_changes, self._first_revision, last_revision, is_only_writer=False)
-        return [(operation.ended - operation.started_at) * 1_000 for operation in operations]
+        return [(operation.ended_at - operation.started_at) * 1_000 for operation in operations]
 
     def close(self):
         self._stop_event.set()

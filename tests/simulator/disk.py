@@ -451,14 +451,14 @@ class Disk(MemoryLog):
             self.counts["writes_failed"] += self._has_injected_failure
             raise
 
-    def purge(self, index, beginning):
+    def purge(self, index, base):
         with self._track_log_change(LogStartChange(index, 0, installed=False)):
-            super().purge(index, beginning)
+            super().purge(index, base)
 
-    def install_snapshot(self, index, term, chain, beginning, term_starts=()):
+    def install_snapshot(self, index, term, chain, base, term_starts=()):
         """See LogStore. The change is durable only after `finish_sync`."""
         with self._track_log_change(LogStartChange(index, term, installed=True)):
-            super().install_snapshot(index, term, chain, beginning, term_starts)
+            super().install_snapshot(index, term, chain, base, term_starts)
 
 
 def _parse_snapshot_name(name):

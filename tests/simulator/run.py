@@ -88,7 +88,7 @@ def run_seed(options, echo=None):
     except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
         signature = _failure_signature(error)
         last_events = (
-            f"{simulation.trace.last()}\n{simulation.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
+            f"{simulation.trace.format_recent()}\n{simulation.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
         )
         return Failure(options, error, signature, tuple(faults), last_events)
     return report

@@ -184,7 +184,7 @@ class Watcher:
     def _deliver_revision(self, stream):
         change = stream.pop_revision()
         self._send_due(stream)
-        watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in change.raw])
+        watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in change.raw_events])
         self._env.report_fact(WatchEventsDelivered(watch, change.revision, events))
         self._env.trace.add(self._env.schedule.now, "events", self.client.number, change.revision, len(events))
         watch.changes.append((change.revision, events))

@@ -15,7 +15,7 @@ from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.handler import PEERS, FromPeer, SendFailed
 from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
-from tests.simulator.memory_ledger import MemoryLedger
+from tests.simulator.memory_data_dir import MemoryDataDir
 
 STARTUP_MS = 300
 """The time from joining until the first entry is in the log."""
@@ -43,7 +43,7 @@ class Host:
 
     def wipe(self, node_id):
         assert not self.up
-        self.ledger = MemoryLedger(node_id, self._reach_crash_point)
+        self.ledger = MemoryDataDir(node_id, self._reach_crash_point)
         self.initialised = False
 
     @property

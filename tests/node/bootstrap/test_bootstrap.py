@@ -28,7 +28,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
     unpack_configuration,
 )
-from tests.simulator.memory_ledger import MemoryLedger
+from tests.simulator.memory_data_dir import MemoryDataDir
 
 BOOTSTRAP_TIMEOUT_MS = 3_000
 MINUTE_MS = 60_000
@@ -593,7 +593,7 @@ def send_prepare_init(node, sender, message):
     ],
 )
 def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     reply = send_prepare_init(start_bootstrap(ledger), sender, peer.PrepareInit(77, configuration, 1))
     assert not reply.promised
     assert expected_text in reply.reason
@@ -601,7 +601,7 @@ def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
 
 
 def test_prepare_init_is_idempotent_and_exclusive():
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     node = start_bootstrap(ledger)
     for _ in range(2):
         assert send_prepare_init(node, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)) == peer.PrepareInitReply(
@@ -616,13 +616,13 @@ def test_prepare_init_is_idempotent_and_exclusive():
     assert not send_prepare_init(restarted, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     assert send_prepare_init(restarted, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)).promised
     assert not send_prepare_init(
-        start_bootstrap(MemoryLedger(10)), 20, peer.PrepareInit(0, VALID_CONFIGURATION, 1)
+        start_bootstrap(MemoryDataDir(10)), 20, peer.PrepareInit(0, VALID_CONFIGURATION, 1)
     ).promised
 
 
 def test_stale_reply_does_not_release_agreement():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
-    node = Bootstrap(CONFIG, MemoryLedger(10), random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, MemoryDataDir(10), random.Random(1).randrange, lambda: 5)
     node.tick(0)
     ((edge, request),) = node.outbox
     node.outbox.clear()
@@ -652,7 +652,7 @@ def take_probe_nonce(node, now):
 
 
 def test_reply_to_earlier_start_does_not_release_agreement():
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
     earlier_start, later_start = (Bootstrap(CONFIG, ledger, rng.randrange, lambda: 5) for _ in range(2))
@@ -674,7 +674,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 77)
@@ -690,7 +690,7 @@ def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
 
 
 def test_node_joins_only_agreed_cluster_once_it_runs():
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
@@ -706,7 +706,7 @@ def test_node_joins_only_agreed_cluster_once_it_runs():
 
 
 def test_agreements_count_only_for_same_cluster_and_member():
-    ledger = MemoryLedger(10)
+    ledger = MemoryDataDir(10)
     node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
     founding = ledger.read_founding()

@@ -58,8 +58,9 @@ class LogStartMoved(NamedTuple):
 
 
 class PurgeIssued(NamedTuple):
-    """Consensus requested a purge of the log up to `last_index`. `snapshots` lists (index, term), newest last, of the node's
-    snapshots that are readable now or were silently corrupted since it started.
+    """Consensus requested a purge of the log up to `last_index`.
+
+    `snapshots` has (index, term) of each snapshot that is readable now or was silently corrupted, newest last.
     """
 
     node: int

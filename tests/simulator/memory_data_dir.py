@@ -7,7 +7,7 @@ with the name of each change, before and after the change is durable, and may ra
 from danube_raft.storage.data_dir import SavedIdentity
 
 
-class MemoryLedger:
+class MemoryDataDir:
     """The durable bootstrap state of the node `node_id`."""
 
     def __init__(self, node_id, on_step=lambda _step: None):
