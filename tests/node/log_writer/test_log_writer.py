@@ -333,7 +333,7 @@ def test_mark_is_written_once_per_interval(log):
     assert len(marks) == 1 + 200 // 50
     due_at = writer.next_timer()
     run_iteration(writer, now=due_at)
-    assert read_mark(log).point == log.last
+    assert read_mark(log).position == log.last
     assert writer.next_timer() == NEVER
 
 
@@ -347,7 +347,7 @@ def test_ack_is_sent_before_the_mark_advances(log):
     due_at = writer.next_timer()
     assert due_at <= 3_000
     run_iteration(writer, now=3_000)
-    assert read_mark(log).point.index == 2
+    assert read_mark(log).position.index == 2
 
 
 def test_lost_log_fails_start_until_node_has_new_id(log):
@@ -397,9 +397,9 @@ def test_mark_advances_immediately_on_install_and_purge(log):
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)))
     run_iteration(writer, Purge(3, 0, b""))
-    assert read_mark(log).point.index == 3
+    assert read_mark(log).position.index == 3
     assert run_iteration(writer, InstallPoint(3, 9, 2, CHAIN, 0, b"")) == [Durable(3)]
-    assert read_mark(log).point == (9, 2, CHAIN)
+    assert read_mark(log).position == (9, 2, CHAIN)
 
 
 # ---------------------------------------------------------------- points and snapshots
