@@ -198,7 +198,8 @@ class HttpFixture:
         self.config = Config(
             health_listen=f"{host}:{self.port_number}", client_listen=node.endpoint, health_open=health_open
         )
-        self.view = HealthyNode(node, loopback, monotonic_ms()).view
+        # Progress is dated in the future, so that the processes do not count as stuck however slowly the test runs.
+        self.view = HealthyNode(node, loopback, monotonic_ms() + 3_600_000).view
         self.port = HealthPort(self.config, self.view)
 
     def request(self, method, path, body=None):
@@ -283,7 +284,7 @@ def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
             except OSError:
                 return True
 
-        until(is_dropped, "the connection to close", 3)
+        until(is_dropped, "the connection to close")
     assert http.request("GET", "/health")[0].status == 200
     assert capsys.readouterr().err == "", "client errors are not logged"
 

@@ -78,6 +78,12 @@ class GuardedPort:
                 return request
         return None
 
+    def await_rejection(self):
+        """Serve authentication requests until one is rejected."""
+        while not self.counters["connections_refused"]:
+            assert self.authenticator.socket.poll(WAIT_MS)
+            self.authenticator.receive()
+
     def close(self):
         self.authenticator.close()
         self.port.close()
@@ -129,15 +135,16 @@ def test_routing_id_cannot_be_hijacked_with_cluster_key(server, keys):
 
 
 def test_unknown_keys_are_rejected(server, keys, tmp_path):
-    known_keys = secrets.token_bytes(32)
-    server.known_keys = {public_key(known_keys)}
+    known_secret = secrets.token_bytes(32)
+    server.known_keys = {public_key(known_secret)}
     server.connect(keys, secrets.token_bytes(32))
+    server.await_rejection()
     assert server.next_request(REJECTION_WAIT_MS) is None
     assert server.counters["connections_refused"] == 1
     server.connect()
-    server.connect(ClusterKeys(tmp_path / "other.key"), known_keys)
+    server.connect(ClusterKeys(tmp_path / "other.key"), known_secret)
     assert server.next_request(REJECTION_WAIT_MS) is None
-    server.connect(keys, known_keys)
+    server.connect(keys, known_secret)
     assert server.next_request() is not None
 
 
@@ -148,6 +155,7 @@ def test_rejection_log_marks_temporary_errors_as_normal(keys, caplog, rejection_
     caplog.set_level("INFO")
     with closing(GuardedPort(keys, rejection_status=rejection_status)) as server:
         server.connect(keys, secrets.token_bytes(32))
+        server.await_rejection()
         assert server.next_request(REJECTION_WAIT_MS) is None
     assert "its public key is unknown to this node" in caplog.text
     assert ("normal while nodes start" in caplog.text) == is_temporary

@@ -13,6 +13,7 @@ from collections import Counter
 import pytest
 import zmq
 from ports import free_ports
+from real_node import until
 from skip_policy import NO_IPV6
 
 from danube_raft.config import NEVER, Config
@@ -146,8 +147,8 @@ def test_supervisor_messages_reach_the_handler(context):
     assert loop_thread.supervisor.socket.poll(WAIT_MS)
     list(drain(loop_thread.supervisor))
     loop_thread.supervisor.send([local.ReadIndex(7)])
-    assert loop_thread.supervisor.socket.poll(WAIT_MS)
-    messages = [*drain(loop_thread.supervisor)]
+    messages = []
+    until(lambda: messages.extend(drain(loop_thread.supervisor)) or local.ReadReady(7, 0) in messages, "the reply")
     loop_thread.stop()
     assert local.ReadReady(7, 0) in messages
     assert "receive 7" in handler.calls
@@ -534,7 +535,7 @@ def test_port_applies_backpressure_to_sender(context, kind):
     sender.linger, sender.sndhwm = 0, 1
     sender.connect(f"tcp://{address}")
     sent, body = 0, b"x" * (1 << 20)
-    while sent < 200 and sender.poll(200, zmq.POLLOUT):
+    while sent < 200 and sender.poll(WAIT_MS if sent <= 10 else 200, zmq.POLLOUT):
         sender.send_multipart([b"", body], copy=False)
         sent += 1
     assert 10 < sent < 100, "the queues of both ends, and what the system buffers"
