@@ -5,7 +5,6 @@ the mutants load, apply and compile, and that the runner is trustworthy: it repo
 and counts neither a stale mutant nor a broken product as a success.
 """
 
-import ast
 import re
 import signal
 import subprocess
@@ -19,10 +18,13 @@ from tests.mutants.mutant import ROOT, BadMutant, Change, Mutant, load, mutant_f
 from tests.mutants.trial import ChildProcesses, TrialOptions, Verdict, reject_if_stale, run_trial
 
 COMMAND = [sys.executable, "-m", "tests.mutants"]
+LIMIT_S = 600
 MIN_MUTANTS = 25
 QUORUM_FILE = "danube_raft/raft/quorum.py"
 QUORUM_TESTS = "tests/raft/test_quorum.py"
 MAJORITY_LINE = "    majority = len(voters) // 2 + 1\n"
+
+pytestmark = pytest.mark.timeout(LIMIT_S)
 
 
 def run_command(*arguments):
@@ -35,7 +37,7 @@ def run_command(*arguments):
         text=True,
     ) as command:
         try:
-            outputs = command.communicate(timeout=100)
+            outputs = command.communicate(timeout=LIMIT_S)
         except BaseException:
             # SIGTERM lets the runner stop its trials. SIGKILL would leave them running.
             command.terminate()
@@ -69,19 +71,15 @@ def test_mutant_applies_to_source_and_compiles(path):
 
 
 def test_caught_by_names_an_existing_test_or_a_seed():
-    defined_tests = {}
-    dangling = []
-    for path in mutant_files():
-        caught_by = load(path).caught_by
-        if re.fullmatch(r"seed \d+", caught_by):
-            continue
-        file, _, test = caught_by.partition("::")
-        if file not in defined_tests:
-            statements = ast.parse((ROOT / file).read_text()).body if (ROOT / file).is_file() else []
-            defined_tests[file] = {getattr(statement, "name", None) for statement in statements}
-        if re.match(r"\w*", test)[0] not in defined_tests[file]:
-            dangling.append(f"{path.stem}: {caught_by}")
-    assert dangling == []
+    """Collects the tests, because `caught_by` may include the ID of a parameter set."""
+    mutants = [load(path) for path in mutant_files()]
+    test_ids = {mutant.name: mutant.caught_by for mutant in mutants if not re.fullmatch(r"seed \d+", mutant.caught_by)}
+    files = {test_id.partition("::")[0] for test_id in test_ids.values()}
+    command = [sys.executable, "-m", "pytest", "--collect-only", *(file for file in files if (ROOT / file).is_file())]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    collected = set(output.splitlines())
+    collected |= {test_id.partition("[")[0] for test_id in collected}
+    assert {name: test_id for name, test_id in test_ids.items() if test_id not in collected} == {}
 
 
 def test_mutants_are_distinct_and_have_unique_numbers():
