@@ -18,6 +18,8 @@ from danube_raft.wire.local import Committed
 from tests.fuzz.etcd_inputs import ETCD_KINDS
 from tests.fuzz.inputs import KINDS, PEER_PORT, ClusterInfo, InputGenerator
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 INPUT_COUNT = 25_000
 INPUTS_PER_ITERATION = 20
 """The number of inputs that arrive in one event-loop iteration."""

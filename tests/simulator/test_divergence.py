@@ -16,6 +16,8 @@ from tests.simulator.settings import Options, choose_settings
 from tests.simulator.simulation import CLUSTER_ID, Simulation
 from tests.simulator.snapshot_steps import STATE_LOSS_STEPS
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 SECONDS = 12.0
 POLL_INTERVAL_US = 5 * MS
 DOWN_US = 300 * MS

@@ -18,6 +18,8 @@ from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure
 from tests.simulator.simulation import Simulation
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 ROOT = Path(__file__).parent.parent.parent
 
 
@@ -64,7 +66,7 @@ def child_pids(pid):
 
 
 def eventually(is_met):
-    deadline = time.monotonic() + 30.0
+    deadline = time.monotonic() + 300.0
     while not is_met():
         assert time.monotonic() < deadline
         os.sched_yield()
@@ -78,7 +80,7 @@ def test_workers_exit_when_the_parent_is_killed(signal_number):
         eventually(lambda: len(child_pids(parent.pid)) == 2)
         workers = child_pids(parent.pid)
         parent.send_signal(signal_number)
-        parent.wait(30.0)
+        parent.wait(300.0)
     eventually(lambda: not any(is_running(worker) for worker in workers))
 
 

@@ -7,6 +7,8 @@ import pytest
 from tests.simulator.checks.facts import Violation
 from tests.simulator.reverted_disk import EFFECTS, RevertedDiskSimulation
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 SEEDS = range(10)
 
 

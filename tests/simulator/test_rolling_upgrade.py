@@ -10,6 +10,8 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from tests.simulator.settings import Options, choose_settings
 from tests.simulator.simulation import Simulation
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 
 def upgrade_settings(options):
     """Return the seed's settings, with a rolling upgrade from level 1 and a digest every 200 ms."""
@@ -25,7 +27,6 @@ def test_old_node_exits_if_the_feature_level_rises_early(monkeypatch):
         Simulation(Options(1, 3, 6.0, faults=())).run()
 
 
-@pytest.mark.timeout(600)
 def test_level_rises_although_slow_digests_time_out():
     """With this seed, seven nodes each exceed `snapshot_max_ms` in about half of their digests."""
     options = Options(9222)

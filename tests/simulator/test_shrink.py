@@ -9,6 +9,8 @@ from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure, shrink
 from tests.simulator.simulation import Simulation
 
+pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+
 PASSING_REPORT = Report(1, 3, 1.0, 1, 1, 1, 1, {}, "")
 
 

@@ -33,6 +33,8 @@ ROOT = Path(__file__).parent.parent.parent
 LIMIT_S = 900
 """16 seeds take under a minute beside other tests, and five times that beside another simulation."""
 
+pytestmark = pytest.mark.timeout(LIMIT_S)
+
 
 def run_command(*arguments, **environment):
     return subprocess.run(
@@ -46,7 +48,6 @@ def run_command(*arguments, **environment):
     )
 
 
-@pytest.mark.timeout(LIMIT_S)
 def test_first_seeds_pass_and_cover_most_fault_effects():
     """A few effects may be missing from 16 seeds by chance. From 100 seeds on, the command requires all of them."""
     result = run_command("--seed", "1", "--seeds", "16")
@@ -66,7 +67,6 @@ for seed in (6, 9):
 """
 
 
-@pytest.mark.timeout(LIMIT_S)
 def test_trace_is_independent_of_the_hash_seed():
     """Failures must be reproducible, and simulated replicas share one hash seed, which real replicas do not.
 
@@ -88,7 +88,6 @@ def test_trace_is_independent_of_the_hash_seed():
     assert any(int(line.split()[2]) for line in outputs[0].splitlines())
 
 
-@pytest.mark.timeout(LIMIT_S)
 def test_permission_model_ignores_a_late_duplicate():
     """A partition delays a duplicate of `user_set` until its session has discarded the result."""
     Simulation(Options(9717, faults=(6, 19))).run()
