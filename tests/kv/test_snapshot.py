@@ -64,8 +64,9 @@ def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_neve
 
 def test_the_bytes_do_not_depend_on_hash_seeds_or_on_who_made_the_batches():
     program = (
-        "import sys, hashlib; from kv_replica import replica; from danube_raft.kv.snapshot import encode\n"
-        "data = b''.join(encode(replica(sys.argv[1] == 'origin')[0])); print(hashlib.sha256(data).hexdigest())"
+        "import sys, hashlib; from kv_replica import build_replica; from danube_raft.kv.snapshot import encode\n"
+        "data = b''.join(encode(build_replica(sys.argv[1] == 'origin')[0]))\n"
+        "print(hashlib.sha256(data).hexdigest())"
     )
     support = ROOT / "tests" / "support"
     said = {

@@ -14,6 +14,7 @@ from danube_raft.kv import restorer, snapshot
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec
+from danube_raft.wire.user_operations import RoleAddOp, UserCreateOp
 
 
 @pytest.fixture(scope="module")
@@ -23,8 +24,8 @@ def rich():
     machine.set_feature_level(3)
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
-        machine.users.change_accounts("user_create", (name, b"hash", b"s" * 32))
-        machine.users.change_accounts("role_add", (name,))
+        machine.users.change_accounts(UserCreateOp(name, b"hash", b"s" * 32))
+        machine.users.change_accounts(RoleAddOp(name))
     data = encode_snapshot(machine)
     assert min(next(codec.unpack_stream(data[1:]))[-1]) > 2
     return data

@@ -56,7 +56,7 @@ def test_a_long_list_ends_with_its_page():
 
 def test_among_too_many_leases_no_waiter_is_taken_for_the_holder(monkeypatch):
     for module in (locks, service):
-        monkeypatch.setattr(module, "LIST_WORK", 5)
+        monkeypatch.setattr(module, "MAX_LIST_WORK", 5)
     node = with_leases(10)
     for lease in (10, 1):
         node.call("lock", "/a", lease)
