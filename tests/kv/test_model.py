@@ -148,6 +148,11 @@ def is_own(key):
     return raw(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
 
 
+def as_stored(field_value):
+    """Conditions and sorting see the stored value of a counter's mark, which is empty. Reads return `{}` for it."""
+    return b"" if field_value == b"{}" else field_value
+
+
 class Model:
     """The expected content of the store.
 
@@ -299,7 +304,7 @@ class Model:
             return (key in self.before) is expected
         place = ("value", "create_revision", "mod_revision", "version", "lease").index(field)
         chosen = [name for name in self.before if (name == key if end is None else is_in(name, key, end or None))]
-        found = [self.before[name][place] for name in chosen]
+        found = [as_stored(self.before[name][place]) for name in chosen]
         return all(
             RELATIONS[relation](each, expected)
             for each in found or [None if field == "value" else 0]
@@ -327,7 +332,7 @@ class Model:
             if min_mod <= each[3] <= (max_mod or 99) and min_create <= each[2] <= (max_create or 99)
         ]
         place = places[order]
-        found.sort(key=lambda record: raw(record[0]) if place == 0 else record[place], reverse=descending)
+        found.sort(key=lambda record: raw(record[0]) if place == 0 else as_stored(record[place]), reverse=descending)
         first = tuple([self.record(record[0], keys_only) for record in found[:limit]])
         more = len(first) < len(found)
         return (first, more, len(keys)) if total else (first, more)
