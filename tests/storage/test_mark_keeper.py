@@ -129,7 +129,7 @@ def test_a_first_write_after_a_quiet_time_is_followed_at_once(machine):
 def test_a_term_or_vote_is_in_the_mark_before_anybody_is_told(machine, state):
     machine.write(state=state)
     assert machine.mark.hard_state == state
-    assert machine.mark.position_at == machine.log.last
+    assert machine.mark.position == machine.log.last
 
 
 def test_the_last_vote_of_a_group_counts(machine):
@@ -146,7 +146,7 @@ def test_the_last_vote_of_a_group_counts(machine):
 def test_the_mark_is_lowered_before_the_log_is_cut(machine):
     machine.write(state=HardState(2, 0))
     machine.keeper.before_write([Write(1, 0, (entry(4, 2),), None), Write(2, 2, (entry(2, 2),), None)])
-    assert machine.mark.position_at == machine.log.position_at(1)
+    assert machine.mark.position == machine.log.position_at(1)
     assert machine.mark.hard_state == (2, 0)
 
 
@@ -170,7 +170,7 @@ def test_an_install_is_sound_whenever_it_is_interrupted(machine, at):
     machine.reopen()
     machine.write(state=HardState(7, 0))
     machine.keeper.after_install()
-    assert machine.mark.position_at == LogPosition(at, 7, bytes(16))
+    assert machine.mark.position == LogPosition(at, 7, bytes(16))
     machine.reopen()
 
 
@@ -229,7 +229,7 @@ def test_no_crash_costs_a_sound_node_its_id():
             return
         power.back()
         machine.reopen()
-        assert machine.mark.position_at == machine.log.last, f"power lost at write {at}"
+        assert machine.mark.position == machine.log.last, f"power lost at write {at}"
     raise AssertionError("it never ends")
 
 
