@@ -85,7 +85,7 @@ def reports(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def samples(reports):
-    return [item for family in text_string_to_metric_families(reports.page_size) for item in family.samples]
+    return [item for family in text_string_to_metric_families(reports.page) for item in family.samples]
 
 
 @pytest.mark.process
@@ -94,7 +94,7 @@ def test_node_exports_exactly_the_declared_metrics(reports):
 
     A metric whose key no process reports would be missing here.
     """
-    actual, expected = parse_metrics(reports.page_size), list_declared_metrics()
+    actual, expected = parse_metrics(reports.page), list_declared_metrics()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
     actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]
     assert actual == expected
