@@ -65,7 +65,7 @@ class Exchange(ABC):
         """Enforces the deadline of the request. It is cancelled when the exchange closes."""
 
     def notify_closed(self) -> None:
-        """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC run."""
+        """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC."""
         on_close = self.on_close
         self.on_data = self.on_end = self.on_close = self.on_sent = ignore
         if self.timer is not None:

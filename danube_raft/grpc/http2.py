@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from danube_raft.grpc import frames, limits
 from danube_raft.grpc.exchange import UNKNOWN_CALLER, Caller, RequestHandler
@@ -37,6 +38,14 @@ _SETTINGS = b"".join(
 )
 
 
+class _PartialHeaders(NamedTuple):
+    """A header block that awaits a CONTINUATION frame. `flags` are those of its HEADERS frame."""
+
+    stream_id: int
+    flags: int
+    fragments: list[bytes]
+
+
 class Http2(Streams):
     """The server side of an HTTP/2 connection."""
 
@@ -64,8 +73,7 @@ class Http2(Streams):
         """The highest stream ID that the client has opened."""
         self._unacknowledged_bytes = 0
         """Bytes received since the last WINDOW_UPDATE for the connection."""
-        self._partial_headers: tuple[int, int, list[bytes]] | None = None
-        """The stream ID, flags and fragments of a header block that awaits a CONTINUATION frame."""
+        self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
 
     def check(self) -> None:
@@ -130,7 +138,7 @@ class Http2(Streams):
             offset = start + size
             stream_id &= frames.STREAM_MASK
             if self._partial_headers is not None and (
-                kind != FrameType.CONTINUATION or stream_id != self._partial_headers[0]
+                kind != FrameType.CONTINUATION or stream_id != self._partial_headers.stream_id
             ):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
             if kind not in handlers:
@@ -200,12 +208,12 @@ class Http2(Streams):
         if flags & END_HEADERS:
             self._process_header_block(stream_id, flags, payload)
         else:
-            self._partial_headers = stream_id, flags, [payload]
+            self._partial_headers = _PartialHeaders(stream_id, flags, [payload])
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         if self._partial_headers is None:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
-        _, first_flags, parts = self._partial_headers
+        first_flags, parts = self._partial_headers.flags, self._partial_headers.fragments
         parts.append(payload)
         if len(parts) > limits.HEADER_FRAMES or sum(map(len, parts)) > limits.HEADER_BYTES:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large")

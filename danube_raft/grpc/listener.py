@@ -101,8 +101,8 @@ class Listener:
             self._loop.call_later(FAILURE_WINDOW_S, self._close_failure_window)
         self._failures += 1
         if self._failures <= FAILURE_LINES:
-            host = f"[{peer[0]}]" if ":" in peer[0] else peer[0]
-            log.warning("TLS handshake with %s:%d failed: %s", host, peer[1], cause)
+            host, port = peer[:2]
+            log.warning("TLS handshake with %s:%d failed: %s", f"[{host}]" if ":" in host else host, port, cause)
 
     def _close_failure_window(self) -> None:
         unlogged, self._failures = self._failures - FAILURE_LINES, 0

@@ -8,6 +8,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from time import monotonic
+from typing import NamedTuple
 
 from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, RequestHandler
@@ -29,6 +30,15 @@ DELAYED_FLUSH_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 
 log = logging.getLogger("danube_raft.etcd")
+
+
+class BufferUsage(NamedTuple):
+    """The memory that a connection holds. The port closes the connections that sort last."""
+
+    is_stalled: bool
+    """Whether the client has stopped reading."""
+    size_bytes: int
+    """Bytes buffered for responses and incomplete messages."""
 
 
 class HttpConnection(asyncio.Protocol):
@@ -156,12 +166,13 @@ class HttpConnection(asyncio.Protocol):
 
     # ---------------------------------------------------------------- called by the port
 
-    def buffer_usage(self) -> tuple[bool, int]:
-        """Whether the client has stopped reading, and the bytes buffered for its responses and incomplete messages."""
+    def buffer_usage(self) -> BufferUsage:
+        """Return the memory that this connection holds."""
         size = self._transport.get_write_buffer_size()
         if isinstance(self._protocol, Http2):
-            return not self._protocol.has_progressed, size + self._protocol.unsent_bytes + self._protocol.partial_bytes
-        return self._is_paused, size
+            size += self._protocol.unsent_bytes + self._protocol.partial_bytes
+            return BufferUsage(not self._protocol.has_progressed, size)
+        return BufferUsage(self._is_paused, size)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -266,14 +277,14 @@ class GrpcPort:
         self._check_timer = loop.call_later(CHECK_S, self._check)
 
     def _shed_connections(self) -> None:
-        """Close connections until total buffering fits `PORT_BUFFER_BYTES`: stalled clients first, then by buffer size."""
+        """Close connections until all buffers fit `PORT_BUFFER_BYTES`: stalled clients first, then by buffer size."""
         usages = {connection: connection.buffer_usage() for connection in self.connections}
-        excess = sum(size for _, size in usages.values()) - limits.PORT_BUFFER_BYTES
+        excess = sum(usage.size_bytes for usage in usages.values()) - limits.PORT_BUFFER_BYTES
         if excess <= 0:
             return
         closed_count = 0
         for connection in sorted(usages, key=usages.__getitem__, reverse=True):
-            if excess > 0 and (size := usages[connection][1]):
+            if excess > 0 and (size := usages[connection].size_bytes):
                 connection.abort()
                 excess -= size
                 closed_count += 1

@@ -21,7 +21,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, intersect
-from danube_raft.wire import codec
+from danube_raft.wire import codec, records
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, VALUE
@@ -120,13 +120,13 @@ class Selection:
         return kind, event, previous
 
 
-def event_bytes(event: WireEvent) -> int:
+def event_bytes(event: records.WireEvent) -> int:
     """Upper bound of the size of the event in a message."""
     _, record, previous = event
     return wire_bytes(record) if previous is None else wire_bytes(record) + wire_bytes(previous)
 
 
-def event_revision(event: WireEvent) -> int:
+def event_revision(event: records.WireEvent) -> int:
     """The revision of a wire event."""
     return event[EVENT_RECORD][MOD_REVISION]
 

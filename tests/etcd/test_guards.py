@@ -194,7 +194,7 @@ async def test_a_lock_is_freed_whose_client_leaves_during_the_last_read():
     play(call, reply(True, ((9, 1, None),)))
     call.client.server.connection_lost()
     play(call, reply((record("l/1", 9),), None, 9, 1))
-    assert call.link.asked[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),)))
+    assert call.link.asked[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),), ()))
 
 
 @pytest.mark.parametrize("rest", [b"\0", b"\1\0\0\0\0", b"\0\0\0\0\1\xff"])

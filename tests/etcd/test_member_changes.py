@@ -10,6 +10,7 @@ from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import cluster, messages
 from danube_raft.node.etcd.records import EtcdError, translate_error
+from danube_raft.wire.cluster_operations import ChangeMembersOp, MembersOp
 from tests.etcd.calls import call
 from tests.etcd.gateway import leader_of
 from tests.etcd.test_guards import failure
@@ -47,14 +48,14 @@ def change(monkeypatch):
         try:
             ask = next(plan)
             while True:
-                if ask.op == "change_members":
+                if isinstance(ask.operation, ChangeMembersOp):
                     response = script[min(len(used), len(script) - 1)]
                     used.append(response)
-                elif ask.op == "members":
+                elif isinstance(ask.operation, MembersOp):
                     response = members or reply(())
                 else:
                     response = reply(1, 2, "")
-                    now_ms += sum(ask.arguments[2:])
+                    now_ms += ask.operation.wait_ms
                 ask = plan.throw(translate_error(response)) if response[2] else plan.send(response)
         except StopIteration:
             return None, used, now_ms

@@ -16,6 +16,7 @@ from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.etcd import front, messages
 from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.gateway import ask
 
 CHANGES = 400
@@ -236,7 +237,7 @@ async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():
         ((record("l/2", 3),), None, 9, 1),
     ):
         call.link.asked[-1][2](reply(*result))
-    assert call.link.asked[-1][:2] == ("watch_poll", (b"l/2", 9, 10_000))
+    assert call.link.asked[-1][:2] == ("watch_poll", WatchPollOp(b"l/2", after_revision=9, wait_ms=10_000))
 
 
 async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_early():

@@ -17,9 +17,10 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, with_header
 from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
-from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT
-from danube_raft.wire.status import MemberChangeProgress, MemberStatus
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, WireReply
+from danube_raft.wire.cluster_operations import ChangeMembersOp, LeadershipPollOp, MembersOp
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
+from danube_raft.wire.status import MemberChangeProgress
 
 ATTEMPTS = 30
 PAUSE_MS = 100
@@ -35,8 +36,8 @@ DEADLINE_MARGIN_S = 0.5
 
 def _pause() -> Procedure:
     """Wait for `PAUSE_MS`, or until the leader changes."""
-    leader, term, _role = (yield NodeRequest("leadership_poll"))[R_RESULT:]
-    yield NodeRequest("leadership_poll", (term, leader, PAUSE_MS))
+    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
+    yield NodeRequest(LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=PAUSE_MS))
 
 
 def _query_leader(node_request: NodeRequest) -> Procedure:
@@ -51,10 +52,9 @@ def _query_leader(node_request: NodeRequest) -> Procedure:
     return (yield node_request)
 
 
-def _add_members(response: Any, reply: Reply) -> Any:
+def _add_members(response: Any, reply: WireReply) -> Any:
     """Add all members to a response. As in etcd, its header has no revision."""
-    rows: Sequence[MemberStatus] = reply[R_RESULT]
-    for member in rows:
+    for member in MembersOp.read_result(reply[R_RESULT:]).members:
         response.members.add(
             ID=member["node_id"],
             name=member["raft_addr"],
@@ -69,8 +69,8 @@ def _add_members(response: Any, reply: Reply) -> Any:
 def list_members(request: Any) -> Procedure:
     """Serve MemberList. Only a linearizable request needs a quorum."""
     if request.linearizable:
-        yield NodeRequest(*EMPTY_READ, LINEARIZABLE)
-    return _add_members(messages.MemberListResponse(), (yield from _query_leader(NodeRequest("members"))))
+        yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
+    return _add_members(messages.MemberListResponse(), (yield from _query_leader(NodeRequest(MembersOp()))))
 
 
 class _MemberChange:
@@ -96,7 +96,7 @@ class _MemberChange:
             return (
                 reply
                 if response is None
-                else _add_members(response, (yield from _query_leader(NodeRequest("members"))))
+                else _add_members(response, (yield from _query_leader(NodeRequest(MembersOp()))))
             )
         except EtcdError as error:
             # No request can change a member that does not exist.
@@ -120,16 +120,11 @@ class _MemberChange:
         return self._remaining_ms <= 2 * PAUSE_MS
 
     def _poll(self) -> Procedure:
-        """Retry the request until the change is complete.
-
-        Retry during an election, which removing the leader causes.
-        """
-        arguments, failures = (self._action, self._member, self._learner), 0
+        """Poll until the change is complete, also during the election that follows the leader's removal."""
+        change, failures = ChangeMembersOp(action=self._action, node=self._member, learner=self._learner), 0
         while True:
             try:
-                reply = yield NodeRequest(
-                    "change_members", arguments, timeout_ms=min(max(1, self._remaining_ms), TIMEOUT_MS)
-                )
+                reply = yield NodeRequest(change, timeout_ms=min(max(1, self._remaining_ms), TIMEOUT_MS))
             except EtcdError as error:
                 self._may_have_started |= error.code == Uncertain.code
                 failures += 1
@@ -137,10 +132,11 @@ class _MemberChange:
                 if not is_transient or failures == ATTEMPTS or self._is_out_of_time:
                     raise
             else:
-                if reply[R_RESULT]["done"]:
+                progress = change.read_result(reply[R_RESULT:]).progress
+                if progress["done"]:
                     return reply
                 failures = 0
-                self._check_progress(reply[R_RESULT])
+                self._check_progress(progress)
             yield from _pause()
 
     def _check_progress(self, state: MemberChangeProgress) -> None:

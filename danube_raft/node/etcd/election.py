@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Generator
 from typing import Any
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import POLL_MS, Record, await_change, join_queue, read_waiters
+from danube_raft.node.etcd.locks import POLL_MS, PUT_ARGUMENTS, await_change, join_queue, read_waiters
 from danube_raft.node.etcd.records import (
     FINAL_STATUSES,
     EtcdError,
@@ -18,10 +19,13 @@ from danube_raft.node.etcd.records import (
     with_header,
 )
 from danube_raft.node.etcd.service import Client, NodeRequest, Procedure
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION
-from danube_raft.wire.records import MOD_REVISION
+from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION, WireReply
+from danube_raft.wire.declarations import WireStep
+from danube_raft.wire.key_operations import DeleteOp
+from danube_raft.wire.records import EVENT_KIND, EVENT_RECORD, KEY, MOD_REVISION, WireRecord
+from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
+from danube_raft.wire.watch_operations import WatchPollOp
 
 RETRY_S = 0.2
 
@@ -35,33 +39,26 @@ def campaign(request: Any) -> Procedure:
 
 def proclaim(request: Any) -> Procedure:
     """Serve Proclaim: update the leader's value."""
-    return (
-        yield from _apply_as_leader(
-            request.leader,
-            "put",
-            messages.ProclaimResponse(),
-            request.value,
-            False,
-            to_node_lease_id(request.leader.lease),
-        )
-    )
+    leader = request.leader
+    put = PutStep(key=leader.key, value=request.value, lease=to_node_lease_id(leader.lease))
+    reply = yield from _apply_as_leader(leader, put.to_step(PUT_ARGUMENTS))
+    if not TxnOp.read_result(reply[R_RESULT:]).succeeded:
+        raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")
+    return with_header(messages.ProclaimResponse(), reply)
 
 
 def resign(request: Any) -> Procedure:
     """Serve Resign."""
-    return (yield from _apply_as_leader(request.leader, "delete", messages.ResignResponse()))
+    reply = yield from _apply_as_leader(request.leader, DeleteOp(key=request.leader.key).to_step(0))
+    return with_header(messages.ResignResponse(), reply)
 
 
-def _apply_as_leader(leader: Any, step: str, response: Any, *arguments: Any) -> Procedure:
-    """Apply a transaction step to a leader's key, provided that the key still has that leader's create revision."""
+def _apply_as_leader(leader: Any, step: WireStep) -> Generator[NodeRequest, WireReply, WireReply]:
+    """Apply a transaction step, provided that the leader's key still has that leader's create revision."""
     if not leader.key:
         raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
-    reply = yield NodeRequest(
-        "txn", ((("create_revision", leader.key, clamp(leader.rev)),), ((step, leader.key, *arguments),))
-    )
-    if not reply[R_RESULT] and step == "put":
-        raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")
-    return with_header(response, reply)
+    is_leader = short_condition(field="create_revision", key=leader.key, expected=clamp(leader.rev))
+    return (yield NodeRequest(TxnOp(compare=(is_leader,), then=(step,))))
 
 
 def get_leader(request: Any) -> Procedure:
@@ -109,7 +106,7 @@ class Observer:
         queue, reply = yield from read_waiters(self._name)
         self._revision = reply[R_REVISION]
         if queue:
-            self._key = key_bytes(queue[0][0])
+            self._key = key_bytes(queue[0][KEY])
             self._send_leader(queue[0], reply, self._revision)
         else:
             yield from await_change(self._name + b"/", self._revision)
@@ -120,16 +117,18 @@ class Observer:
         if reply is None:
             self._key = None
             return
-        events, self._revision, _ = reply[R_RESULT:]
-        for kind, record, _ in events:
-            if key_bytes(record[0]) != key:
+        changes = WatchPollOp.read_result(reply[R_RESULT:])
+        self._revision = changes.after_revision
+        for event in changes.events:
+            record = event[EVENT_RECORD]
+            if key_bytes(record[KEY]) != key:
                 continue
-            if kind == DELETE_EVENT:
+            if event[EVENT_KIND] == DELETE_EVENT:
                 self._key = None
                 return
             self._send_leader(record, reply, record[MOD_REVISION])
 
-    def _send_leader(self, record: Record, reply: Reply, revision: int) -> None:
+    def _send_leader(self, record: WireRecord, reply: WireReply, revision: int) -> None:
         if record[MOD_REVISION] != self._sent_revision:
             self._sent_revision = record[MOD_REVISION]
             response = with_header(messages.LeaderResponse(), reply)

@@ -33,8 +33,9 @@ from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
 from danube_raft.node.etcd.service import NODE_USER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
-from danube_raft.node.transport.node_link import NodeLink, Reply
-from danube_raft.wire.client import R_RESULT, R_STATUS
+from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.wire.client import R_RESULT, R_STATUS, WireReply
+from danube_raft.wire.cluster_operations import LeadershipPollOp
 
 NEEDS_LEADER = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
@@ -45,7 +46,7 @@ POLL_MS: Final = 10_000
 CHECK_MS: Final = 1_000
 RETRY_S: Final = 0.1
 SWEEP_MIN: Final = 100
-VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.VERSION)
+VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.read_range,
@@ -217,19 +218,23 @@ class LeaderPoll:
 
     def check(self) -> None:
         """Query the node's current leader, then follow leader changes."""
-        self._link.request(b"", "leadership_poll", (0, 0, 0), self._on_check_reply, timeout_ms=CHECK_MS)
+        self._send(LeadershipPollOp(), self._on_check_reply, CHECK_MS)
 
-    def _on_check_reply(self, reply: Reply) -> None:
+    def _send(self, poll: LeadershipPollOp, on_reply: Callable[[WireReply], None], timeout_ms: int) -> None:
+        self._link.request(b"", poll.declaration.name, poll, on_reply, timeout_ms=timeout_ms)
+
+    def _on_check_reply(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
             self._on_change(False)
             asyncio.get_running_loop().call_later(RETRY_S, self.check)
         else:
             self._on_poll_reply(reply)
 
-    def _on_poll_reply(self, reply: Reply) -> None:
+    def _on_poll_reply(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
             self.check()
             return
-        leader, term, _ = reply[R_RESULT:]
-        self._on_change(leader != 0)
-        self._link.request(b"", "leadership_poll", (term, leader, POLL_MS), self._on_poll_reply, timeout_ms=2 * POLL_MS)
+        leadership = LeadershipPollOp.read_result(reply[R_RESULT:])
+        self._on_change(leadership.leader_id != 0)
+        poll = LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=POLL_MS)
+        self._send(poll, self._on_poll_reply, 2 * POLL_MS)

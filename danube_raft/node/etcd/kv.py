@@ -7,7 +7,6 @@ from operator import itemgetter
 from typing import Any, Final
 
 from danube_raft.grpc.call import Status
-from danube_raft.kv.record import without_value
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.pages import PageBudget
 from danube_raft.node.etcd.records import (
@@ -22,17 +21,18 @@ from danube_raft.node.etcd.records import (
     with_header,
 )
 from danube_raft.node.etcd.service import UNTIL_DEADLINE, NodeRequest, Procedure, parse_status, require_admin
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT, R_REVISION, STALE
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
+from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, WireRecord
+from danube_raft.wire.transactions import DeleteRangeStep, PutStep, TxnOp
 
-RESULT: Final = R_RESULT
 SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
 """The field name of each sort target."""
-_SORT_FIELD_INDEXES: Final = (0, 4, 2, 3, 1)
-"""The index of each sort target within a record."""
 DESCEND: Final = 2
 
 
@@ -49,8 +49,8 @@ def read_range(request: Any) -> Procedure:
             return (yield from _read_all_pages(request, level, budget))
     response = messages.RangeResponse()
     revision = positive_or_none(request.revision)
-    reply = yield NodeRequest("get", (request.key,) if revision is None else (request.key, revision, True), level)
-    record = reply[RESULT]
+    reply = yield NodeRequest(GetOp(key=request.key, revision=revision, watchable=revision is not None), level)
+    record = GetOp.read_result(reply[R_RESULT:]).record
     if record is not None:
         response.count = 1
         if not request.count_only and _passes_filters(request, record):
@@ -69,9 +69,9 @@ def positive_or_none(number: int) -> int | None:
     return min(number, MAX_INTEGER) if number > 0 else None
 
 
-def _passes_filters(request: Any, record: tuple[Any, ...]) -> bool:
+def _passes_filters(request: Any, record: WireRecord) -> bool:
     """Whether a record passes the request's revision filters."""
-    create_revision, mod_revision = record[2:4]
+    create_revision, mod_revision = record[CREATE_REVISION], record[MOD_REVISION]
     return bool(
         request.min_mod_revision <= mod_revision
         and request.min_create_revision <= create_revision
@@ -80,14 +80,14 @@ def _passes_filters(request: Any, record: tuple[Any, ...]) -> bool:
     )
 
 
-def _add_record(response: Any, record: tuple[Any, ...], keys_only: bool) -> None:
+def _add_record(response: Any, record: WireRecord, keys_only: bool) -> None:
     kv = response.kvs.add()
     fill_key_value(kv, record)
     if keys_only:
         kv.value = b""
 
 
-def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[NodeRequest, Reply, ChunkedRange]:
+def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[NodeRequest, WireReply, ChunkedRange]:
     """Read a range page by page. Sorting by anything but the key requires reading the whole range."""
     needs_sorting = bool(
         request.sort_target or request.min_mod_revision or request.max_mod_revision
@@ -97,61 +97,68 @@ def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[N
     limit = None if needs_sorting or request.count_only else positive_or_none(request.limit)
     omits_values = request.keys_only and SORT_TARGETS[request.sort_target] != "value"
     response, record_count = ChunkedRange(), 0
-    unsorted: list[tuple[Any, ...]] = []
+    unsorted: list[WireRecord] = []
+    start, end = key_range(request)
     first_reply = total = token = None
     while True:
-        remaining = None if limit is None else limit - record_count
-        reply = yield NodeRequest(
-            "range",
-            (
-                b"", remaining, token, positive_or_none(request.revision), omits_values, request.count_only, reverse, *key_range(request),
-                first_reply is None, first_reply is None,
-            ),
-            level,
-        )  # fmt: skip
-        page, token, revision, count, *rest = reply[RESULT:]
+        page_read = RangeOp(
+            start=start,
+            end=end,
+            limit=None if limit is None else limit - record_count,
+            token=token,
+            revision=positive_or_none(request.revision),
+            keys_only=omits_values,
+            count_only=request.count_only,
+            reverse=reverse,
+            total=first_reply is None,
+            watchable=first_reply is None,
+        )
+        reply = yield NodeRequest(page_read, level)
+        page = page_read.read_result(reply[R_RESULT:])
         if first_reply is None:
-            first_reply, total = reply, rest[0]
-        record_count += count
+            first_reply, total = reply, page.total
+        token = page.token
+        record_count += page.key_count
         if needs_sorting:
-            unsorted += page
+            unsorted += page.records
         else:
-            response.add(page)
+            response.add(page.records)
         if token is None or record_count == limit:
             break
-        budget.charge(page)
+        budget.charge(page.records)
         # Later pages are read at the same revision, which this node has already applied.
         level = STALE
     summary = with_header(response.summary, first_reply)
     summary.more = token is not None
-    summary.count = record_count if token is None else total or (yield from _count_keys(request, revision))
+    summary.count = record_count if token is None else total or (yield from _count_keys(request, page.revision))
     if needs_sorting:
         records = _filter_and_sort(request, unsorted)
         summary.more = 0 < request.limit < len(records)
         records = records[: positive_or_none(request.limit)]
-        response.add(map(without_value, records) if request.keys_only else records)
+        if request.keys_only:
+            records = [(record[KEY], None, *record[CREATE_REVISION:]) for record in records]
+        response.add(records)
     return response
 
 
-def _filter_and_sort(request: Any, records: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+def _filter_and_sort(request: Any, records: list[WireRecord]) -> list[WireRecord]:
     """The records that pass the revision filters, in the requested order."""
-    sort_key = itemgetter(_SORT_FIELD_INDEXES[request.sort_target])
+    sort_key = itemgetter(RECORD_FIELDS[SORT_TARGETS[request.sort_target]])
     return sorted(
         (record for record in records if _passes_filters(request, record)),
-        key=sort_key if request.sort_target else lambda record: key_bytes(record[0]),
+        key=sort_key if request.sort_target else lambda record: key_bytes(record[KEY]),
         reverse=request.sort_order == DESCEND,
     )
 
 
-def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, Reply, int]:
+def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply, int]:
     """The number of keys in a range at a revision that is too far back for the node to count in one step."""
-    count: int = 0
-    token = None
+    start, end = key_range(request)
+    count, token = 0, None
     while True:
-        span = b"", None, token, revision, False, True, False, *key_range(request)
-        reply = yield NodeRequest("range", span, STALE)
-        count += reply[RESULT + 3]
-        token = reply[RESULT + 1]
+        page_read = RangeOp(start=start, end=end, token=token, revision=revision, count_only=True)
+        page = page_read.read_result((yield NodeRequest(page_read, STALE))[R_RESULT:])
+        count, token = count + page.key_count, page.token
         if token is None:
             return count
 
@@ -163,15 +170,15 @@ def put(request: Any) -> Procedure:
     """Serve Put."""
     _check_put(request)
     if request.ignore_value or request.ignore_lease:
-        reply = yield NodeRequest("txn", ((), (put_step(request),)))
-        previous = reply[RESULT + 1][0][2]
+        result, reply = yield from _run_step(put_step(request))
     else:
-        reply = yield NodeRequest("put", (request.key, request.value, request.prev_kv, to_node_lease_id(request.lease)))
-        previous = reply[RESULT + 2]
-    if previous is None:
+        lease = to_node_lease_id(request.lease)
+        reply = yield NodeRequest(PutOp(key=request.key, value=request.value, prev=request.prev_kv, lease=lease))
+        result = PutOp.read_result(reply[R_RESULT:])
+    if result.previous is None:
         return header_only_response(reply)
     response = messages.PutResponse()
-    fill_key_value(response.prev_kv, previous)
+    fill_key_value(response.prev_kv, result.previous)
     return with_header(response, reply)
 
 
@@ -183,12 +190,30 @@ def _check_put(request: Any) -> None:
         raise server_error(Status.INVALID_ARGUMENT, "lease is provided")
 
 
-def put_step(request: Any) -> tuple[Any, ...]:
+def put_step(request: Any) -> PutStep:
     """The transaction step for a Put request. Raises EtcdError."""
     _check_put(request)
-    return (
-        "put", request.key, request.value, request.prev_kv, to_node_lease_id(request.lease), request.ignore_value, request.ignore_lease
-    )  # fmt: skip
+    return PutStep(
+        key=request.key,
+        value=request.value,
+        prev=request.prev_kv,
+        lease=to_node_lease_id(request.lease),
+        keep_value=request.ignore_value,
+        keep_lease=request.ignore_lease,
+    )
+
+
+def delete_range_step(request: Any) -> DeleteRangeStep:
+    """The transaction step for a DeleteRange request."""
+    start, end = key_range(request)
+    return DeleteRangeStep(start=start, end=end, prev=request.prev_kv)
+
+
+def _run_step(step: Operation[ResultT]) -> Generator[NodeRequest, WireReply, tuple[ResultT, WireReply]]:
+    """Run a step as an unconditional transaction. Returns the step's result and the reply."""
+    reply = yield NodeRequest(TxnOp(compare=(), then=(step.to_step(),)))
+    (step_result,) = TxnOp.read_result(reply[R_RESULT:]).step_results or ()
+    return step.read_result(step_result), reply
 
 
 def delete(request: Any) -> Procedure:
@@ -196,19 +221,21 @@ def delete(request: Any) -> Procedure:
     check_key(request.key)
     response = messages.DeleteRangeResponse()
     if is_one_key(request):
-        reply = yield NodeRequest("delete", (request.key, request.prev_kv))
-        response.deleted, previous = reply[RESULT:]
-        records = [] if previous is None else [previous]
+        reply = yield NodeRequest(DeleteOp(key=request.key, prev=request.prev_kv))
+        key_result = DeleteOp.read_result(reply[R_RESULT:])
+        response.deleted = key_result.removed_count
+        if key_result.previous is not None:
+            fill_key_value(response.prev_kvs.add(), key_result.previous)
     elif not request.prev_kv and _is_prefix(request):
         # Without a quorum, this read fails promptly. The delete itself may take minutes.
-        yield NodeRequest(*EMPTY_READ, LINEARIZABLE)
-        reply = yield NodeRequest("delete_prefix", (request.key,), None, UNTIL_DEADLINE)
-        response.deleted, records = reply[RESULT], []
+        yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
+        reply = yield NodeRequest(DeletePrefixOp(prefix=request.key), timeout_ms=UNTIL_DEADLINE)
+        response.deleted = DeletePrefixOp.read_result(reply[R_RESULT:]).removed_count
     else:
-        reply = yield NodeRequest("txn", ((), (("delete_range", *key_range(request), request.prev_kv),)))
-        response.deleted, records = reply[RESULT + 1][0]
-    for record in records or ():
-        fill_key_value(response.prev_kvs.add(), record)
+        range_result, reply = yield from _run_step(delete_range_step(request))
+        response.deleted = range_result.removed_count
+        for record in range_result.previous_records or ():
+            fill_key_value(response.prev_kvs.add(), record)
     return with_header(response, reply)
 
 
@@ -222,9 +249,9 @@ def compact(request: Any) -> Procedure:
     it. The node therefore keeps one more revision."""
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
-    yield NodeRequest(*EMPTY_READ, LINEARIZABLE)
+    yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
     yield from require_admin()
-    reply = yield NodeRequest("status")
+    reply = yield NodeRequest(StatusOp())
     status = parse_status(reply)
     if any(kind == CORRUPT_ALARM for _, kind in status["alarms"]):
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
@@ -235,5 +262,5 @@ def compact(request: Any) -> Procedure:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.
-        reply = yield NodeRequest("compact", (request.revision - 1, status["feature_level"] >= 3))
+        reply = yield NodeRequest(CompactOp(revision=request.revision - 1, strict=status["feature_level"] >= 3))
     return with_header(messages.CompactionResponse(), reply)

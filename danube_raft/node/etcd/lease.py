@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections.abc import Generator
 from functools import partial
-from operator import itemgetter
 from time import monotonic
 from typing import Any, Final
 
@@ -16,9 +15,18 @@ from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.client import R_RESULT, WireReply
+from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
+from danube_raft.wire.codec import read_as
+from danube_raft.wire.lease_operations import (
+    LeaseGrantOp,
+    LeaseKeepAliveOp,
+    LeaseListOp,
+    LeaseRevokeOp,
+    LeaseRow,
+    LeaseTimeToLiveOp,
+)
 from danube_raft.wire.limits import MAX_INTEGER
 
 TTL_MIN_S: Final = 2
@@ -33,7 +41,7 @@ MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
 RENEWALS_MAX: Final = 100_000
 """Maximum pending keep-alive requests per call."""
-_HEADER_REQUEST: Final = NodeRequest("status")
+_HEADER_REQUEST: Final = NodeRequest(StatusOp())
 """A request that is sent only for its response header. It needs no permission."""
 
 
@@ -42,12 +50,12 @@ def grant(request: Any) -> Procedure:
     if request.TTL > TTL_MAX_S:
         raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
     ttl = max(request.TTL, TTL_MIN_S)
-    reply = yield from new_lease(ttl * 1_000, request.ID)
-    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(reply[R_RESULT]), TTL=ttl), reply)
+    lease, reply = yield from new_lease(ttl * 1_000, request.ID)
+    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(lease), TTL=ttl), reply)
 
 
-def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, Reply, Reply]:
-    """Grant a lease with the requested ID, or with a random ID.
+def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, WireReply, tuple[int, WireReply]]:
+    """Grant a lease with the requested ID, or with a random ID. Returns the ID and the reply.
 
     etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the
     old owner would renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
@@ -55,7 +63,8 @@ def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, Repl
     while True:
         lease_id = to_node_lease_id(requested_id) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
         try:
-            return (yield NodeRequest("lease_grant", (ttl_ms, lease_id)))
+            reply = yield NodeRequest(LeaseGrantOp(ttl_ms=ttl_ms, id=lease_id))
+            return LeaseGrantOp.read_result(reply[R_RESULT:]).lease, reply
         except EtcdError as error:
             if requested_id or error.code != LeaseExists.code:
                 raise
@@ -66,7 +75,7 @@ def revoke(request: Any) -> Procedure:
     if not request.ID:
         yield _HEADER_REQUEST
         raise server_error(Status.NOT_FOUND, "requested lease not found")
-    reply = yield NodeRequest("lease_revoke", (to_node_lease_id(request.ID),))
+    reply = yield NodeRequest(LeaseRevokeOp(lease=to_node_lease_id(request.ID)))
     return with_header(messages.LeaseRevokeResponse(), reply)
 
 
@@ -76,30 +85,30 @@ def time_to_live(request: Any) -> Procedure:
     if not request.ID:
         return with_header(response, (yield _HEADER_REQUEST))
     try:
-        reply = yield NodeRequest("lease_time_to_live", (to_node_lease_id(request.ID), request.keys))
+        reply = yield NodeRequest(LeaseTimeToLiveOp(lease=to_node_lease_id(request.ID), keys=request.keys))
     except EtcdError as error:
         if error.code != LeaseNotFound.code:
             raise
         return with_header(response, (yield _HEADER_REQUEST))
-    ttl_ms, remaining_ms, _, *keys = reply[R_RESULT:]
-    response.grantedTTL, response.TTL = ttl_ms // 1_000, remaining_ms // 1_000
-    if keys:
-        response.keys.extend(map(key_bytes, keys[0]))
+    result = LeaseTimeToLiveOp.read_result(reply[R_RESULT:])
+    response.grantedTTL, response.TTL = result.ttl_ms // 1_000, result.remaining_ms // 1_000
+    response.keys.extend(map(key_bytes, result.keys))
     return with_header(response, reply)
 
 
 def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: list all leases, earliest expiry first."""
-    rows: list[tuple[int, ...]] = []
+    rows: list[LeaseRow] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
-        reply = yield NodeRequest("lease_list", (rows.pop()[0] if rows else 0,))
-        rows += reply[R_RESULT]
-        if len(reply[R_RESULT]) < LEASE_PAGE_SIZE:
+        reply = yield NodeRequest(LeaseListOp(first=rows.pop().lease if rows else 0))
+        page = LeaseListOp.read_result(reply[R_RESULT:]).rows
+        rows += [read_as(LeaseRow, row) for row in page]
+        if len(page) < LEASE_PAGE_SIZE:
             break
     response = messages.LeaseLeasesResponse()
-    for lease, *_ in sorted(rows, key=itemgetter(2)):
-        response.leases.add(ID=to_etcd_lease_id(lease))
+    for row in sorted(rows, key=lambda row: row.remaining_ms):
+        response.leases.add(ID=to_etcd_lease_id(row.lease))
     return with_header(response, reply)
 
 
@@ -169,19 +178,24 @@ def _try_renewal(lease: int, requested_at: float) -> Procedure:
     response = messages.LeaseKeepAliveResponse(ID=lease)
     if not lease:
         return with_header(response, (yield _HEADER_REQUEST))
+    renewal = LeaseKeepAliveOp(leases=(to_node_lease_id(lease),))
     try:
-        reply = yield NodeRequest("lease_keep_alive", ((to_node_lease_id(lease),),), None, TIMEOUT_MS - ELECTION_MS)
+        reply = yield NodeRequest(renewal, timeout_ms=TIMEOUT_MS - ELECTION_MS)
     except EtcdError as error:
         if error.code in _TRANSIENT_ERRORS and 1_000 * (monotonic() - requested_at) >= TIMEOUT_MS - ELECTION_MS:
             yield from _require_leader()
         raise
-    response.TTL = reply[R_RESULT][0] // 1_000
+    (ttl_ms,) = renewal.read_result(reply[R_RESULT:]).ttls_ms
+    response.TTL = ttl_ms // 1_000
     return with_header(response, reply)
 
 
-def _require_leader() -> Generator[NodeRequest, Reply, None]:
+def _require_leader() -> Generator[NodeRequest, WireReply, None]:
     """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone is inconclusive, because the
     node may have been paused."""
-    leader, term, _ = (yield NodeRequest("leadership_poll"))[R_RESULT:]
-    if not leader and not (yield NodeRequest("leadership_poll", (term, 0, ELECTION_MS)))[R_RESULT]:
+    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
+    if not leadership.leader_id:
+        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=ELECTION_MS)
+        leadership = poll.read_result((yield NodeRequest(poll))[R_RESULT:])
+    if not leadership.leader_id:
         raise server_error(Status.UNAVAILABLE, "no leader")

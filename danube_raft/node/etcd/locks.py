@@ -21,18 +21,20 @@ from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.lease import new_lease
 from danube_raft.node.etcd.pages import PageBudget
 from danube_raft.node.etcd.records import EtcdError, server_error, to_node_lease_id, with_header
-from danube_raft.node.etcd.service import WAIT_OPERATION, NodeRequest, Procedure
-from danube_raft.node.transport.node_link import Reply
+from danube_raft.node.etcd.service import NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE, WireReply
+from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp, RangeOp
+from danube_raft.wire.records import CREATE_REVISION, KEY, WireRecord
+from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
+from danube_raft.wire.watch_operations import WatchPollOp
 
 DEFAULT_TTL_MS = 60_000
 """The TTL of the lease that is granted when the client supplies none."""
 POLL_MS = 10_000
 """How long one poll waits for a change to the preceding waiter."""
-
-Steps = Generator[NodeRequest, Reply, Any]
-Record = tuple[Any, ...]
+PUT_ARGUMENTS = len(PutOp.declaration.arguments)
+"""The put steps of locks and elections always carry the arguments of a plain put."""
 
 
 class QueueHead(NamedTuple):
@@ -41,7 +43,7 @@ class QueueHead(NamedTuple):
     key: bytes
     lease: int
     create_revision: int
-    reply: Reply
+    reply: WireReply
     """Supplies the response header."""
 
 
@@ -50,41 +52,49 @@ def waiter_key(name: bytes, lease: int) -> bytes:
     return b"%b/%x" % (name, lease)
 
 
-def read_waiters(name: bytes) -> Generator[NodeRequest, Reply, tuple[list[Record], Reply]]:
+def read_waiters(name: bytes) -> Generator[NodeRequest, WireReply, tuple[list[WireRecord], WireReply]]:
     """Return the waiters in queue order, and a reply whose header has the revision at which they were read."""
-    waiters: list[Record] = []
+    waiters: list[WireRecord] = []
     token = None
     with PageBudget() as budget:
         while True:
-            reply = yield NodeRequest("range", (name + b"/", None, token), LINEARIZABLE if token is None else STALE)
-            page, token, revision, _ = reply[R_RESULT:]
-            waiters += page
+            page_read = RangeOp(prefix=name + b"/", token=token)
+            reply = yield NodeRequest(page_read, LINEARIZABLE if token is None else STALE)
+            page = page_read.read_result(reply[R_RESULT:])
+            waiters += page.records
+            token = page.token
             if token is None:
-                return sorted(waiters, key=itemgetter(2)), (*reply[:R_REVISION], revision)
-            budget.charge(page)
+                return sorted(waiters, key=itemgetter(CREATE_REVISION)), (*reply[:R_REVISION], page.revision)
+            budget.charge(page.records)
 
 
-def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRequest, Reply, QueueHead]:
+def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRequest, WireReply, QueueHead]:
     """Join the queue with this lease and wait to reach its head. With `value=None`, an existing key keeps its value."""
     if not lease:
-        lease = (yield from new_lease(DEFAULT_TTL_MS))[R_RESULT]
+        lease, _ = yield from new_lease(DEFAULT_TTL_MS)
     key = waiter_key(name, lease)
-    put = "put", key, value or b"", False, to_node_lease_id(lease)
-    reply = yield NodeRequest("txn", ((("create_revision", key, 0),), (put,), ((*put, value is None),)))
-    is_new, ((put_revision, *_),) = reply[R_RESULT:]
+    put = PutStep(key=key, value=value or b"", lease=to_node_lease_id(lease))
+    enqueue = TxnOp(
+        compare=(short_condition(field="create_revision", key=key, expected=0),),
+        then=(put.to_step(PUT_ARGUMENTS),),
+        else_=(put._replace(keep_value=value is None).to_step(PUT_ARGUMENTS + 1),),
+    )
+    result = enqueue.read_result((yield NodeRequest(enqueue))[R_RESULT:])
+    (put_result,) = map(put.read_result, result.step_results or ())
     try:
         record, reply = yield from _await_queue_head(name, key)
     except EtcdError:
-        if is_new:
-            yield NodeRequest("txn", ((("mod_revision", key, put_revision),), (("delete", key),)))
+        if result.succeeded:
+            is_unchanged = short_condition(field="mod_revision", key=key, expected=put_result.mod_revision)
+            yield NodeRequest(TxnOp(compare=(is_unchanged,), then=(DeleteOp(key=key).to_step(0),)))
         raise
-    return QueueHead(key, lease, record[2], reply)
+    return QueueHead(key, lease, record[CREATE_REVISION], reply)
 
 
-def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, Reply, tuple[Record, Reply]]:
+def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireReply, tuple[WireRecord, WireReply]]:
     while True:
         queue, reply = yield from read_waiters(name)
-        keys = [key_bytes(record[0]) for record in queue]
+        keys = [key_bytes(record[KEY]) for record in queue]
         if key not in keys:
             raise server_error(Status.NOT_FOUND, "requested lease not found")
         queue_position = keys.index(key)
@@ -93,31 +103,31 @@ def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, Reply, 
         # Release the queue, because each of many waiters would otherwise hold a full copy while it waits.
         predecessor, queue, keys = queue[queue_position - 1], [], []
         while True:
-            yield from await_change(key_bytes(predecessor[0]), reply[R_REVISION])
-            reply = yield NodeRequest("get", (predecessor[0],))
-            if (
-                not _is_same_waiter(reply[R_RESULT], predecessor)
-                or (yield NodeRequest("get", (key,)))[R_RESULT] is None
-            ):
+            yield from await_change(key_bytes(predecessor[KEY]), reply[R_REVISION])
+            reply = yield NodeRequest(GetOp(key=predecessor[KEY]))
+            if not _is_same_waiter(GetOp.read_result(reply[R_RESULT:]).record, predecessor):
+                break
+            if GetOp.read_result((yield NodeRequest(GetOp(key=key)))[R_RESULT:]).record is None:
                 break
 
 
-def await_change(prefix: bytes, revision: int) -> Generator[NodeRequest, Reply, Reply | None]:
+def await_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
     """Wait for at most `POLL_MS` until a key with this prefix may have changed after this revision.
 
     Returns the reply with the events, or None if they have been compacted.
     """
+    poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=POLL_MS)
     try:
-        return (yield NodeRequest(WAIT_OPERATION, (prefix, revision, POLL_MS), None, 2 * POLL_MS))
+        return (yield NodeRequest(poll, timeout_ms=2 * POLL_MS))
     except EtcdError as error:
         if error.code != Compacted.code:
             raise
         return None
 
 
-def _is_same_waiter(record: Record | None, predecessor: Record) -> bool:
+def _is_same_waiter(record: WireRecord | None, predecessor: WireRecord) -> bool:
     """Whether a waiter is still queued. If it is, it is still ahead, and the queue need not be reread."""
-    return record is not None and bool(record[2] == predecessor[2])
+    return record is not None and record[CREATE_REVISION] == predecessor[CREATE_REVISION]
 
 
 # ---------------------------------------------------------------- the service

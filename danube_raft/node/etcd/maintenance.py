@@ -12,11 +12,13 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
 from danube_raft.node.etcd.service import NODE_USER, NodeRequest, Procedure, parse_status, require_admin
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
+from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE, WireReply
+from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
+from danube_raft.wire.key_operations import RangeOp
+from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
 
-VERSION: Final = "3.6.0"
+ETCD_VERSION: Final = "3.6.0"
 """The etcd version whose API this port implements. Clients use it for feature detection."""
 ALARMS: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
@@ -27,16 +29,16 @@ EMPTY_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
-def _full_status() -> Generator[NodeRequest, Reply, Reply]:
-    """The node's status with the fields that only admins get from it. etcd shows the size of the store to every user."""
-    reply = yield NodeRequest("status")
-    return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest("status", user=NODE_USER))
+def _full_status() -> Generator[NodeRequest, WireReply, WireReply]:
+    """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
+    reply = yield NodeRequest(StatusOp())
+    return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=NODE_USER))
 
 
-def _require_root() -> Generator[NodeRequest, Reply, None]:
+def _require_root() -> Generator[NodeRequest, WireReply, None]:
     """Raise EtcdError if authentication is enabled and the client is not an admin. While it is disabled, any user
     passes, as in release 0.2.0."""
-    if parse_status((yield NodeRequest("status")))["auth_enabled"]:
+    if parse_status((yield NodeRequest(StatusOp())))["auth_enabled"]:
         yield from require_admin()
 
 
@@ -46,17 +48,24 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     node_status = parse_status(reply)
     size = max(node_status.get("state_bytes", 0), MIN_DB_BYTES)
     response = messages.StatusResponse(
-        version=VERSION, storageVersion=VERSION, raftTerm=reply[R_TERM], leader=node_status["leader_id"], dbSize=size, dbSizeInUse=size,
-        dbSizeQuota=MAX_STATE_BYTES, raftIndex=node_status["commit_index"], raftAppliedIndex=node_status["applied_index"],
+        version=ETCD_VERSION,
+        storageVersion=ETCD_VERSION,
+        raftTerm=reply[R_TERM],
+        leader=node_status["leader_id"],
+        dbSize=size,
+        dbSizeInUse=size,
+        dbSizeQuota=MAX_STATE_BYTES,
+        raftIndex=node_status["commit_index"],
+        raftAppliedIndex=node_status["applied_index"],
         isLearner=is_learner(reply),
-    )  # fmt: skip
+    )
     if not response.leader:
         response.errors.append("etcdserver: no leader")
     response.errors.extend(f"memberID:{member} alarm:{kind.upper()}" for member, kind in active_alarms(reply))
     return with_header(response, reply)
 
 
-def is_learner(reply: Reply) -> bool:
+def is_learner(reply: WireReply) -> bool:
     """Whether the node that sent this status reply is a learner."""
     node_status = parse_status(reply)
     return any(
@@ -64,7 +73,7 @@ def is_learner(reply: Reply) -> bool:
     )
 
 
-def active_alarms(reply: Reply) -> list[tuple[int, str]]:
+def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
     """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
     alarms = {(member, kind) for member, kind in parse_status(reply).get("alarms", ())}
     if parse_status(reply).get("full"):
@@ -79,8 +88,8 @@ def alarm(request: Any) -> Procedure:
     response = messages.AlarmResponse()
     if request.action != GET and request.alarm:
         is_active = request.action == ACTIVATE
-        reply = yield NodeRequest("alarm", (request.memberID, ALARMS[request.alarm], is_active))
-        if is_active or reply[R_RESULT]:
+        reply = yield NodeRequest(AlarmOp(member=request.memberID, kind=ALARMS[request.alarm], active=is_active))
+        if is_active or AlarmOp.read_result(reply[R_RESULT:]).changed:
             response.alarms.add(memberID=request.memberID, alarm=request.alarm)
         return with_header(response, reply)
     if request.action != GET:
@@ -110,22 +119,22 @@ def hash_kv(request: Any) -> Procedure:
     yield from _require_root()
     checksum, token, revision = EMPTY_HASH, None, positive_or_none(request.revision)
     while True:
-        reply = yield NodeRequest("range", (b"", None, token, revision), None if token is None else STALE)
-        records, token, revision, *_ = reply[R_RESULT:]
-        checksum = _update_checksum(records, checksum)
-        del reply, records
+        reply = yield NodeRequest(RangeOp(token=token, revision=revision), None if token is None else STALE)
+        page = RangeOp.read_result(reply[R_RESULT:])
+        checksum, token, revision = _update_checksum(page.records, checksum), page.token, page.revision
+        del reply, page
         if token is None:
             break
-    status_reply = yield NodeRequest("status")
+    status_reply = yield NodeRequest(StatusOp())
     response = messages.HashKVResponse(hash=checksum, hash_revision=revision)
     compaction_revision = parse_status(status_reply).get("compaction_revision")
     response.compact_revision = compaction_revision + 1 if compaction_revision else -1
     return with_header(response, status_reply)
 
 
-def _update_checksum(records: Iterable[tuple[Any, ...]], checksum: int) -> int:
-    for key, value, *numbers in records:
-        checksum = crc32(
-            b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *numbers[:3]), checksum
-        )
+def _update_checksum(records: Iterable[WireRecord], checksum: int) -> int:
+    for record in records:
+        key, value = record[KEY], record[VALUE] or b""
+        revisions = record[CREATE_REVISION], record[MOD_REVISION], record[VERSION]
+        checksum = crc32(b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *revisions), checksum)
     return checksum

@@ -16,6 +16,7 @@ from danube_raft.node.etcd.gateway import respond
 from danube_raft.node.etcd.probes import TEXT_HEADERS, require_get_or_head
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.service import Client, NodeRequest, Procedure
+from danube_raft.wire.user_operations import WhoamiOp
 
 FetchMetrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
 """Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
@@ -54,4 +55,4 @@ def serve_metrics(exchange: Exchange, client: Client, metrics: FetchMetrics) -> 
 
 def _check_authentication() -> Procedure:
     """Raises EtcdError unless the node authenticates the user."""
-    yield NodeRequest("whoami")
+    yield NodeRequest(WhoamiOp())

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, ClassVar, Final, Self
+from typing import ClassVar, Final, Self
 
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd.records import server_error
+from danube_raft.wire.records import KEY, VALUE, WireRecord
 
 MAX_HELD_BYTES: Final = 256 << 20
 """Total size of the records held by reads that await their next page, and therefore roughly the maximum response size.
@@ -24,9 +25,9 @@ class PageBudget:
     def __init__(self) -> None:
         self._held_bytes = 0
 
-    def charge(self, page: Iterable[tuple[Any, ...]]) -> None:
+    def charge(self, page: Iterable[WireRecord]) -> None:
         """Charge a page that is held until the next page arrives. Raises EtcdError if the limit is exceeded."""
-        size = sum([RECORD_OVERHEAD_BYTES + len(record[0]) + len(record[1] or b"") for record in page])
+        size = sum([RECORD_OVERHEAD_BYTES + len(record[KEY]) + len(record[VALUE] or b"") for record in page])
         self._held_bytes += size
         PageBudget._total_bytes += size
         if size and PageBudget._total_bytes > MAX_HELD_BYTES:

@@ -1,6 +1,7 @@
 """The HTTP probes, with etcd's paths, query options and response bodies.
 
-    /health     no alarm, a leader, and a read; `?exclude=NOSPACE` ignores an alarm, `?serializable=true` needs no quorum
+    /health     no alarm, a leader, and a read; `?exclude=NOSPACE` ignores an alarm,
+                `?serializable=true` needs no quorum
     /livez      serializable_read
     /readyz     data_corruption, serializable_read, linearizable_read, non_learner
 
@@ -20,10 +21,11 @@ from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.service import Client, NodeRequest
-from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import LINEARIZABLE, STALE
+from danube_raft.wire.client import LINEARIZABLE, STALE, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.key_operations import GetOp
 
-Check: TypeAlias = Generator[NodeRequest, Reply, str]
+Check: TypeAlias = Generator[NodeRequest, WireReply, str]
 """Returns why the check failed, or an empty string. May also raise EtcdError."""
 
 TEXT_HEADERS: Final = {"content-type": "text/plain; charset=utf-8"}
@@ -32,7 +34,7 @@ _PROBE_KEY: Final = b"health"
 
 
 def _serializable_read(has_leader: bool) -> Check:  # noqa: ARG001
-    yield NodeRequest("get", (_PROBE_KEY,), STALE)
+    yield NodeRequest(GetOp(key=_PROBE_KEY), STALE)
     return ""
 
 
@@ -52,17 +54,17 @@ def _liveness_read(has_leader: bool) -> Check:
 def _linearizable_read(has_leader: bool) -> Check:
     if not has_leader:
         return "etcdserver: no leader"
-    yield NodeRequest("get", (_PROBE_KEY,), LINEARIZABLE)
+    yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
     return ""
 
 
 def _data_corruption(has_leader: bool) -> Check:  # noqa: ARG001
-    alarms = active_alarms((yield NodeRequest("status")))
+    alarms = active_alarms((yield NodeRequest(StatusOp())))
     return "alarm activated: CORRUPT" if any(kind == "corrupt" for _, kind in alarms) else ""
 
 
 def _non_learner(has_leader: bool) -> Check:  # noqa: ARG001
-    return "not supported for learner" if is_learner((yield NodeRequest("status"))) else ""
+    return "not supported for learner" if is_learner((yield NodeRequest(StatusOp()))) else ""
 
 
 Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
@@ -123,7 +125,7 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
 
 
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
-    for _, kind in active_alarms((yield NodeRequest("status"))):
+    for _, kind in active_alarms((yield NodeRequest(StatusOp()))):
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
@@ -131,8 +133,8 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
     return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
 
 
-def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, Reply, dict[str, str]]:
-    """By check: why it failed, or an empty string."""
+def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, WireReply, dict[str, str]]:
+    """Return the failure reason of each check, or an empty string."""
     failures = {}
     for name, check in checks.items():
         try:

@@ -27,8 +27,9 @@ from danube_raft.node.transport.local_edge import (
     ipc_address,
     open_context,
 )
-from danube_raft.node.transport.node_link import NodeLink, Reply
-from danube_raft.wire.client import R_STATUS
+from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.wire.client import R_STATUS, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import EtcdStatus, NodeStatus
 
@@ -118,8 +119,8 @@ class _EtcdProcess:
 
     async def _status(self) -> NodeStatus:
         """The node's status; empty if the node does not respond."""
-        replies: asyncio.Queue[Reply] = asyncio.Queue(1)
-        self._link.request(b"", "status", (), replies.put_nowait)
+        replies: asyncio.Queue[WireReply] = asyncio.Queue(1)
+        self._link.request(b"", StatusOp.declaration.name, StatusOp(), replies.put_nowait)
         reply = await replies.get()
         return {} if reply[R_STATUS] else parse_status(reply)
 

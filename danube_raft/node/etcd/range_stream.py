@@ -17,6 +17,7 @@ from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.node.etcd.service import Client, Execution, NodeRequest, Procedure
 from danube_raft.wire.client import R_RESULT, STALE
+from danube_raft.wire.key_operations import RangeOp
 
 
 def serve(call: Rpc, client: Client) -> None:
@@ -54,7 +55,7 @@ class RangeStream:
         self._request = request
         self._summary: Any = None
         """A RangeResponse with the header and the count of the whole range."""
-        self._page_token: Any = None
+        self._page_token: bytes | None = None
         """Where the next page starts."""
         self._sent_records = 0
         """Records in the responses so far."""
@@ -90,19 +91,19 @@ class RangeStream:
         response = messages.RangeStreamResponse()
         range_response = response.range_response
         if total_records:
-            page = (
-                b"",
-                total_records - self._sent_records,
-                self._page_token,
-                request.revision,
-                request.keys_only,
-                False,
-                False,
+            start, end = key_range(request)
+            page_read = RangeOp(
+                start=start,
+                end=end,
+                limit=total_records - self._sent_records,
+                token=self._page_token,
+                revision=request.revision,
+                keys_only=request.keys_only,
             )
-            reply = yield NodeRequest("range", (*page, *key_range(request)), STALE)
-            records, self._page_token, *_ = reply[R_RESULT:]
-            self._sent_records += len(records)
-            for record in records:
+            page = page_read.read_result((yield NodeRequest(page_read, STALE))[R_RESULT:])
+            self._page_token = page.token
+            self._sent_records += len(page.records)
+            for record in page.records:
                 fill_key_value(range_response.kvs.add(), record)
         if self._page_token is None or self._sent_records == total_records:
             range_response.header.CopyFrom(summary.header)

@@ -15,17 +15,18 @@ from danube_raft.kv import accounts
 from danube_raft.kv.results import ALARM, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import (
     R_CLUSTER_ID,
     R_NODE_ID,
-    R_RESULT,
     R_REVISION,
     R_STATUS,
     R_TERM,
     UNCONFIRMED_LEVEL,
+    WireReply,
+    read_error,
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, WireRecord
 
 M = TypeVar("M")
 CHUNK_BYTES: Final = 32 << 10
@@ -118,9 +119,10 @@ _INVALID_ARGUMENT_ERRORS: Final = {
 """The etcd error for each `details` value of InvalidArgument."""
 
 
-def translate_error(reply: Reply) -> EtcdError:
+def translate_error(reply: WireReply) -> EtcdError:
     """Translate an error reply from the node into the error for an etcd client."""
-    code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
+    code, error = reply[R_STATUS], read_error(reply)
+    message, details = error.message, error.details
     translation = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
         translation = (
@@ -138,7 +140,7 @@ def translate_error(reply: Reply) -> EtcdError:
     return EtcdError(status, f"etcdserver: {text}", code, details)
 
 
-def with_header(response: M, reply: Reply) -> M:
+def with_header(response: M, reply: WireReply) -> M:
     """Fill the response header from a node reply, and return the response."""
     header: Any = response.header  # type: ignore[attr-defined]
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
@@ -146,15 +148,18 @@ def with_header(response: M, reply: Reply) -> M:
     return response
 
 
-def header_only_response(reply: Reply) -> Any:
+def header_only_response(reply: WireReply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
-    _HEADER.cluster_id, _HEADER.member_id, _HEADER.raft_term, _HEADER.revision = reply[R_CLUSTER_ID:R_RESULT]
+    _HEADER.cluster_id, _HEADER.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
+    _HEADER.raft_term, _HEADER.revision = reply[R_TERM], reply[R_REVISION]
     return _HEADER_ONLY
 
 
-def fill_key_value(key_value: Any, record: tuple[Any, ...]) -> None:
+def fill_key_value(key_value: Any, record: WireRecord) -> None:
     """Fill a KeyValue with a record."""
-    key, value, key_value.create_revision, key_value.mod_revision, key_value.version, lease, _ = record
+    key, value, lease = record[KEY], record[VALUE], record[LEASE]
+    key_value.create_revision, key_value.mod_revision = record[CREATE_REVISION], record[MOD_REVISION]
+    key_value.version = record[VERSION]
     key_value.key = key.encode() if isinstance(key, str) else key
     if value:
         key_value.value = value
@@ -173,13 +178,13 @@ class ChunkedRange:
         self.summary = messages.RangeResponse()
         self._chunks: list[bytes] = []
 
-    def add(self, records: Iterable[tuple[Any, ...]]) -> None:
+    def add(self, records: Iterable[WireRecord]) -> None:
         """Append records to the response."""
         chunk, size = messages.RangeResponse(), 0
         add = chunk.kvs.add
         for record in records:
             fill_key_value(add(), record)
-            size += len(record[1] or b"")
+            size += len(record[VALUE] or b"")
             if size >= CHUNK_BYTES:
                 self._chunks.append(chunk.SerializeToString())
                 chunk, size = messages.RangeResponse(), 0

@@ -4,7 +4,7 @@ A service returns a *procedure*: a generator that yields requests to the node, r
 response for its client.
 
     def compact(request):
-        reply = yield NodeRequest("compact", (request.revision,))
+        reply = yield NodeRequest(CompactOp(revision=request.revision))
         return with_header(messages.CompactionResponse(), reply)
 
 A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
@@ -18,17 +18,22 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.records import DENIAL_CODES, EtcdError, plaintext_error, server_error, translate_error
 from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
-from danube_raft.node.transport.node_link import LOST_REPLY, NodeLink, Reply
-from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT, R_STATUS
+from danube_raft.node.transport.node_link import LOST_REPLY, NodeLink
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import NodeStatus
+from danube_raft.wire.user_operations import WhoamiOp
+from danube_raft.wire.watch_operations import WatchPollOp
 
 TIMEOUT_MS = 7_000
 """The longest wait for one request to the node, as in etcd.
@@ -38,17 +43,17 @@ After it the call fails with UNAVAILABLE, so that its client tries another node.
 UNTIL_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 
-WAIT_OPERATION = "watch_poll"
+_WAIT_OPERATION = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
+_PAGE_OPERATION = RangeOp.declaration.name
 
 log = logging.getLogger("danube_raft.etcd")
 
 
 class NodeRequest(NamedTuple):
-    """A request for the node, see `wire/operations.py`. Keys may be bytes."""
+    """An operation for the node, with the options of its request."""
 
-    op: str
-    arguments: tuple[Any, ...] = ()
+    operation: Operation[Any]
     consistency: str | None = None
     timeout_ms: int | None = None
     """None: until the client's deadline, but no longer than `TIMEOUT_MS`."""
@@ -58,17 +63,17 @@ class NodeRequest(NamedTuple):
 
 NODE_USER = pack_caller(SUPERUSER)
 """The user for the port's own requests. It has unrestricted access."""
-BARRIER = NodeRequest(*EMPTY_READ, LINEARIZABLE, user=NODE_USER)
+BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=NODE_USER)
 """After its response, the node has applied every change that was acknowledged before."""
 
-Procedure: TypeAlias = Generator[NodeRequest, Reply, Any]
+Procedure: TypeAlias = Generator[NodeRequest, WireReply, Any]
 Service: TypeAlias = Callable[[Any], Procedure]
 """Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
 
 
-def parse_status(reply: Reply) -> NodeStatus:
+def parse_status(reply: WireReply) -> NodeStatus:
     """The result in the reply to a `status` request."""
-    return cast("NodeStatus", reply[R_RESULT])
+    return StatusOp.read_result(reply[R_RESULT:]).status
 
 
 class Client(NamedTuple):
@@ -83,10 +88,15 @@ class Client(NamedTuple):
     is_token_ignored: bool = False
     """Whether the client sent a token without TLS to a port that does not accept plaintext tokens."""
 
-    def translate_error(self, reply: Reply) -> EtcdError:
+    def translate_error(self, reply: WireReply) -> EtcdError:
         """The error for this client when the node has rejected its request."""
         error = translate_error(reply)
         return plaintext_error() if self.is_token_ignored and error.details == NO_CREDENTIALS else error
+
+    async def request(self, node_request: NodeRequest) -> WireReply:
+        """Send one request to the node, and return its reply. Raises EtcdError."""
+        reply: WireReply = await self.result(_single_request(node_request))
+        return reply
 
     async def result(self, procedure: Procedure) -> Any:
         """Run a procedure, and return its result. Raises EtcdError."""
@@ -140,7 +150,7 @@ class Execution:
         self._is_cancelled = False
         """Whether the client has cancelled or disconnected."""
         self._op, self._request_id = "", 0
-        """The operation and the number of its last request."""
+        """The operation name and the ID of the last request."""
         self._retryable_request: NodeRequest | None = None
         """The last request, while it is still eligible for one retry after a denial."""
 
@@ -150,12 +160,12 @@ class Execution:
         The procedure runs to completion, but its waits and page reads fail immediately.
         """
         self._is_cancelled = True
-        if self._op == WAIT_OPERATION:
+        if self._op == _WAIT_OPERATION:
             self._client.link.abandon(self._request_id)
 
-    def step(self, reply: Reply | None) -> None:
+    def step(self, reply: WireReply | None) -> None:
         """Resume the procedure with a reply, or start it if `reply` is None."""
-        if self._is_cancelled and self._op == "range":
+        if self._is_cancelled and self._op == _PAGE_OPERATION:
             # Drop the page. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = LOST_REPLY
         last_request, self._retryable_request = self._retryable_request, None
@@ -182,30 +192,40 @@ class Execution:
             self._retryable_request = node_request
             self._send(node_request, self.step)
 
-    def _resend(self, node_request: NodeRequest, barrier: Reply) -> None:
+    def _resend(self, node_request: NodeRequest, barrier: WireReply) -> None:
         if barrier[R_STATUS]:
             self.step(barrier)
         else:
             self._send(node_request, self.step)
 
-    def _send(self, node_request: NodeRequest, on_reply: Callable[[Reply], None]) -> None:
-        op, arguments, consistency, timeout_ms, user = node_request
+    def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
+        operation, consistency, timeout_ms, user = node_request
+        op = operation.declaration.name
         if timeout_ms is None:
             timeout_ms = min(self._timeout_ms, TIMEOUT_MS)
         elif timeout_ms == UNTIL_DEADLINE:
             timeout_ms = self._timeout_ms
         link = self._client.link
-        request_id = link.request(user or self._client.user, op, arguments, on_reply, consistency, timeout_ms)
+        request_id = link.request(user or self._client.user, op, operation, on_reply, consistency, timeout_ms)
         self._op, self._request_id = op, request_id
-        if self._is_cancelled and op in (WAIT_OPERATION, "range"):
+        if self._is_cancelled and op in (_WAIT_OPERATION, _PAGE_OPERATION):
             link.abandon(request_id)
 
 
-def require_admin() -> Generator[NodeRequest, Reply, None]:
+def _single_request(node_request: NodeRequest) -> Procedure:
+    return (yield node_request)
+
+
+def _is_admin() -> Generator[NodeRequest, WireReply, bool]:
+    reply = yield NodeRequest(WhoamiOp())
+    return bool(WhoamiOp.read_result(reply[R_RESULT:]).identity["admin"])
+
+
+def require_admin() -> Generator[NodeRequest, WireReply, None]:
     """Raise EtcdError unless the client is an admin or has the role root."""
-    if not (yield NodeRequest("whoami"))[R_RESULT]["admin"]:
+    if not (yield from _is_admin()):
         yield BARRIER
-        if not (yield NodeRequest("whoami"))[R_RESULT]["admin"]:
+        if not (yield from _is_admin()):
             raise server_error(Status.PERMISSION_DENIED, "permission denied")
 
 

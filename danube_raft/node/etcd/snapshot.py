@@ -22,10 +22,12 @@ from danube_raft.etcd_file.bolt_pages import HASH_BYTES
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import server_error
-from danube_raft.node.etcd.service import BARRIER, Client, NodeRequest, Procedure, serve_coroutine
+from danube_raft.node.etcd.service import BARRIER, Client, NodeRequest, serve_coroutine
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
+from danube_raft.wire.codec import read_as
 
 CALLS_MAX: Final = 8
 """Maximum number of running and queued calls."""
@@ -54,8 +56,8 @@ class SnapshotCalls:
     async def _stream(self, call: Rpc, _request: Any, client: Client) -> Any:
         """Send the database, and return the last response. As in etcd, that response has only the SHA-256."""
         # The permission is checked first, so that no other user can occupy the queue.
-        await client.result(_single_request(BARRIER))
-        index, _ = await client.result(_single_request(NodeRequest("snapshot_take", (0,))))
+        await client.request(BARRIER)
+        index = (await _request_snapshot(client, 0)).requested_index
         if self._call_count >= CALLS_MAX:
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
         self._call_count += 1
@@ -66,9 +68,10 @@ class SnapshotCalls:
             self._call_count -= 1
 
 
-def _single_request(node_request: NodeRequest) -> Procedure:
-    """A procedure that returns the result fields of one request."""
-    return (yield node_request)[R_RESULT:]
+async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
+    """Request a snapshot that includes the entry `index`, or the applied index if it is 0."""
+    reply = await client.request(NodeRequest(SnapshotTakeOp(index=index)))
+    return SnapshotTakeOp.read_result(reply[R_RESULT:])
 
 
 async def _await_snapshot_file(client: Client, index: int) -> Path:
@@ -76,9 +79,10 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     with suppress(TimeoutError):
         async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
             while True:
-                _, snapshot = await client.result(_single_request(NodeRequest("snapshot_take", (index,))))
-                if snapshot is not None:
-                    name = SnapshotMeta(snapshot[0], snapshot[1], 0).name
+                row = (await _request_snapshot(client, index)).snapshot
+                if row is not None:
+                    snapshot = read_as(SnapshotRow, row)
+                    name = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_S)
     raise server_error(

@@ -14,7 +14,7 @@ import re
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.config import Config
 from danube_raft.config.certificates import server_context
@@ -98,27 +98,32 @@ def earliest_expiry(pem: bytes) -> int | None:
     return min(expiries, default=None)
 
 
+class _DerElement(NamedTuple):
+    tag: int
+    content: bytes
+
+
 def _not_after(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    tbs_certificate = _split_der(_split_der(certificate)[0][1])[0][1]
-    _serial, _algorithm, _issuer, validity, *_ = (
-        content for tag, content in _split_der(tbs_certificate) if tag != _VERSION_TAG
-    )
-    tag, time = _split_der(validity)[1]
+    envelope = _split_der(certificate)[0]
+    tbs_certificate = _split_der(envelope.content)[0]
+    fields = (element for element in _split_der(tbs_certificate.content) if element.tag != _VERSION_TAG)
+    _serial, _algorithm, _issuer, validity, *_ = fields
+    _not_before, (tag, time), *_ = _split_der(validity.content)
     if tag == _UTC_TIME_TAG:
         time = (b"19" if time >= b"50" else b"20") + time
     return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
-def _split_der(der: bytes) -> list[tuple[int, bytes]]:
-    """Split consecutive DER values into (tag, content)."""
+def _split_der(der: bytes) -> list[_DerElement]:
+    """Split bytes into consecutive DER values."""
     elements = []
     while der:
         tag, size, start = der[0], der[1], 2
         if size & 0x80:
             start += size & 0x7F
             size = int.from_bytes(der[2:start])
-        elements.append((tag, der[start : start + size]))
+        elements.append(_DerElement(tag, der[start : start + size]))
         der = der[start + size :]
     return elements
 

@@ -6,12 +6,11 @@ serializable.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final
 
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.kv import DESCEND, SORT_TARGETS, check_order, positive_or_none, put_step
+from danube_raft.node.etcd.kv import DESCEND, SORT_TARGETS, check_order, delete_range_step, positive_or_none, put_step
 from danube_raft.node.etcd.records import (
     check_key,
     clamp,
@@ -24,60 +23,84 @@ from danube_raft.node.etcd.records import (
 )
 from danube_raft.node.etcd.service import NodeRequest, Procedure, parse_status
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import Operation, WireStep
+from danube_raft.wire.key_operations import DeleteOp
 from danube_raft.wire.limits import MAX_INTEGER, MAX_STEPS
-from danube_raft.wire.transactions import TXN, Step, iter_steps
+from danube_raft.wire.transactions import (
+    DeleteRangeStep,
+    PutStep,
+    RangeStep,
+    RangeStepResult,
+    ReadTxnOp,
+    TxnOp,
+    TxnResult,
+    WireCondition,
+    long_condition,
+    parse_step,
+)
 
 COMPARE_FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 """The field name of each comparison target."""
 RELATIONS: Final = ("=", ">", "<", "!=")
-_REVISION: Final = 6
-"""The index of the revision in a range step."""
 
 
 def txn(request: Any) -> Procedure:
     """Serve Txn."""
-    arguments = _translate_txn(request, MAX_STEPS)
-    steps = [step for step in iter_steps(*arguments[1:]) if step[0] != TXN]
-    if all(step[0] == "range" for step in steps):
+    steps: list[Operation[Any]] = []
+    transaction = _translate_txn(request, MAX_STEPS, steps)
+    ranges = [step for step in steps if isinstance(step, RangeStep)]
+    if len(ranges) == len(steps):
         operations = (*request.success, *request.failure)
         # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may
         # check a lock.
         is_serializable = bool(operations) and all(operation.request_range.serializable for operation in operations)
-        reply = yield NodeRequest("read_txn", _mark_watchable(*arguments), STALE if is_serializable else LINEARIZABLE)
+        transaction = _mark_watchable(transaction)
+        read_txn = ReadTxnOp(compare=transaction.compare, then=transaction.then, else_=transaction.else_)
+        reply = yield NodeRequest(read_txn, STALE if is_serializable else LINEARIZABLE)
     else:
-        reads_history = any(step[0] == "range" and step[_REVISION] for step in steps)
-        if reads_history and parse_status((yield NodeRequest("status")))["feature_level"] >= 3:
-            arguments = _mark_watchable(*arguments)
-        reply = yield NodeRequest("txn", arguments)
+        reads_history = any(step.revision for step in ranges)
+        if reads_history and parse_status((yield NodeRequest(StatusOp())))["feature_level"] >= 3:
+            transaction = _mark_watchable(transaction)
+        reply = yield NodeRequest(transaction)
     txn_response = messages.TxnResponse()
-    _ResponseBuilder(reply[R_REVISION]).fill(txn_response, request, *reply[R_RESULT:])
+    _ResponseBuilder(reply[R_REVISION]).fill(txn_response, request, TxnOp.read_result(reply[R_RESULT:]))
     return with_header(txn_response, reply)
 
 
-def _translate_txn(request: Any, operations_left: int) -> tuple[Any, ...]:
-    """As in etcd, a nested transaction may have as many operations as the enclosing ones leave of the limit."""
+def _translate_txn(request: Any, operations_left: int, steps: list[Operation[Any]]) -> TxnOp:
+    """Translate a transaction, and append the reads and writes of all its branches, also nested ones, to `steps`.
+
+    As in etcd, a nested transaction may have as many operations as the enclosing ones leave of the limit.
+    """
     operations_left -= max(len(request.compare), len(request.success), len(request.failure))
     if operations_left < 0:
         raise server_error(Status.INVALID_ARGUMENT, "too many operations in txn request")
-    return (
-        tuple(map(_translate_compare, request.compare)),
-        tuple([_translate_operation(operation, operations_left) for operation in request.success]),
-        tuple([_translate_operation(operation, operations_left) for operation in request.failure]),
+    return TxnOp(
+        compare=tuple(map(_translate_compare, request.compare)),
+        then=tuple([_translate_operation(operation, operations_left, steps) for operation in request.success]),
+        else_=tuple([_translate_operation(operation, operations_left, steps) for operation in request.failure]),
     )
 
 
-def _mark_watchable(conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> tuple[Any, ...]:
+def _mark_watchable(transaction: TxnOp) -> TxnOp:
     """Return the transaction with the argument `watchable` in each range step."""
 
-    def mark_step(step: Step) -> Step:
-        if step[0] == TXN:
-            return TXN, *_mark_watchable(*step[1:])
-        return (*step, True) if step[0] == "range" else step
+    def mark_step(wire_step: WireStep) -> WireStep:
+        step = parse_step(wire_step)
+        if isinstance(step, TxnOp):
+            return _mark_watchable(step).to_step()
+        return step._replace(watchable=True).to_step() if isinstance(step, RangeStep) else wire_step
 
-    return conditions, *[tuple(map(mark_step, branch)) for branch in branches]
+    return TxnOp(
+        compare=transaction.compare,
+        then=tuple(map(mark_step, transaction.then)),
+        else_=tuple(map(mark_step, transaction.else_)),
+    )
 
 
-def _translate_compare(compare: Any) -> Step:
+def _translate_compare(compare: Any) -> WireCondition:
     check_key(compare.key)
     if not 0 <= compare.target < len(COMPARE_FIELDS) or not 0 <= compare.result < len(RELATIONS):
         raise server_error(Status.INVALID_ARGUMENT, "invalid comparison")
@@ -91,32 +114,50 @@ def _translate_compare(compare: Any) -> Step:
             relation, expected = "<", MAX_INTEGER if relation in (">", "!=") else 0
         expected = clamp(expected)
     if is_one_key(compare):
-        return field, relation, compare.key, None, expected
+        return long_condition(field=field, relation=relation, key=compare.key, end=None, expected=expected)
     start, end = key_range(compare)
-    return field, relation, start, end or b"", expected
+    return long_condition(field=field, relation=relation, key=start, end=end or b"", expected=expected)
 
 
-def _translate_operation(operation: Any, operations_left: int) -> Step:
+def _translate_operation(operation: Any, operations_left: int, steps: list[Operation[Any]]) -> WireStep:
     kind = operation.WhichOneof("request")
     if kind is None:
         raise server_error(Status.INVALID_ARGUMENT, "key not found")
     request = getattr(operation, kind)
     if kind == "request_txn":
-        return TXN, *_translate_txn(request, operations_left)
+        return _translate_txn(request, operations_left, steps).to_step()
     check_key(request.key)
+    step: Operation[Any]
     if kind == "request_put":
-        return put_step(request)
-    if kind == "request_delete_range":
-        if is_one_key(request):
-            return "delete", request.key, request.prev_kv
-        return "delete_range", *key_range(request), request.prev_kv
+        step = put_step(request)
+    elif kind == "request_delete_range":
+        step = DeleteOp(key=request.key, prev=request.prev_kv) if is_one_key(request) else delete_range_step(request)
+    else:
+        step = _range_step(request)
+    steps.append(step)
+    return step.to_step()
+
+
+def _range_step(request: Any) -> RangeStep:
     check_order(request)
-    return (
-        "range", b"", 1 if request.count_only else positive_or_none(request.limit), request.keys_only or request.count_only, *key_range(request),
-        positive_or_none(request.revision), SORT_TARGETS[request.sort_target], request.sort_order == DESCEND,
-        *_revision_filter(request.min_mod_revision, request.max_mod_revision),
-        *_revision_filter(request.min_create_revision, request.max_create_revision), True,
-    )  # fmt: skip
+    start, end = key_range(request)
+    min_mod, max_mod = _revision_filter(request.min_mod_revision, request.max_mod_revision)
+    min_create, max_create = _revision_filter(request.min_create_revision, request.max_create_revision)
+    return RangeStep(
+        prefix=b"",
+        start=start,
+        end=end,
+        limit=1 if request.count_only else positive_or_none(request.limit),
+        keys_only=request.keys_only or request.count_only,
+        revision=positive_or_none(request.revision),
+        order=SORT_TARGETS[request.sort_target],
+        descending=request.sort_order == DESCEND,
+        min_mod_revision=min_mod,
+        max_mod_revision=max_mod,
+        min_create_revision=min_create,
+        max_create_revision=max_create,
+        total=True,
+    )
 
 
 def _revision_filter(lowest: int, highest: int) -> tuple[int, int | None]:
@@ -132,33 +173,43 @@ class _ResponseBuilder:
         self._headers_before_change: list[Any] | None = []
         """The headers of the operations so far; None: an operation has changed a key."""
 
-    def fill(self, txn_response: Any, request: Any, succeeded: bool, results: Iterable[Any]) -> None:
+    def fill(self, txn_response: Any, request: Any, result: TxnResult) -> None:
         """Fill the response to one transaction, which may be nested."""
-        txn_response.succeeded = succeeded
+        txn_response.succeeded = result.succeeded
         txn_response.header.SetInParent()
-        for operation, result in zip(request.success if succeeded else request.failure, results, strict=True):
+        branch = request.success if result.succeeded else request.failure
+        for operation, step_result in zip(branch, result.step_results or (), strict=True):
             kind = operation.WhichOneof("request")
             op_request, response = getattr(operation, kind), txn_response.responses.add()
             if kind == "request_txn":
-                self.fill(response.response_txn, op_request, *result)
+                self.fill(response.response_txn, op_request, TxnOp.read_result(step_result))
             elif kind == "request_put":
                 self._set_revision(response.response_put.header, True)
-                if result[2] is not None:
-                    fill_key_value(response.response_put.prev_kv, result[2])
+                if (previous := PutStep.read_result(step_result).previous) is not None:
+                    fill_key_value(response.response_put.prev_kv, previous)
             elif kind == "request_delete_range":
-                delete_response = response.response_delete_range
-                delete_response.deleted, previous = result
-                self._set_revision(delete_response.header, delete_response.deleted > 0)
-                for record in (previous,) if is_one_key(op_request) else previous or ():
-                    if record is not None:
-                        fill_key_value(delete_response.prev_kvs.add(), record)
+                self._fill_delete(response.response_delete_range, op_request, step_result)
             else:
-                range_response = response.response_range
-                self._set_revision(range_response.header, False)
-                records, more, range_response.count = result
-                range_response.more = more and not op_request.count_only
-                for record in () if op_request.count_only else records:
-                    fill_key_value(range_response.kvs.add(), record)
+                self._fill_range(response.response_range, op_request, RangeStep.read_result(step_result))
+
+    def _fill_delete(self, response: Any, request: Any, step_result: WireArray) -> None:
+        if is_one_key(request):
+            key_result = DeleteOp.read_result(step_result)
+            response.deleted = key_result.removed_count
+            if key_result.previous is not None:
+                fill_key_value(response.prev_kvs.add(), key_result.previous)
+        else:
+            range_result = DeleteRangeStep.read_result(step_result)
+            response.deleted = range_result.removed_count
+            for record in range_result.previous_records or ():
+                fill_key_value(response.prev_kvs.add(), record)
+        self._set_revision(response.header, response.deleted > 0)
+
+    def _fill_range(self, response: Any, request: Any, result: RangeStepResult) -> None:
+        self._set_revision(response.header, False)
+        response.count, response.more = result.total, result.has_more and not request.count_only
+        for record in () if request.count_only else result.records:
+            fill_key_value(response.kvs.add(), record)
 
     def _set_revision(self, header: Any, has_changed: bool) -> None:
         header.revision = self._revision

@@ -27,15 +27,35 @@ from danube_raft.node.etcd.service import (
     NODE_USER,
     Client,
     NodeRequest,
-    Procedure,
     parse_status,
     require_admin,
     serve_coroutine,
 )
-from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.codec import read_as
+from danube_raft.wire.declarations import Operation
 from danube_raft.wire.passwords import PASSWORD_BYTES
+from danube_raft.wire.user_operations import (
+    AuthDisableOp,
+    AuthEnableOp,
+    PermissionRow,
+    RoleAddOp,
+    RoleGrantOp,
+    RoleListOp,
+    RoleListResult,
+    RoleRemoveOp,
+    RoleRevokeOp,
+    UserCreateOp,
+    UserGrantRoleOp,
+    UserListOp,
+    UserListResult,
+    UserLoginOp,
+    UserPasswordOp,
+    UserRemoveOp,
+    UserRevokeRoleOp,
+)
 
 AuthHandler: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
@@ -48,23 +68,14 @@ MAX_LOGIN_BYTES: Final = 16 << 10
 _LOGIN_FAILED: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
 _NO_USER: Final = AUTH_ERRORS[accounts.NO_USER]
 _NO_ROLE: Final = AUTH_ERRORS[accounts.NO_ROLE]
-_ROOT_PERMISSION: Final = b"", accounts.UNBOUNDED_END, FULL_ACCESS
+_ROOT_PERMISSION: Final = PermissionRow(key=b"", range_end=accounts.UNBOUNDED_END, access=FULL_ACCESS)
 
 
-def _single_request(node_request: NodeRequest) -> Procedure:
-    return (yield node_request)
-
-
-async def _request_node(client: Client, node_request: NodeRequest) -> Reply:
-    reply: Reply = await client.result(_single_request(node_request))
-    return reply
-
-
-async def _write(client: Client, op: str, *arguments: Any) -> Reply:
+async def _write(client: Client, operation: Operation[Any]) -> WireReply:
     deadline = monotonic() + LEVEL_WAIT_S
     while True:
         try:
-            return await _request_node(client, NodeRequest(op, arguments))
+            return await client.request(NodeRequest(operation))
         except EtcdError as error:
             awaits_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_LEVEL
             if not awaits_level or monotonic() >= deadline:
@@ -78,11 +89,17 @@ async def _require(client: Client, condition: object, error: tuple[Status, str])
         raise server_error(*error)
 
 
-async def _read_listing(client: Client, op: str, name: str = "") -> Reply:
-    return await _request_node(client, NodeRequest(op, (name,), LINEARIZABLE))
+async def _read_users(client: Client, name: str = "") -> tuple[UserListResult, WireReply]:
+    reply = await client.request(NodeRequest(UserListOp(name=name), LINEARIZABLE))
+    return UserListOp.read_result(reply[R_RESULT:]), reply
 
 
-def _header_only_response(reply: Reply) -> Any:
+async def _read_roles(client: Client, name: str = "") -> tuple[RoleListResult, WireReply]:
+    reply = await client.request(NodeRequest(RoleListOp(name=name), LINEARIZABLE))
+    return RoleListOp.read_result(reply[R_RESULT:]), reply
+
+
+def _header_only_response(reply: WireReply) -> Any:
     """The response to any change: all of them have only a header."""
     return with_header(messages.AuthEnableResponse(), reply)
 
@@ -91,21 +108,21 @@ def _header_only_response(reply: Reply) -> Any:
 
 
 async def _user_get(request: Any, client: Client) -> Any:
-    reply = await _read_listing(client, "user_list", request.name)
-    if request.name not in reply[R_RESULT]:
+    listing, reply = await _read_users(client, request.name)
+    if request.name not in listing.users:
         raise server_error(*_NO_USER)
-    return with_header(messages.AuthUserGetResponse(roles=reply[R_RESULT][request.name]["roles"]), reply)
+    return with_header(messages.AuthUserGetResponse(roles=listing.users[request.name]["roles"]), reply)
 
 
 async def _user_list(_: Any, client: Client) -> Any:
-    reply = await _read_listing(client, "user_list")
-    return with_header(messages.AuthUserListResponse(users=list(reply[R_RESULT])), reply)
+    listing, reply = await _read_users(client)
+    return with_header(messages.AuthUserListResponse(users=list(listing.users)), reply)
 
 
 async def _user_delete(request: Any, client: Client) -> Any:
     await _require(client, request.name, _NO_USER)
-    reply = await _write(client, "user_remove", request.name)
-    if not reply[R_RESULT]:
+    reply = await _write(client, UserRemoveOp(name=request.name))
+    if not UserRemoveOp.read_result(reply[R_RESULT:]).removed_count:
         raise server_error(*_NO_USER)
     return _header_only_response(reply)
 
@@ -115,18 +132,18 @@ async def _require_names(client: Client, user: str, role: str, no_role: tuple[St
     await _require(client, user, _NO_USER)
     if not role:
         await client.result(require_admin())
-        users = (await _read_listing(client, "user_list", user))[R_RESULT]
-        raise server_error(*(no_role if user in users else _NO_USER))
+        listing, _ = await _read_users(client, user)
+        raise server_error(*(no_role if user in listing.users else _NO_USER))
 
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
     await _require_names(client, request.user, request.role, _NO_ROLE)
-    return _header_only_response(await _write(client, "user_grant_role", request.user, request.role))
+    return _header_only_response(await _write(client, UserGrantRoleOp(name=request.user, role=request.role)))
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
     await _require_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
-    return _header_only_response(await _write(client, "user_revoke_role", request.name, request.role))
+    return _header_only_response(await _write(client, UserRevokeRoleOp(name=request.name, role=request.role)))
 
 
 # ---------------------------------------------------------------- roles
@@ -134,27 +151,29 @@ async def _user_revoke_role(request: Any, client: Client) -> Any:
 
 async def _role_add(request: Any, client: Client) -> Any:
     await _require(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
-    return _header_only_response(await _write(client, "role_add", request.name))
+    return _header_only_response(await _write(client, RoleAddOp(role=request.name)))
 
 
 async def _role_get(request: Any, client: Client) -> Any:
-    reply = await _read_listing(client, "role_list", request.role)
-    if request.role not in reply[R_RESULT]:
+    listing, reply = await _read_roles(client, request.role)
+    if request.role not in listing.roles:
         raise server_error(*_NO_ROLE)
     response = messages.AuthRoleGetResponse()
-    for key, end, access in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else reply[R_RESULT][request.role]:
-        response.perm.add(permType=ACCESS_TYPES.index(access), key=key, range_end=end)
+    for row in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]:
+        permission = read_as(PermissionRow, row)
+        perm_type = ACCESS_TYPES.index(permission.access)
+        response.perm.add(permType=perm_type, key=permission.key, range_end=permission.range_end)
     return with_header(response, reply)
 
 
 async def _role_list(_: Any, client: Client) -> Any:
-    reply = await _read_listing(client, "role_list")
-    return with_header(messages.AuthRoleListResponse(roles=list(reply[R_RESULT])), reply)
+    listing, reply = await _read_roles(client)
+    return with_header(messages.AuthRoleListResponse(roles=list(listing.roles)), reply)
 
 
 async def _role_delete(request: Any, client: Client) -> Any:
     await _require(client, request.role, _NO_ROLE)
-    return _header_only_response(await _write(client, "role_remove", request.role))
+    return _header_only_response(await _write(client, RoleRemoveOp(role=request.role)))
 
 
 async def _role_grant(request: Any, client: Client) -> Any:
@@ -162,26 +181,27 @@ async def _role_grant(request: Any, client: Client) -> Any:
     await _require(client, request.HasField("perm"), (Status.INVALID_ARGUMENT, "permission not given"))
     await _require(client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType"))
     await _require(client, request.name, _NO_ROLE)
-    permission = perm.key, perm.range_end, ACCESS_TYPES[perm.permType]
-    return _header_only_response(await _write(client, "role_grant", request.name, *permission))
+    grant = RoleGrantOp(role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType])
+    return _header_only_response(await _write(client, grant))
 
 
 async def _role_revoke(request: Any, client: Client) -> Any:
     await _require(client, request.role, _NO_ROLE)
-    return _header_only_response(await _write(client, "role_revoke", request.role, request.key, request.range_end))
+    revoke = RoleRevokeOp(role=request.role, key=request.key, range_end=request.range_end)
+    return _header_only_response(await _write(client, revoke))
 
 
 # ---------------------------------------------------------------- the service
 
 
 async def _disable(_: Any, client: Client) -> Any:
-    return _header_only_response(await _write(client, "auth_disable"))
+    return _header_only_response(await _write(client, AuthDisableOp()))
 
 
 async def _status(_: Any, client: Client) -> Any:
     """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
-    await _request_node(client, BARRIER)
-    reply = await _request_node(client, NodeRequest("status", user=None if client.credentials.token else NODE_USER))
+    await client.request(BARRIER)
+    reply = await client.request(NodeRequest(StatusOp(), user=None if client.credentials.token else NODE_USER))
     node_status = parse_status(reply)
     response = messages.AuthStatusResponse(
         enabled=node_status["auth_enabled"], authRevision=node_status["auth_revision"]
@@ -225,28 +245,28 @@ class AuthService:
     async def _enable(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
         self._check_transport()
-        return _header_only_response(await _write(client, "auth_enable"))
+        return _header_only_response(await _write(client, AuthEnableOp()))
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
         if request.ByteSize() > MAX_LOGIN_BYTES:
             raise server_error(*_LOGIN_FAILED)
         name = request.name if len(request.name.encode()) <= MAX_NAME_BYTES else ""
-        reply = await _request_node(client, NodeRequest("user_login", (name,), LINEARIZABLE, user=NODE_USER))
-        is_enabled, password_hash, token = reply[R_RESULT:]
+        reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=NODE_USER))
+        login = UserLoginOp.read_result(reply[R_RESULT:])
         credentials = client.credentials
-        if not is_enabled and (credentials.has_open_access or credentials.name):
+        if not login.auth_enabled and (credentials.has_open_access or credentials.name):
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
         self._check_transport()
-        has_token = token is not None and hmac.compare_digest(token, credentials.token)
-        if not await self._logins.verify(client.host, name, request.password.encode(), password_hash, has_token):
+        has_token = login.token is not None and hmac.compare_digest(login.token, credentials.token)
+        if not await self._logins.verify(client.host, name, request.password.encode(), login.password_hash, has_token):
             raise server_error(*_LOGIN_FAILED)
-        return with_header(messages.AuthenticateResponse(token=token), reply)
+        return with_header(messages.AuthenticateResponse(token=login.token), reply)
 
     async def _user_add(self, request: Any, client: Client) -> Any:
         await _require(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
         password_hash = None if request.options.no_password else await self._password_hash(request, client)
-        secret = secrets.token_bytes(SECRET_BYTES)
-        return _header_only_response(await _write(client, "user_create", request.name, password_hash, secret))
+        create = UserCreateOp(name=request.name, password_hash=password_hash, secret=secrets.token_bytes(SECRET_BYTES))
+        return _header_only_response(await _write(client, create))
 
     async def _change_password(self, request: Any, client: Client) -> Any:
         await _require(client, request.name, _NO_USER)
@@ -254,7 +274,8 @@ class AuthService:
         is_empty = not (request.password or request.hashedPassword)
         password_hash = b"" if is_empty else await self._password_hash(request, client)
         secret = secrets.token_bytes(SECRET_BYTES)
-        return _header_only_response(await _write(client, "user_password", request.name, password_hash, secret))
+        change = UserPasswordOp(name=request.name, password_hash=password_hash, secret=secret)
+        return _header_only_response(await _write(client, change))
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
         self._check_transport()

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-from danube_raft.kv.events import WireEvent, event_bytes, event_revision
+from danube_raft.kv.events import event_bytes, event_revision
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill_key_value
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT
+from danube_raft.wire.records import EVENT_KIND, EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 
 T = TypeVar("T")
 
@@ -33,13 +34,14 @@ def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
 
     `lru_cache` would hash every value, which is slower.
     """
-    cached: tuple[tuple[Any, ...], T] | None = None
+    last_arguments: object = None
+    last_result: T
 
-    def call(*arguments: Any) -> T:
-        nonlocal cached
-        if cached is None or cached[0] != arguments:
-            cached = arguments, function(*arguments)
-        return cached[1]
+    def call(*arguments: object) -> T:
+        nonlocal last_arguments, last_result
+        if arguments != last_arguments:
+            last_arguments, last_result = arguments, function(*arguments)
+        return last_result
 
     return call
 
@@ -70,11 +72,11 @@ def encode_events(events: Sequence[WireEvent], oldest_revision: int) -> bytes:
     """The events of a response. The events of `oldest_revision` get no previous records."""
     response = messages.WatchResponse()
     for event in events:
-        kind, record, previous = event
+        kind, record, previous = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
         encoded = response.events.add()
         if kind == DELETE_EVENT:
             encoded.type = kind
-            encoded.kv.key, encoded.kv.mod_revision = key_bytes(record[0]), record[3]
+            encoded.kv.key, encoded.kv.mod_revision = key_bytes(record[KEY]), record[MOD_REVISION]
         else:
             fill_key_value(encoded.kv, record)
         if previous is not None and event_revision(event) != oldest_revision:

@@ -20,9 +20,10 @@ from functools import partial
 from typing import Final
 
 from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
-from danube_raft.node.transport.node_link import NodeLink, Reply
-from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS
+from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS, WireReply
 from danube_raft.wire.limits import MAX_WATCH_POSITIONS
+from danube_raft.wire.watch_operations import WatchPositionsOp
 
 REQUESTS_MAX: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
@@ -55,15 +56,15 @@ class _PositionQuery:
         for link, link_watches in by_link.items():
             for start in range(0, len(link_watches), MAX_WATCH_POSITIONS):
                 batch = link_watches[start : start + MAX_WATCH_POSITIONS]
-                node_watch_ids = [watch.node_watch_id for watch in batch]
+                query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
                 self._in_flight += 1
-                link.request(user, "watch_positions", (node_watch_ids,), partial(self._receive, batch, node_watch_ids))
+                link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
 
-    def _receive(self, batch: list[RangeWatch], node_watch_ids: list[int], reply: Reply) -> None:
+    def _receive(self, batch: list[RangeWatch], query: WatchPositionsOp, reply: WireReply) -> None:
         self._in_flight -= 1
         if not reply[R_STATUS]:
             revision = reply[R_REVISION]
-            positions = zip(batch, node_watch_ids, reply[R_RESULT], strict=True)
+            positions = zip(batch, query.watches, query.read_result(reply[R_RESULT:]).revisions, strict=True)
             self._on_synced(
                 [
                     watch
@@ -171,7 +172,7 @@ class ProgressNotifier:
     def notify_if_due(self) -> None:
         """Start the notifications of an interval.
 
-        They wait for the previous ones to leave, so they never pile up for a slow client.
+        They wait for the previous ones to be sent, so they never pile up for a slow client.
         """
         if not self._is_due or self._stream.has_unread_responses or self._periodic_query.is_running:
             return

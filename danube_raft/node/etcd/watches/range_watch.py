@@ -30,9 +30,18 @@ from danube_raft.node.etcd.records import (
 from danube_raft.node.etcd.service import BARRIER, NODE_USER, TIMEOUT_MS, Client
 from danube_raft.node.etcd.watches import encoding
 from danube_raft.node.etcd.watches.starts import WatchStarts
-from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
+from danube_raft.wire.client import (
+    R_RESULT,
+    R_REVISION,
+    R_STATUS,
+    EventsFrame,
+    ProgressFrame,
+    WireReply,
+    read_frame,
+)
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
+from danube_raft.wire.records import WireEvent
+from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchRangeOp
 
 RETRY_S = 0.2
 """Pause before a watch restarts."""
@@ -47,6 +56,19 @@ NO_PUT, NO_DELETE = 0, 1
 def rejection_fields(reason: str) -> dict[str, Any]:
     """The fields of the response that rejects a create request."""
     return {"watch_id": NO_WATCH, "created": True, "canceled": True, "cancel_reason": reason}
+
+
+def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
+    """The node's operation for a create request, without a start revision."""
+    filters = request.filters[:]
+    puts, deletes = NO_PUT not in filters, NO_DELETE not in filters
+    start = request.key or b"\0"
+    end = request.range_end or start + b"\0"
+    if end == start + b"\0" and len(start) <= MAX_KEY_BYTES:
+        return WatchKeyOp(key=start, prev=request.prev_kv, puts=puts, deletes=deletes)
+    return WatchRangeOp(
+        start=truncate_bound(start), end=to_range_end(end), prev=request.prev_kv, puts=puts, deletes=deletes
+    )
 
 
 class WatchOwner(Protocol):
@@ -87,14 +109,8 @@ class RangeWatch:
         """No progress response may be below this revision, because the client would resume too early."""
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
-        self._with_previous, self._is_fragmented = request.prev_kv, request.fragment
-        filters = request.filters[:]
-        self._kinds = NO_PUT not in filters, NO_DELETE not in filters
-        start = request.key or b"\0"
-        end = request.range_end or start + b"\0"
-        is_one_key = end == start + b"\0" and len(start) <= MAX_KEY_BYTES
-        self._keys = (start,) if is_one_key else (truncate_bound(start), to_range_end(end))
-        """One key, or the start and the end of a range."""
+        self._is_fragmented = request.fragment
+        self._operation = _translate_watch(request)
         self._next_revision = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
         self._opened_revision = 0
@@ -107,9 +123,9 @@ class RangeWatch:
         self._is_closed = False
         self._has_caught_up = False
         """Whether the node has passed a barrier since the create request, so that a denial is final."""
-        self._early_frames: list[Reply] = []
+        self._early_frames: list[WireReply] = []
         """Frames that wait for `created`. The credit limits them."""
-        self._events: list[Any] = []
+        self._events: list[WireEvent] = []
         """Events that have arrived and were not sent yet."""
         self._unreturned_credit = 0
         """Credit that has not been returned to the node yet."""
@@ -129,17 +145,15 @@ class RangeWatch:
     def send_start(self) -> None:
         """See Startable."""
         client = self._stream.client
-        options = self._with_previous, False, *self._kinds
-        arguments = *self._keys, self._next_revision or None, WATCH_CREDIT_BYTES, *options
+        operation = self._operation._replace(from_revision=self._next_revision or None)
         self._unreturned_credit = self._opened_revision = 0
         self.link = client.link.link_for_watch()
-        op = "watch_key" if len(self._keys) == 1 else "watch_range"
-        self.node_watch_id = self.link.watch(client.user, op, arguments, self._receive)
+        self.node_watch_id = self.link.watch(client.user, operation.declaration.name, operation, self._receive)
 
     def _catch_up(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
 
-        def on_barrier(reply: Reply) -> None:
+        def on_barrier(reply: WireReply) -> None:
             if reply[R_STATUS]:
                 self._restart_later()
             elif not self._is_closed:
@@ -147,7 +161,12 @@ class RangeWatch:
                 self.start()
 
         self._stream.client.link.request(
-            NODE_USER, BARRIER.op, BARRIER.arguments, on_barrier, BARRIER.consistency, TIMEOUT_MS
+            NODE_USER,
+            BARRIER.operation.declaration.name,
+            BARRIER.operation,
+            on_barrier,
+            BARRIER.consistency,
+            TIMEOUT_MS,
         )
 
     def close(self) -> None:
@@ -155,7 +174,7 @@ class RangeWatch:
         self._is_closed = True
         if self._retry_timer is not None:
             self._retry_timer.cancel()
-        self._send_one_way("watch_cancel")
+        self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
         self._unregister()
         self._finish_start()
 
@@ -168,11 +187,11 @@ class RangeWatch:
         much as the frame."""
         if self._unreturned_credit >= CREDIT_BYTES:
             credit, self._unreturned_credit = self._unreturned_credit, 0
-            self._send_one_way("watch_credit", credit)
+            self._send_one_way(WatchCreditOp(watch=self.node_watch_id, credit_bytes=credit))
 
-    def _send_one_way(self, op: str, *arguments: int) -> None:
+    def _send_one_way(self, operation: WatchCancelOp | WatchCreditOp) -> None:
         if self.node_watch_id:
-            self.link.send_one_way(self._stream.client.user, op, self.node_watch_id, *arguments)
+            self.link.send_one_way(self._stream.client.user, operation.declaration.name, *operation)
 
     # ---------------------------------------------------------------- the response to the create request
 
@@ -200,7 +219,7 @@ class RangeWatch:
 
     # ---------------------------------------------------------------- frames of the node
 
-    def _receive(self, reply: Reply) -> None:
+    def _receive(self, reply: WireReply) -> None:
         if self.is_starting:
             self._finish_start()
         if reply[R_STATUS]:
@@ -218,7 +237,7 @@ class RangeWatch:
             self._early_frames.append(reply)
             self._stream.respond()
 
-    def _needs_new_login(self, reply: Reply) -> bool:
+    def _needs_new_login(self, reply: WireReply) -> bool:
         """Whether the credentials of the call were valid, and no longer are."""
         return (
             reply[R_STATUS] == Unauthenticated.code
@@ -226,15 +245,16 @@ class RangeWatch:
             and translate_error(reply).details in LOGIN_ERRORS
         )
 
-    def _process(self, reply: Reply) -> None:
+    def _process(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
             self._fail(reply)
-        elif reply[R_RESULT] == FRAME_PROGRESS:
-            self._on_progress_mark(reply[R_REVISION], *reply[R_RESULT + 1 :])
+        elif isinstance(frame := read_frame(reply[R_RESULT:]), EventsFrame):
+            self._on_events(frame)
         else:
-            self._on_events(reply[R_RESULT + 1], reply[R_RESULT + 2], reply[R_RESULT + 3])
+            self._on_progress_mark(frame, reply[R_REVISION])
 
-    def _on_progress_mark(self, store_revision: int, revision: int, compaction_revision: int = 0) -> None:
+    def _on_progress_mark(self, mark: ProgressFrame, store_revision: int) -> None:
+        revision, compaction_revision = mark.revision, mark.compaction_revision
         if not self._opened_revision:
             self._opened_revision = store_revision
             self._oldest_revision = compaction_revision + 1 if compaction_revision < store_revision else 0
@@ -242,15 +262,15 @@ class RangeWatch:
         self._next_revision = max(self._next_revision, revision + 1)
         self._send_events(revision)
 
-    def _on_events(self, events: Any, revision: int, has_more: bool) -> None:
+    def _on_events(self, frame: EventsFrame) -> None:
         # The node has charged at most this much. If less were returned, the watch would eventually stall.
-        self._unreturned_credit += encoding.charged_credit(events)
+        self._unreturned_credit += encoding.charged_credit(frame.events)
         # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for
         # the mark.
         if self._is_replaying:
             self._send_events(self._next_revision - 1)
-        self._events += events
-        self._next_revision = revision if has_more else revision + 1
+        self._events += frame.events
+        self._next_revision = frame.revision if frame.has_more else frame.revision + 1
         if not self._is_replaying:
             self._send_events(self._next_revision - 1)
         if self._stream.has_unread_responses:
@@ -280,7 +300,7 @@ class RangeWatch:
         for part in encoding.split_into_fragments(events, oldest_revision, FRAGMENT_BYTES) if is_split else (encoded,):
             self._stream.write(revision, self.id_part, part)
 
-    def _fail(self, reply: Reply) -> None:
+    def _fail(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
         self._events = []
@@ -298,7 +318,7 @@ class RangeWatch:
         if not self._is_closed:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self.start)
 
-    def _cancel_reason(self, reply: Reply) -> str:
+    def _cancel_reason(self, reply: WireReply) -> str:
         """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
         if not reply[R_STATUS]:
             return ""
