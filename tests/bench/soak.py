@@ -90,7 +90,7 @@ class MixedLoad:
 
     def _churn_etcd(self, number):
         node, key = number % len(self._etcd), f"/soak/leased/etcd/{number}".encode()
-        with calls.start(self._addresses[node], "Watch/Watch", {"create_request": {"key": key}}) as watch:
+        with calls.start_call(self._addresses[node], "Watch/Watch", {"create_request": {"key": key}}) as watch:
             watch.receive()
             lease = self._call(node, "Lease/LeaseGrant", TTL=5)["ID"]
             self._call(node, "KV/Put", key=key, value=VALUE, lease=lease)
@@ -121,7 +121,7 @@ class Watchers:
         self.gaps = []
         address = cluster.nodes[0].environment["DANUBE_RAFT_ETCD_LISTEN"]
         request = {"create_request": {"key": b"/soak/counter"}}
-        etcd = calls.start(address, "Watch/Watch", request).thing
+        etcd = calls.start_call(address, "Watch/Watch", request).thing
         etcd.receive()
         self._native = store.watch("/soak/counter")
         self._readers = [

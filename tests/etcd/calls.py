@@ -27,32 +27,32 @@ JSON_PATHS = {method: path for path, method in PATHS.items()}
 WINDOW_BYTES = 16 << 20
 
 
-def _json(message):
+def _to_json(message):
     return json.dumps(message, default=lambda data: b64encode(data).decode())
 
 
-def _comparable(message):
+def _mask_cluster_fields(message):
     if isinstance(message, list):
-        return [_comparable(each) for each in message]
+        return [_mask_cluster_fields(each) for each in message]
     if not isinstance(message, dict):
         return message
-    varying = ("cluster_id", "member_id", "raft_term")
-    return {name: name in varying or _comparable(value) for name, value in message.items()}
+    varying_fields = ("cluster_id", "member_id", "raft_term")
+    return {name: name in varying_fields or _mask_cluster_fields(value) for name, value in message.items()}
 
 
 class GrpcCall:
     """One call on a connection of its own."""
 
-    def __init__(self, address, method, metadata=None, compresses=False):
+    def __init__(self, address, method, metadata=None, use_gzip=False):
         host, port = address.split(":")
         self._socket = socket.create_connection((host, int(port)), START_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._types, self._compresses = METHODS[GRPC_PATHS[method]], compresses
+        self._method, self._use_gzip = METHODS[GRPC_PATHS[method]], use_gzip
         self._h2, self._data, self._headers = H2Connection(), bytearray(), {}
         self._h2.initiate_connection()
         headers = {":method": "POST", ":scheme": "http", ":authority": address, ":path": GRPC_PATHS[method]}
         headers |= {"content-type": "application/grpc", "te": "trailers", **(metadata or {})}
-        headers |= {"grpc-encoding": "gzip"} if compresses else {}
+        headers |= {"grpc-encoding": "gzip"} if use_gzip else {}
         self._h2.send_headers(1, list(headers.items()))
         self._h2.increment_flow_control_window(WINDOW_BYTES)
         self._h2.increment_flow_control_window(WINDOW_BYTES, 1)
@@ -61,12 +61,12 @@ class GrpcCall:
         self._socket.close()
 
     def send(self, request):
-        data = ParseDict(json.loads(_json(request)), self._types.request(), max_recursion_depth=999)
-        data = gzip.compress(data.SerializeToString(), 1) if self._compresses else data.SerializeToString()
-        data = bytes([self._compresses]) + len(data).to_bytes(4) + data
+        data = ParseDict(json.loads(_to_json(request)), self._method.request(), max_recursion_depth=999)
+        data = gzip.compress(data.SerializeToString(), 1) if self._use_gzip else data.SerializeToString()
+        data = bytes([self._use_gzip]) + len(data).to_bytes(4) + data
         while data and b"grpc-status" not in self._headers:
             if size := min(self._h2.local_flow_control_window(1), self._h2.max_outbound_frame_size):
-                self._h2.send_data(1, data[:size], len(data) <= size and not self._types.is_client_streaming)
+                self._h2.send_data(1, data[:size], len(data) <= size and not self._method.is_client_streaming)
                 data = data[size:]
             else:
                 self._read()
@@ -99,8 +99,8 @@ class GrpcCall:
             self._read()
         data = gzip.decompress(self._data[5:end]) if self._data[0] else bytes(self._data[5:end])
         del self._data[:end]
-        response = self._types.response.FromString(data)
-        return _comparable(MessageToDict(response, preserving_proto_field_name=True))
+        response = self._method.response.FromString(data)
+        return _mask_cluster_fields(MessageToDict(response, preserving_proto_field_name=True))
 
 
 class JsonCall:
@@ -118,7 +118,7 @@ class JsonCall:
         self._connection.close()
 
     def send(self, request):
-        self._connection.request("POST", self._path, _json(request), self._headers)
+        self._connection.request("POST", self._path, _to_json(request), self._headers)
         self._response = self._connection.getresponse()
 
     def receive(self):
@@ -128,20 +128,20 @@ class JsonCall:
             message.pop("error", None)
         if self._response.status != 200:
             message["http"] = self._response.status
-        return _comparable(message.get("result", message))
+        return _mask_cluster_fields(message.get("result", message))
 
 
-def start(address, method, request, transport="grpc", metadata=None):
+def start_call(address, method, request, transport="grpc", metadata=None):
     """Send a request over `grpc`, `gzip` or `json`. Returns a context manager for the call."""
     if transport == "json":
-        opened = JsonCall(address, method, metadata)
+        open_call = JsonCall(address, method, metadata)
     else:
-        opened = GrpcCall(address, method, metadata, transport == "gzip")
-    opened.send(request)
-    return closing(opened)
+        open_call = GrpcCall(address, method, metadata, transport == "gzip")
+    open_call.send(request)
+    return closing(open_call)
 
 
 def call(address, method, request, transport="grpc", metadata=None):
     """The first response to a request, or the failure."""
-    with start(address, method, request, transport, metadata) as opened:
-        return opened.receive()
+    with start_call(address, method, request, transport, metadata) as open_call:
+        return open_call.receive()

@@ -9,9 +9,9 @@ from real_node import START_S, RealNode, until
 
 from danube_raft.node.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import TEST_NODE_SETTINGS, Cluster, reserve_ports
-from tests.etcd.gateway import ask, await_another_leader, leader_of
+from tests.etcd.gateway import await_another_leader, post_json, reported_leader
 
-CLIENTS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "etcd-clients"
+INSTALL_DIR = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "etcd-clients"
 NODES = 3
 
 
@@ -24,7 +24,7 @@ class EtcdCluster(Cluster):
 
     def await_ports(self):
         """Wait until each running node serves etcd clients and reports a leader."""
-        until(lambda: all(map(leader_of, self.addresses)), "all ports to answer", START_S)
+        until(lambda: all(map(reported_leader, self.addresses)), "all ports to respond", START_S)
 
     def kill_leader(self):
         """Kill the leader and wait for the failover. Returns the killed node."""
@@ -33,9 +33,9 @@ class EtcdCluster(Cluster):
     def kill_node(self, address):
         """Kill the node at this address and wait until the others have a leader. Returns the killed node."""
         node = self.nodes[self.addresses.index(address)]
-        own_id = ask(address, "maintenance/status")["header"]["member_id"]
+        member_id = post_json(address, "maintenance/status")["header"]["member_id"]
         self.kill(node)
-        await_another_leader(self.addresses, own_id)
+        await_another_leader(self.addresses, member_id)
         return node
 
     def start(self, *nodes):
@@ -54,9 +54,9 @@ def cluster(tmp_path_factory):
         for node in nodes:
             while node.news():
                 pass
-        found = EtcdCluster(nodes)
-        found.await_ports()
-        yield found
+        etcd_cluster = EtcdCluster(nodes)
+        etcd_cluster.await_ports()
+        yield etcd_cluster
 
 
 @pytest.fixture(scope="module")
@@ -64,17 +64,17 @@ def address(tmp_path_factory):
     """The etcd address of a single-node cluster."""
     (port,) = free_ports(1)
     with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=f"127.0.0.1:{port}"):
-        until(lambda: leader_of(f"127.0.0.1:{port}"), "the port")
+        until(lambda: reported_leader(f"127.0.0.1:{port}"), "the port")
         yield f"127.0.0.1:{port}"
 
 
 @pytest.fixture(scope="session")
-def program():
+def find_executable():
     """Finds an installed program, such as `bin/etcdctl`. Skips the test if it is not there."""
 
     def find(name):
-        if not (CLIENTS / name).exists():
+        if not (INSTALL_DIR / name).exists():
             pytest.skip(f"{name} is not installed; run tests/etcd/install")
-        return str(CLIENTS / name)
+        return str(INSTALL_DIR / name)
 
     return find

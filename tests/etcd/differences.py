@@ -5,38 +5,38 @@ from copy import deepcopy
 from danube_raft.wire.limits import MAX_KEY_BYTES
 
 UNKNOWN, INVALID_ARGUMENT, UNAVAILABLE = 2, 3, 14
-SORTED_BY = ("key", "version", "create_revision", "mod_revision", "value")
+SORT_FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
 
 
-def operations(kind, request):
+def iter_operations(kind, request):
     """Yield the kind and the request of every operation in all branches."""
     yield kind, request
     for operation in (*request.get("success", ()), *request.get("failure", ())):
         for nested in operation.items():
-            yield from operations(*nested)
+            yield from iter_operations(*nested)
 
 
 def _has_long_key(request):
     return any(
         kind in ("KV/Put", "request_put") and len(each["key"]) > MAX_KEY_BYTES
-        for kind, each in operations("KV/Put" if "key" in request else "", request)
+        for kind, each in iter_operations("KV/Put" if "key" in request else "", request)
     )
 
 
 def _has_unknown_comparison(request):
     return any(
         compare.get("target", 0) not in range(5) or compare.get("result", 0) not in range(4)
-        for _, each in operations("", request)
+        for _, each in iter_operations("", request)
         for compare in each.get("compare", ())
     )
 
 
 def _has_hidden_duplicate(request):
-    """etcd overlooks a put that is also deleted if the delete has no upper bound, or is in a later nested transaction."""
-    found = list(operations("", request))
-    puts = [each["key"] for kind, each in found if kind == "request_put"]
-    deletes = [each for kind, each in found if kind == "request_delete_range"]
-    is_nested = sum(kind == "request_txn" for kind, _ in found) > 1
+    """etcd misses a put that is also deleted if the delete is unbounded, or is in a later nested transaction."""
+    all_operations = list(iter_operations("", request))
+    puts = [each["key"] for kind, each in all_operations if kind == "request_put"]
+    deletes = [each for kind, each in all_operations if kind == "request_delete_range"]
+    is_nested = sum(kind == "request_txn" for kind, _ in all_operations) > 1
     return any(
         each["key"] <= key and (end == b"\0" or (is_nested and key < end))
         for each in deletes
@@ -54,7 +54,7 @@ REJECTIONS = {
 or the stores would diverge."""
 
 
-def is_rejected_only_here(method, request, ours):
+def is_rejected_only_by_port(method, request, ours):
     return (
         method in ("KV/Put", "KV/Txn")
         and ours.get("code") == INVALID_ARGUMENT
@@ -62,50 +62,54 @@ def is_rejected_only_here(method, request, ours):
     )
 
 
-def for_etcd(request):
+def adapt_for_etcd(request):
     """Return the request with 0 for each negative revision in a transaction, which is how the port reads it."""
     request = deepcopy(request)
-    for kind, each in operations("", request):
-        if kind == "request_range" and each.get("revision", 0) < 0:
-            each["revision"] = 0
+    for kind, operation in iter_operations("", request):
+        if kind == "request_range" and operation.get("revision", 0) < 0:
+            operation["revision"] = 0
     return request
 
 
-def _ties(request, response):
+def _mask_sort_ties(request, response):
     if (target := request.get("sort_target")) and int(response["count"]) > 12:
-        response["kvs"] = [kv.get(SORTED_BY[target]) for kv in response["kvs"]]
+        response["kvs"] = [kv.get(SORT_FIELDS[target]) for kv in response["kvs"]]
 
 
-def _limit_without_order(request, response):
+def _mask_unordered_limit(request, response):
     if request.get("sort_target") and not request.get("sort_order") and response.get("more"):
         response["kvs"] = len(response["kvs"])
 
 
-def _lease_of_key(request, response):
+def _mask_key_lease(request, response):
     if request.get("keys_only"):
         for kv in response["kvs"]:
             kv.pop("lease", None)
 
 
-RANGES = {"Keys only": _lease_of_key, "Sort ties": _ties, "Limit without an order": _limit_without_order}
+RANGE_MASKS = {
+    "Keys only": _mask_key_lease,
+    "Sort ties": _mask_sort_ties,
+    "Limit without an order": _mask_unordered_limit,
+}
 """Functions that remove the tolerated differences from a range response."""
 
 
-def _ranges(request, response):
+def _iter_ranges(request, response):
     """Yield the request and the response of every range that was executed."""
     if "kvs" in response:
         yield request, response
     branch = request.get("success" if response.get("succeeded") else "failure", ())
     for operation, result in zip(branch, response.get("responses", ()), strict=False):
-        yield from _ranges(*operation.values(), *result.values())
+        yield from _iter_ranges(*operation.values(), *result.values())
 
 
-def _blurred(request, response):
+def _mask_differences(request, response):
     """Return a copy of the response without the tolerated differences."""
     response = deepcopy(response)
-    for asked, found in _ranges(request, response):
-        for blur in RANGES.values():
-            blur(asked, found)
+    for range_request, range_response in _iter_ranges(request, response):
+        for mask in RANGE_MASKS.values():
+            mask(range_request, range_response)
     return response
 
 
@@ -131,7 +135,7 @@ def is_tolerated(method, request, ours, theirs):
     return (
         _is_lock_error(method, ours, theirs)
         or _reports_another_error(ours, theirs)
-        or _blurred(request, ours) == _blurred(request, theirs)
+        or _mask_differences(request, ours) == _mask_differences(request, theirs)
     )
 
 
@@ -164,7 +168,7 @@ COMMANDS = {
 """The differences of etcdctl commands, by command prefix."""
 NAMES = {
     *REJECTIONS,
-    *RANGES,
+    *RANGE_MASKS,
     *NO_QUORUM,
     *COMMANDS.values(),
     "Lock errors",

@@ -7,15 +7,15 @@ import urllib.request
 
 from real_node import START_S, until
 
-ANSWER_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 
 
-def ask(address, path, **fields):
+def post_json(address, path, **fields):
     """The response or error for a request, or the first line of a stream. Empty if the server does not respond."""
     request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(fields).encode())
     try:
-        with urllib.request.urlopen(request, timeout=ANSWER_S) as answer:
-            return json.loads(answer.readline())
+        with urllib.request.urlopen(request, timeout=RESPONSE_TIMEOUT_S) as response:
+            return json.loads(response.readline())
     except urllib.error.HTTPError as error:
         with error:
             return json.load(error)
@@ -23,20 +23,22 @@ def ask(address, path, **fields):
         return {}
 
 
-def leader_of(address):
+def reported_leader(address):
     """The member ID of the leader that this node reports, or None if it does not respond or has no leader."""
-    return ask(address, "maintenance/status").get("leader")
+    return post_json(address, "maintenance/status").get("leader")
 
 
-def leaders(addresses):
+def reported_leaders(addresses):
     """The leaders that these nodes report."""
-    return {leader_of(address) for address in addresses} - {None}
+    return {reported_leader(address) for address in addresses} - {None}
 
 
-def await_another_leader(addresses, former):
+def await_another_leader(addresses, former_leader):
     """Wait until all responding nodes report a leader other than the given member."""
     until(
-        lambda: (found := leaders(addresses)) and former not in found and len(found) == 1,
+        lambda: (
+            (leader_ids := reported_leaders(addresses)) and former_leader not in leader_ids and len(leader_ids) == 1
+        ),
         "another leader",
         START_S,
     )

@@ -1,29 +1,29 @@
 """Random requests with every option and with extreme numbers.
 
-They write at most 12 keys, because etcd's sort is stable up to that size. They never delete keys from `LARGE` on, if
-`keeps_large` is set.
+They write at most 12 keys, because etcd's sort is stable up to that size. They never delete keys from `BULK_PREFIX` on,
+if `keeps_bulk_keys` is set.
 """
 
 from random import Random
 
 from danube_raft.wire.limits import MAX_KEY_BYTES
 
-LONGEST = b"b" * MAX_KEY_BYTES
-KEYS = (b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", LONGEST, "cé".encode(), b"c\xc3", b"d")
-LARGE = b"m"
+LONGEST_KEY = b"b" * MAX_KEY_BYTES
+KEYS = (b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", LONGEST_KEY, "cé".encode(), b"c\xc3", b"d")
+BULK_PREFIX = b"m"
 """The prefix of the keys that fill a large store."""
-ENDS = (*KEYS, b"\0", b"\0", b"a0", b"e", b"e", b"n", b"\xff", LONGEST + b"\0", LONGEST + b"bb")
+RANGE_ENDS = (*KEYS, b"\0", b"\0", b"a0", b"e", b"e", b"n", b"\xff", LONGEST_KEY + b"\0", LONGEST_KEY + b"bb")
 EXTREMES = (-(2**63), -(2**53) - 1, -2, -1, 2**31, 2**32, 2**53, 2**53 + 1, 2**63 - 1)
 LEASES = (1, 2, -1, -(2**63), 2**53 + 1, 2**63 - 1)
 FILTERS = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
-COMPARED = ("version", "create_revision", "mod_revision", "value", "lease")
+COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
 class RandomRequests(Random):
     """The caller keeps `revision` current, so that most revisions in requests exist."""
 
     revision = 1
-    keeps_large = False
+    keeps_bulk_keys = False
 
     def next(self):
         """A method and its request."""
@@ -33,7 +33,7 @@ class RandomRequests(Random):
             "KV/Put": (20, self.put),
             "KV/DeleteRange": (4, self.delete),
             "KV/Txn": (30, self.txn),
-            "KV/Compact": (1, lambda: {"revision": self.past(), **self.flags("physical")}),
+            "KV/Compact": (1, lambda: {"revision": self.past_revision(), **self.flags("physical")}),
             "Lease/LeaseGrant": (5, self.grant),
             "Lease/LeaseRevoke": (1, lambda: {"ID": self.lease()}),
             "Lease/LeaseKeepAlive": (1, lambda: {"ID": self.lease()}),
@@ -44,29 +44,29 @@ class RandomRequests(Random):
         (method,) = self.choices(list(kinds), [weight for weight, _ in kinds.values()])
         return method, kinds[method][1]()
 
-    def sometimes(self, chance, **fields):
+    def optional_fields(self, chance, **fields):
         return {name: value for name, value in fields.items() if self.random() < chance}
 
     def flags(self, *names, chance=0.3):
-        return self.sometimes(chance, **dict.fromkeys(names, True))
+        return self.optional_fields(chance, **dict.fromkeys(names, True))
 
     def number(self):
         return self.choice(EXTREMES) if self.random() < 0.25 else self.randrange(5)
 
-    def past(self):
-        return self.number() if self.random() < 0.3 else self.revision + 1 - self.randrange(20)
+    def past_revision(self):
+        return self.stream_id() if self.random() < 0.3 else self.revision + 1 - self.randrange(20)
 
     def lease(self):
         return self.choice((0, *LEASES))
 
     def key(self):
-        return self.choice((b"", LONGEST + b"b")) if self.random() < 0.02 else self.choice(KEYS)
+        return self.choice((b"", LONGEST_KEY + b"b")) if self.random() < 0.02 else self.choice(KEYS)
 
     def value(self):
         return self.choice((b"", b"1", b"2", b"\0\xff", self.randbytes(20)))
 
     def span(self, chance=0.6):
-        return {"key": self.key(), **self.sometimes(chance, range_end=self.choice(ENDS))}
+        return {"key": self.key(), **self.optional_fields(chance, range_end=self.choice(RANGE_ENDS))}
 
     def option(self, count):
         """A value of an enumeration; rarely one that does not exist."""
@@ -77,16 +77,16 @@ class RandomRequests(Random):
             **self.span(0.8),
             **self.flags("serializable", "keys_only"),
             **self.flags("count_only", chance=0.1),
-            **self.sometimes(0.4, limit=self.number(), sort_order=self.option(3), sort_target=self.option(5)),
-            **self.sometimes(0.2, revision=self.past()),
-            **self.sometimes(0.08, **{name: self.past() for name in FILTERS}),
+            **self.optional_fields(0.4, limit=self.stream_id(), sort_order=self.option(3), sort_target=self.option(5)),
+            **self.optional_fields(0.2, revision=self.past_revision()),
+            **self.optional_fields(0.08, **{name: self.past_revision() for name in FILTERS}),
         }
 
     def put(self):
         return {
             "key": self.key(),
-            **self.sometimes(0.8, value=self.value()),
-            **self.sometimes(0.25, lease=self.lease()),
+            **self.optional_fields(0.8, value=self.value()),
+            **self.optional_fields(0.25, lease=self.lease()),
             **self.flags("prev_kv"),
             **self.flags("ignore_value", "ignore_lease", chance=0.06),
         }
@@ -94,14 +94,14 @@ class RandomRequests(Random):
     def delete(self):
         span = self.span(0.3)
         end = span.get("range_end", b"")
-        if self.keeps_large and (end == b"\0" or end > LARGE):
-            span["range_end"] = LARGE
+        if self.keeps_bulk_keys and (end == b"\0" or end > BULK_PREFIX):
+            span["range_end"] = BULK_PREFIX
         return span | self.flags("prev_kv")
 
     def compare(self):
         target = self.option(5)
-        field = COMPARED[target % 5 if self.random() < 0.9 else self.randrange(5)]
-        expected = {"version": self.number, "value": self.value, "lease": self.lease}.get(field, self.past)
+        field = COMPARE_FIELDS[target % 5 if self.random() < 0.9 else self.randrange(5)]
+        expected = {"version": self.stream_id, "value": self.value, "lease": self.lease}.get(field, self.past_revision)
         return {**self.span(0.3), "target": target, "result": self.option(4), field: expected()}
 
     def txn(self, depth=0):
@@ -134,8 +134,8 @@ class RandomRequests(Random):
     def watch(self):
         return {
             **self.span(0.8),
-            "start_revision": self.past(),
+            "start_revision": self.past_revision(),
             "filters": self.choice(([], [], [0], [1], [0, 1])),
             **self.flags("prev_kv", "fragment", "progress_notify"),
-            **self.sometimes(0.3, watch_id=self.choice([each for each in EXTREMES if each != -1])),
+            **self.optional_fields(0.3, watch_id=self.choice([each for each in EXTREMES if each != -1])),
         }

@@ -6,7 +6,7 @@ from ports import free_ports
 from real_cluster import Guard
 from real_node import START_S, until
 
-from tests.etcd.gateway import ask, await_another_leader, leader_of, leaders
+from tests.etcd.gateway import await_another_leader, post_json, reported_leader, reported_leaders
 
 
 class RealEtcd:
@@ -21,8 +21,11 @@ class RealEtcd:
         self._directories = [directory / peer for peer in peers]
         for client, peer in zip(self.addresses, peers, strict=True):
             urls = {
-                "listen-client-urls": client, "advertise-client-urls": client, "listen-peer-urls": peer, "initial-advertise-peer-urls": peer
-            }  # fmt: skip
+                "listen-client-urls": client,
+                "advertise-client-urls": client,
+                "listen-peer-urls": peer,
+                "initial-advertise-peer-urls": peer,
+            }
             options = {name: f"http://{address}" for name, address in urls.items()}
             options |= {
                 "name": peer,
@@ -36,7 +39,7 @@ class RealEtcd:
             self._guard.watch(self._nodes[-1].pid)
 
     def __enter__(self):
-        until(lambda: all(map(leader_of, self.addresses)), "etcd to elect", START_S)
+        until(lambda: all(map(reported_leader, self.addresses)), "etcd to elect", START_S)
         return self
 
     def __exit__(self, *_):
@@ -47,19 +50,19 @@ class RealEtcd:
 
     def kill_leader(self):
         """Kill the leader permanently and wait for the failover."""
-        (leader,) = leaders(self.addresses)
+        (leader,) = reported_leaders(self.addresses)
         for node, address in zip(self._nodes, self.addresses, strict=True):
-            if ask(address, "maintenance/status")["header"]["member_id"] == leader:
+            if post_json(address, "maintenance/status")["header"]["member_id"] == leader:
                 node.kill()
                 node.wait()
                 break
         await_another_leader(self.addresses, leader)
 
-    def stop_member(self, number):
+    def stop_member(self, member_index):
         """Shut a member down cleanly, and return its database file."""
-        self._nodes[number].terminate()
-        self._nodes[number].wait(START_S)
-        return self._directories[number] / "member" / "snap" / "db"
+        self._nodes[member_index].terminate()
+        self._nodes[member_index].wait(START_S)
+        return self._directories[member_index] / "member" / "snap" / "db"
 
     def lose_quorum(self):
         """Kill all nodes except the first."""

@@ -11,7 +11,7 @@ from real_node import RealNode, until
 from danube_raft.node.etcd.messages import METHODS
 from danube_raft.wire.passwords import hash_password
 from tests.etcd import calls
-from tests.etcd.gateway import leader_of
+from tests.etcd.gateway import reported_leader
 from tests.etcd.test_front import fetch
 
 pytestmark = pytest.mark.process
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 DENIED = "etcdserver: permission denied"
 NO_USER = "etcdserver: user name is empty"
 BAD_TOKEN = "etcdserver: invalid auth token"
-FAILED = "etcdserver: authentication failed, invalid user ID or password"
+LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 HASH = b64encode(hash_password(b"secret")).decode()
 TRANSPORTS = pytest.mark.parametrize("transport", ["grpc", "json"])
 
@@ -35,9 +35,9 @@ class Session:
         return calls.call(self.address, method, request, self.transport, self.metadata)
 
     def start(self, method, **request):
-        return calls.start(self.address, method, request, self.transport, self.metadata)
+        return calls.start_call(self.address, method, request, self.transport, self.metadata)
 
-    def ok(self, method, **request):
+    def call_ok(self, method, **request):
         response = self(method, **request)
         assert "code" not in response, response
         return response
@@ -46,23 +46,23 @@ class Session:
         response = self(method, **request)
         return response.get("message") or response.get("cancel_reason", "").partition("desc = ")[2]
 
-    def over(self, transport):
+    def with_transport(self, transport):
         return Session(self.address, self.token, transport)
 
     def login(self, name, password="secret"):
-        return Session(self.address, self.ok("Auth/Authenticate", name=name, password=password)["token"])
+        return Session(self.address, self.call_ok("Auth/Authenticate", name=name, password=password)["token"])
 
     def add(self, name, *permissions):
         """Add a user with a role of the same name. A permission is (type, key, range end)."""
-        self.ok("Auth/UserAdd", name=name, hashedPassword=HASH)
-        self.ok("Auth/RoleAdd", name=name)
-        self.ok("Auth/UserGrantRole", user=name, role=name)
+        self.call_ok("Auth/UserAdd", name=name, hashedPassword=HASH)
+        self.call_ok("Auth/RoleAdd", name=name)
+        self.call_ok("Auth/UserGrantRole", user=name, role=name)
         for kind, key, end in permissions:
-            self.ok("Auth/RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": end})
+            self.call_ok("Auth/RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": end})
 
-    def enable(self):
+    def enable_auth(self):
         self.add("root")
-        self.ok("Auth/AuthEnable")
+        self.call_ok("Auth/AuthEnable")
         return self.login("root")
 
 
@@ -71,58 +71,58 @@ def root(tmp_path_factory):
     (port,) = free_ports(1)
     address = f"127.0.0.1:{port}"
     with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=address):
-        until(lambda: leader_of(address), "the port")
-        root = Session(address).enable()
+        until(lambda: reported_leader(address), "the port")
+        root = Session(address).enable_auth()
         root.add("nobody")
         root.add("writer", ("WRITE", b"w/", b"w0"))
         root.add("reader", ("READ", b"r", b""), ("READ", b"s/a", b"s/m"), ("READ", b"s/m", b"t"))
-        root.ok("KV/Put", key=b"x", value=b"hidden")
+        root.call_ok("KV/Put", key=b"x", value=b"hidden")
         yield root
 
 
 KEY, NAME, LEADER = {"key": b"x"}, {"name": b"e"}, {"leader": {"name": b"e", "key": b"e/1", "rev": 1}}
-FOR_USERS = {
+USER_METHODS = {
     "Cluster/MemberList": {}, "Maintenance/Status": {}, "Maintenance/Alarm": {}, "Lease/LeaseGrant": {"TTL": 2},
     "Lease/LeaseTimeToLive": {"ID": 1}, "Lease/LeaseKeepAlive": {"ID": 1},
 }  # fmt: skip
-NEED_PERMISSION = {
+PERMISSION_METHODS = {
     **dict.fromkeys(("KV/Range", "KV/RangeStream", "KV/Put", "KV/DeleteRange", "Lock/Unlock"), KEY),
     **dict.fromkeys(("Lock/Lock", "Election/Campaign", "Election/Leader", "Election/Observe"), NAME),
-    "Election/Proclaim": LEADER, "Election/Resign": LEADER, "KV/Txn": {"compare": [KEY]}, "Watch/Watch": {"create_request": KEY},
-    "Cluster/MemberAdd": {"peerURLs": ["http://127.0.0.1:1"]},
+    "Election/Proclaim": LEADER, "Election/Resign": LEADER, "KV/Txn": {"compare": [KEY]},
+    "Watch/Watch": {"create_request": KEY}, "Cluster/MemberAdd": {"peerURLs": ["http://127.0.0.1:1"]},
 }  # fmt: skip
 """Other calls are tested with an empty request."""
-OPEN = ("Auth/Authenticate", "Auth/AuthStatus", "Health/Check", "Health/Watch")
-CHECKED = [name for name in calls.GRPC_PATHS if name not in OPEN]
+OPEN_METHODS = ("Auth/Authenticate", "Auth/AuthStatus", "Health/Check", "Health/Watch")
+CHECKED_METHODS = [name for name in calls.GRPC_PATHS if name not in OPEN_METHODS]
 
 
-@pytest.mark.parametrize("method", CHECKED)
-def test_every_call_is_checked_in_the_same_way_over_grpc_and_json(root, method):
-    assert len(CHECKED) + len(OPEN) == len(METHODS)
-    request = (FOR_USERS | NEED_PERMISSION).get(method, {})
-    nobody = root.login("nobody")
+@pytest.mark.parametrize("method", CHECKED_METHODS)
+def test_every_method_is_authorized_over_grpc_and_json(root, method):
+    assert len(CHECKED_METHODS) + len(OPEN_METHODS) == len(METHODS)
+    request = (USER_METHODS | PERMISSION_METHODS).get(method, {})
+    unprivileged_user = root.login("nobody")
     for transport in ("grpc", "json") if calls.GRPC_PATHS[method] in calls.JSON_PATHS else ("grpc",):
-        for token, expected in ((None, NO_USER), ("forged.token", BAD_TOKEN), (nobody.token, DENIED)):
+        for token, expected in ((None, NO_USER), ("forged.token", BAD_TOKEN), (unprivileged_user.token, DENIED)):
             response = Session(root.address, token, transport)(method, **request)
-            if expected == DENIED and method in FOR_USERS:
+            if expected == DENIED and method in USER_METHODS:
                 assert "header" in response
             elif expected != DENIED or method not in ("Lease/LeaseRevoke", "Lease/LeaseLeases"):
                 assert expected in str(response)
 
 
-def test_only_root_changes_alarms_and_every_user_sees_the_whole_status(root):
-    nobody = root.login("nobody")
+def test_users_can_read_status_but_not_change_alarms(root):
+    unprivileged_user = root.login("nobody")
     for action in ("ACTIVATE", "DEACTIVATE"):
         for alarm in ("NONE", "NOSPACE"):
-            assert nobody.error("Maintenance/Alarm", action=action, alarm=alarm) == DENIED
-    root.ok("KV/Put", key=b"large", value=bytes(50_000))
-    assert int(nobody.ok("Maintenance/Status")["dbSize"]) > 50_000
+            assert unprivileged_user.error("Maintenance/Alarm", action=action, alarm=alarm) == DENIED
+    root.call_ok("KV/Put", key=b"large", value=bytes(50_000))
+    assert int(unprivileged_user.call_ok("Maintenance/Status")["dbSize"]) > 50_000
 
 
 def test_probes_are_open_and_metrics_need_a_token(root):
     for path in ("/health", "/livez", "/readyz", "/version"):
         assert fetch(root.address, path)[0] == 200
-    assert Session(root.address).ok("Auth/AuthStatus")["enabled"]
+    assert Session(root.address).call_ok("Auth/AuthStatus")["enabled"]
     assert fetch(root.address, "/metrics")[0] == 401
     token = root.login("nobody").token
     status, text = fetch(root.address, "/metrics", headers={"Authorization": f"Bearer {token}"})
@@ -132,7 +132,7 @@ def test_probes_are_open_and_metrics_need_a_token(root):
 @pytest.mark.parametrize(
     "token", ["a root", " root", "x" * 5_000, "*", "Bearer ", "é", "1 x root"], ids=lambda token: token[:9]
 )
-def test_a_malformed_token_is_invalid(root, token):
+def test_malformed_token_is_rejected_as_invalid(root, token):
     status, text = fetch(root.address, "/v3/kv/range", "POST", '{"key": "eA=="}', {"Authorization": token})
     assert (status, BAD_TOKEN in text) == (401, True)
 
@@ -143,71 +143,81 @@ def test_a_malformed_token_is_invalid(root, token):
     "inner",
     [{"compare": [KEY]}, *({"failure": [{f"request_{op}": KEY}]} for op in ("range", "put", "delete_range"))],
 )
-def test_nested_operations_are_checked(root, transport, branch, inner):
+def test_nested_txn_operations_need_permission(root, transport, branch, inner):
     nested = {"request_txn": {branch: [{"request_txn": inner}]}}
-    own = {"request_put": {"key": b"w/a"}}
-    assert root.login("writer").over(transport).error("KV/Txn", **{branch: [own, nested]}) == DENIED
+    permitted_put = {"request_put": {"key": b"w/a"}}
+    assert root.login("writer").with_transport(transport).error("KV/Txn", **{branch: [permitted_put, nested]}) == DENIED
 
 
 @TRANSPORTS
-def test_a_writer_changes_its_keys_but_reads_nothing_and_uses_no_foreign_lease(root, transport):
-    writer = root.login("writer").over(transport)
-    foreign, own = root.ok("Lease/LeaseGrant", TTL=60)["ID"], writer.ok("Lease/LeaseGrant", TTL=60)["ID"]
-    root.ok("KV/Put", key=b"leased", lease=foreign)
-    writer.ok("KV/Put", key=b"w/a", lease=own)
-    assert writer.ok("Lease/LeaseKeepAlive", ID=own)["TTL"] == "60"
+def test_write_only_user_cannot_read_or_use_foreign_lease(root, transport):
+    writer = root.login("writer").with_transport(transport)
+    foreign_lease, own_lease = (
+        root.call_ok("Lease/LeaseGrant", TTL=60)["ID"],
+        writer.call_ok("Lease/LeaseGrant", TTL=60)["ID"],
+    )
+    root.call_ok("KV/Put", key=b"leased", lease=foreign_lease)
+    writer.call_ok("KV/Put", key=b"w/a", lease=own_lease)
+    assert writer.call_ok("Lease/LeaseKeepAlive", ID=own_lease)["TTL"] == "60"
     for method, op, request in (
         ("KV/Put", "request_put", {"key": b"w/a", "prev_kv": True}),
-        ("KV/Put", "request_put", {"key": b"w/a", "lease": foreign}),
+        ("KV/Put", "request_put", {"key": b"w/a", "lease": foreign_lease}),
         ("KV/DeleteRange", "request_delete_range", {"key": b"w/a", "prev_kv": True}),
         ("KV/DeleteRange", "request_delete_range", {"key": b"w/", "range_end": b"w0", "prev_kv": True}),
     ):
         assert writer.error(method, **request) == DENIED
         assert writer.error("KV/Txn", success=[{"request_txn": {"success": [{op: request}]}}]) == DENIED
-    assert writer.error("Lease/LeaseRevoke", ID=foreign) == DENIED
-    assert writer.error("Lease/LeaseTimeToLive", ID=foreign, keys=True) == DENIED
-    assert DENIED in str(writer("Lease/LeaseKeepAlive", ID=foreign))
+    assert writer.error("Lease/LeaseRevoke", ID=foreign_lease) == DENIED
+    assert writer.error("Lease/LeaseTimeToLive", ID=foreign_lease, keys=True) == DENIED
+    assert DENIED in str(writer("Lease/LeaseKeepAlive", ID=foreign_lease))
     for key, end in ((b"w/b", b""), (b"w/b", b"w/d"), (b"w/b", b"w/c")):
-        writer.ok("KV/Put", key=b"w/b")
-        assert writer.ok("KV/DeleteRange", key=key, range_end=end)["deleted"] == "1"
-    writer.ok("Lease/LeaseRevoke", ID=own)
+        writer.call_ok("KV/Put", key=b"w/b")
+        assert writer.call_ok("KV/DeleteRange", key=key, range_end=end)["deleted"] == "1"
+    writer.call_ok("Lease/LeaseRevoke", ID=own_lease)
 
 
 @TRANSPORTS
 @pytest.mark.parametrize(
     ("key", "end", "error"),
-    [(b"r", b"", ""), (b"r", b"\0", DENIED), (b"r", b"s", DENIED), (b"s/c", b"t", ""), (b"s/c", b"t\0", DENIED), (b"", b"\0", DENIED)],
-)  # fmt: skip
-def test_a_watch_needs_the_permission_for_exactly_its_range(root, transport, key, end, error):
-    reader = root.login("reader").over(transport)
+    [
+        (b"r", b"", ""),
+        (b"r", b"\0", DENIED),
+        (b"r", b"s", DENIED),
+        (b"s/c", b"t", ""),
+        (b"s/c", b"t\0", DENIED),
+        (b"", b"\0", DENIED),
+    ],
+)
+def test_watch_needs_permission_for_its_exact_range(root, transport, key, end, error):
+    reader = root.login("reader").with_transport(transport)
     assert reader.error("Watch/Watch", create_request={"key": key, "range_end": end}) == error
 
 
-def test_a_watch_is_canceled_when_its_permission_is_revoked(root):
+def test_watch_is_canceled_when_permission_is_revoked(root):
     root.add("watcher", ("READ", b"v", b"w"))
     with root.login("watcher").start("Watch/Watch", create_request={"key": b"v", "range_end": b"w"}) as watch:
         assert watch.receive()["created"]
-        root.ok("Auth/RoleRevokePermission", role="watcher", key=b"v", range_end=b"w")
-        root.ok("KV/Put", key=b"v")
+        root.call_ok("Auth/RoleRevokePermission", role="watcher", key=b"v", range_end=b"w")
+        root.call_ok("KV/Put", key=b"v")
         assert watch.receive()["cancel_reason"].endswith(DENIED)
 
 
-def test_a_token_survives_other_changes_and_ends_with_the_password(root):
+def test_token_is_invalidated_only_by_password_change(root):
     root.add("app", ("READWRITE", b"app", b""))
     app = root.login("app")
     root.add("another")
     with closing(calls.GrpcCall(root.address, "Watch/Watch", app.metadata)) as watch:
         watch.send({"create_request": {"key": b"app"}})
         assert "canceled" not in watch.receive()
-        root.ok("Auth/UserChangePassword", name="app", password="new")
+        root.call_ok("Auth/UserChangePassword", name="app", password="new")
         assert watch.receive() == {"code": 14, "message": BAD_TOKEN}
     assert app.error("KV/Put", key=b"app") == BAD_TOKEN
-    assert app.error("Auth/Authenticate", name="app", password="secret") == FAILED
-    app.login("app", "new").ok("KV/Put", key=b"app")
+    assert app.error("Auth/Authenticate", name="app", password="secret") == LOGIN_FAILED
+    app.login("app", "new").call_ok("KV/Put", key=b"app")
 
 
-def test_a_failed_login_does_not_reveal_the_reason(root):
-    root.ok("Auth/UserAdd", name="certified", options={"no_password": True})
-    root.ok("Auth/UserAdd", name="malformed", hashedPassword=b64encode(b"$2a$31$" + b"." * 53).decode())
+def test_failed_login_does_not_reveal_reason(root):
+    root.call_ok("Auth/UserAdd", name="certified", options={"no_password": True})
+    root.call_ok("Auth/UserAdd", name="malformed", hashedPassword=b64encode(b"$2a$31$" + b"." * 53).decode())
     for name in ("root", "unknown", "certified", "malformed", "", "n" * 1_000, "n" * 50_000):
-        assert root.error("Auth/Authenticate", name=name, password="") == FAILED
+        assert root.error("Auth/Authenticate", name=name, password="") == LOGIN_FAILED

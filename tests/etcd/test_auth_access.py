@@ -1,4 +1,4 @@
-"""Which callers a port admits, depending on its address, TLS and the cluster key; and what a lagging node does before it denies a request."""
+"""Which callers a port admits, given its address, TLS and the cluster key; and the retry after a denial."""
 
 import json
 import ssl
@@ -16,30 +16,30 @@ from danube_raft.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
 from danube_raft.node.etcd.records import translate_error
 from danube_raft.wire.client import UNCONFIRMED_LEVEL
-from tests.etcd.test_auth import FAILED, NO_USER
-from tests.etcd.test_guards import failure, play
-from tests.etcd.test_port import Call, reply
+from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
+from tests.etcd.test_guards import error_reply, send_replies
+from tests.etcd.test_port import FakeNodeCall, reply
 
 ROOT = {"name": "root", "password": "very-secret"}
 KEY = {"key": "YQ=="}
 
 
-class Port:
+class PublicPort:
     """A node whose etcd port listens on all addresses. The test connects over loopback."""
 
-    def __init__(self, directory, **more):
-        (self.number,) = free_ports(1)
-        self.directory, self.has_tls = directory, "etcd_cert_file" in more
-        addresses = {"etcd_listen": f"0.0.0.0:{self.number}", "etcd_advertise": f"localhost:{self.number}"}
-        self.node = RealNode(directory / "data", **addresses, **more)
+    def __init__(self, directory, **extra_settings):
+        (self.tcp_port,) = free_ports(1)
+        self.directory, self.has_tls = directory, "etcd_cert_file" in extra_settings
+        addresses = {"etcd_listen": f"0.0.0.0:{self.tcp_port}", "etcd_advertise": f"localhost:{self.tcp_port}"}
+        self.node = RealNode(directory / "data", **addresses, **extra_settings)
 
-    def ask(self, path, token=None, certificate=None, **fields):
+    def post_json(self, path, token=None, certificate=None, **fields):
         """The response; None: the handshake has failed."""
         if self.has_tls:
             context = client_context(self.directory, certificate)
-            connection = HTTPSConnection("localhost", self.number, context=context, timeout=20)
+            connection = HTTPSConnection("localhost", self.tcp_port, context=context, timeout=20)
         else:
-            connection = HTTPConnection("127.0.0.1", self.number, timeout=20)
+            connection = HTTPConnection("127.0.0.1", self.tcp_port, timeout=20)
         with closing(connection):
             try:
                 connection.request("POST", f"/v3/{path}", json.dumps(fields), {"Authorization": token} if token else {})
@@ -49,16 +49,16 @@ class Port:
 
 
 @contextmanager
-def with_cluster_key(directory, **more):
-    port = Port(directory, cluster_key_file=directory / "cluster.key", **more)
+def port_with_cluster_key(directory, **extra_settings):
+    port = PublicPort(directory, cluster_key_file=directory / "cluster.key", **extra_settings)
     assert port.node.run("key", "new", cwd=directory).returncode == 0
     with port.node:
         yield port
 
 
 def test_auth_enable_error_names_the_unconfirmed_member():
-    refusal = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
-    assert (refusal.status, refusal.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
+    error = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
+    assert (error.status, error.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
 
 
 @pytest.fixture
@@ -70,22 +70,22 @@ def tls(tmp_path):
 
 
 @pytest.mark.process
-def test_with_a_client_ca_a_password_replaces_the_certificate_once_authentication_is_enabled(tmp_path, tls):
-    with with_cluster_key(tmp_path, etcd_certificates_admin=True, **tls) as port:
-        assert port.ask("auth/status") is None
+def test_password_replaces_certificate_once_auth_is_enabled(tmp_path, tls):
+    with port_with_cluster_key(tmp_path, etcd_certificates_admin=True, **tls) as port:
+        assert port.post_json("auth/status") is None
         for path, fields in (
             ("user/add", ROOT),
             ("user/grant", {"user": "root", "role": "root"}),
             ("enable", {}),
         ):
-            assert "header" in port.ask(f"auth/{path}", certificate="root", **fields)
-        until(lambda: port.ask("auth/status"), "a handshake without a certificate")
-        assert port.ask("kv/put", **KEY)["message"] == NO_USER
-        assert port.ask("kv/put", certificate="host1", **KEY)["code"] == 7
-        assert port.ask("auth/authenticate", name="root", password="not-so-secret")["message"] == FAILED
-        token = port.ask("auth/authenticate", **ROOT)["token"]
-        assert "header" in port.ask("auth/disable", token)
-        until(lambda: port.ask("auth/status") is None, "the port to require certificates again")
+            assert "header" in port.post_json(f"auth/{path}", certificate="root", **fields)
+        until(lambda: port.post_json("auth/status"), "a handshake without a certificate")
+        assert port.post_json("kv/put", **KEY)["message"] == NO_USER
+        assert port.post_json("kv/put", certificate="host1", **KEY)["code"] == 7
+        assert port.post_json("auth/authenticate", name="root", password="not-so-secret")["message"] == LOGIN_FAILED
+        token = port.post_json("auth/authenticate", **ROOT)["token"]
+        assert "header" in port.post_json("auth/disable", token)
+        until(lambda: port.post_json("auth/status") is None, "the port to require certificates again")
     log = port.node.log_path.read_text()
     assert "failed for user 'root'" in log
     assert not [secret for secret in ("-secret", "$2a$", token) if secret in log]
@@ -93,28 +93,26 @@ def test_with_a_client_ca_a_password_replaces_the_certificate_once_authenticatio
 
 @pytest.mark.process
 @pytest.mark.parametrize("has_tls", [True, False])
-def test_a_remote_port_of_a_cluster_with_a_key_needs_a_password_even_while_authentication_is_disabled(
-    tmp_path, tls, has_tls
-):
+def test_remote_port_with_cluster_key_always_needs_login(tmp_path, tls, has_tls):
     transport = tls | {"etcd_client_ca_file": ""} if has_tls else {"etcd_plaintext_passwords": True}
-    with with_cluster_key(tmp_path, **transport) as port:
+    with port_with_cluster_key(tmp_path, **transport) as port:
         for path, fields in (("kv/put", KEY), ("auth/user/add", ROOT), ("cluster/member/list", {})):
-            assert port.ask(path, **fields)["message"] == NO_USER
-        assert port.ask("auth/authenticate", **ROOT)["message"] == FAILED
+            assert port.post_json(path, **fields)["message"] == NO_USER
+        assert port.post_json("auth/authenticate", **ROOT)["message"] == LOGIN_FAILED
         with port.node.store(key_file=tmp_path / "admin.key") as store:
             store.create_user(**ROOT)
             store.grant_role("root", "root")
-        assert "header" in port.ask("kv/put", port.ask("auth/authenticate", **ROOT)["token"], **KEY)
+        assert "header" in port.post_json("kv/put", port.post_json("auth/authenticate", **ROOT)["token"], **KEY)
 
 
 @pytest.mark.process
-def test_passwords_over_plain_http_need_their_own_setting(tmp_path):
-    port = Port(tmp_path, insecure=True)
+def test_plaintext_passwords_are_rejected_unless_enabled(tmp_path):
+    port = PublicPort(tmp_path, insecure=True)
     with port.node:
-        assert "header" in port.ask("kv/put", "ignored", **KEY)
-        assert port.ask("auth/authenticate", **ROOT)["message"].endswith("authentication is not enabled")
+        assert "header" in port.post_json("kv/put", "ignored", **KEY)
+        assert port.post_json("auth/authenticate", **ROOT)["message"].endswith("authentication is not enabled")
         for path, fields in (("auth/user/add", ROOT), ("auth/enable", {})):
-            assert "etcd_plaintext_passwords" in port.ask(path, **fields)["message"]
+            assert "etcd_plaintext_passwords" in port.post_json(path, **fields)["message"]
     port.node.environment["DANUBE_RAFT_ETCD_PLAINTEXT_PASSWORDS"] = "true"
     with port.node:
         for path, fields in (
@@ -122,16 +120,16 @@ def test_passwords_over_plain_http_need_their_own_setting(tmp_path):
             ("user/grant", {"user": "root", "role": "root"}),
             ("enable", {}),
         ):
-            assert "header" in port.ask(f"auth/{path}", **fields)
-        token = port.ask("auth/authenticate", **ROOT)["token"]
-        assert "header" in port.ask("kv/put", token, **KEY)
+            assert "header" in port.post_json(f"auth/{path}", **fields)
+        token = port.post_json("auth/authenticate", **ROOT)["token"]
+        assert "header" in port.post_json("kv/put", token, **KEY)
     del port.node.environment["DANUBE_RAFT_ETCD_PLAINTEXT_PASSWORDS"]
     with port.node:
-        assert "etcd_plaintext_passwords" in port.ask("kv/put", token, **KEY)["message"]
-        assert "etcd_plaintext_passwords" in port.ask("auth/authenticate", **ROOT)["message"]
+        assert "etcd_plaintext_passwords" in port.post_json("kv/put", token, **KEY)["message"]
+        assert "etcd_plaintext_passwords" in port.post_json("auth/authenticate", **ROOT)["message"]
 
 
-def test_a_remote_port_of_a_cluster_with_a_key_needs_tls_or_that_setting(tmp_path):
+def test_keyed_remote_port_needs_tls_or_plaintext_setting(tmp_path):
     assert RealNode(tmp_path / "data").run("key", "new", cwd=tmp_path).returncode == 0
     flags = {
         "cluster_key_file": str(tmp_path / "cluster.key"),
@@ -144,39 +142,39 @@ def test_a_remote_port_of_a_cluster_with_a_key_needs_tls_or_that_setting(tmp_pat
 
 # ---------------------------------------------------------------- a lagging node
 
-INVALID = (*failure(Unauthenticated)[:-1], INVALID_TOKEN)
+INVALID_TOKEN_REPLY = (*error_reply(Unauthenticated)[:-1], INVALID_TOKEN)
 
 
 @pytest.mark.parametrize(
     ("replies", "operations", "status"),
     [
-        ([INVALID, reply(), reply(2, 1, None)], ["put", "range", "put"], "0"),
-        ([failure(PermissionDenied), reply(), reply(2, 1, None)], ["put", "range", "put"], "0"),
-        ([INVALID, reply(), INVALID], ["put", "range", "put"], "16"),
-        ([INVALID, failure(NoLeader)], ["put", "range"], "14"),
-        ([failure(Uncertain)], ["put"], "14"),
+        ([INVALID_TOKEN_REPLY, reply(), reply(2, 1, None)], ["put", "range", "put"], "0"),
+        ([error_reply(PermissionDenied), reply(), reply(2, 1, None)], ["put", "range", "put"], "0"),
+        ([INVALID_TOKEN_REPLY, reply(), INVALID_TOKEN_REPLY], ["put", "range", "put"], "16"),
+        ([INVALID_TOKEN_REPLY, error_reply(NoLeader)], ["put", "range"], "14"),
+        ([error_reply(Uncertain)], ["put"], "14"),
     ],
 )
-async def test_a_denied_request_is_sent_once_more_after_a_barrier(replies, operations, status):
-    call = Call("/etcdserverpb.KV/Put")
+async def test_denied_request_is_retried_once_after_barrier(replies, operations, status):
+    call = FakeNodeCall("/etcdserverpb.KV/Put")
     call.send(key=b"a", end=True)
-    play(call, *replies)
+    send_replies(call, *replies)
     call.client.step()
-    assert [op for op, *_ in call.link.asked] == operations
-    assert call.client.response(call.number)[2]["grpc-status"] == status
+    assert [op for op, *_ in call.link.requests] == operations
+    assert call.client.response(call.stream_id)[2]["grpc-status"] == status
 
 
-async def test_a_watch_waits_for_a_lagging_node():
-    call = Call("/etcdserverpb.Watch/Watch")
+async def test_denied_watch_is_retried_after_barrier():
+    call = FakeNodeCall("/etcdserverpb.Watch/Watch")
     call.send(create_request={"key": b"a"})
-    call.link.frames[0](INVALID)
-    play(call, reply())
-    call.link.frames[1](reply(1, 5))
-    assert [(each.created, each.canceled) for each in call.answers()] == [(True, False)]
+    call.link.watch_callbacks[0](INVALID_TOKEN_REPLY)
+    send_replies(call, reply())
+    call.link.watch_callbacks[1](reply(1, 5))
+    assert [(each.created, each.canceled) for each in call.take_responses()] == [(True, False)]
 
 
-async def test_a_keep_alive_waits_for_a_lagging_node():
-    call = Call("/etcdserverpb.Lease/LeaseKeepAlive")
+async def test_denied_keep_alive_is_retried_after_barrier():
+    call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     call.send(ID=1)
-    play(call, INVALID, reply(), reply((5_000,)))
-    assert [each.TTL for each in call.answers()] == [5]
+    send_replies(call, INVALID_TOKEN_REPLY, reply(), reply((5_000,)))
+    assert [each.TTL for each in call.take_responses()] == [5]

@@ -1,4 +1,4 @@
-"""Random changes of users and roles, and requests of those users, get the same responses from a node as from a real etcd."""
+"""Random changes of users and roles, and requests of those users, get the same responses as from a real etcd."""
 
 import itertools
 import random
@@ -21,41 +21,61 @@ USERS = ("ann", "bob")
 ROLES = ("one", "two")
 
 
-class Requests(random.Random):
+class AuthRequests(random.Random):
     """Few names and keys, so that permissions overlap and touch."""
 
     def keys(self):
         key = self.choice(KEYS)
         return {"key": key, "range_end": self.choice([b"", b"", b"\0", *(end for end in KEYS if end > key)])}
 
-    def change(self):
+    def auth_change(self):
         user, role = self.choice([*USERS * 4, "none", ""]), self.choice([*ROLES * 4, "none", ""])
         grant = "RoleGrantPermission", {"name": role, "perm": {"permType": self.randrange(3), **self.keys()}}
-        method, request = self.choice([
-            *[grant, ("UserGrantRole", {"user": user, "role": role})] * 3,
-            *[("RoleRevokePermission", {"role": role, **self.keys()}), ("RoleAdd", {"name": self.choice([*ROLES, ""])})] * 2,
-            ("UserRevokeRole", {"name": user, "role": role}), ("RoleDelete", {"role": self.choice([role, "root", "none"])}),
-            ("UserGet", {"name": user or "none"}), ("RoleGet", {"role": self.choice([role, "root"])}), ("UserList", {}), ("RoleList", {}),
-            ("UserDelete", {"name": self.choice(["root", "none", ""])}), ("UserRevokeRole", {"name": "root", "role": "root"}),
-            ("UserAdd", {"name": self.choice([*USERS, ""]), "options": {"no_password": True}}), ("AuthStatus", {}),
-            ("RoleGrantPermission", {"name": role}), ("RoleGrantPermission", {"name": "one", "perm": {"key": b"b", "range_end": b"a"}}),
-        ])  # fmt: skip
+        method, request = self.choice(
+            [
+                *[grant, ("UserGrantRole", {"user": user, "role": role})] * 3,
+                *[
+                    ("RoleRevokePermission", {"role": role, **self.keys()}),
+                    ("RoleAdd", {"name": self.choice([*ROLES, ""])}),
+                ]
+                * 2,
+                ("UserRevokeRole", {"name": user, "role": role}),
+                ("RoleDelete", {"role": self.choice([role, "root", "none"])}),
+                ("UserGet", {"name": user or "none"}),
+                ("RoleGet", {"role": self.choice([role, "root"])}),
+                ("UserList", {}),
+                ("RoleList", {}),
+                ("UserDelete", {"name": self.choice(["root", "none", ""])}),
+                ("UserRevokeRole", {"name": "root", "role": "root"}),
+                ("UserAdd", {"name": self.choice([*USERS, ""]), "options": {"no_password": True}}),
+                ("AuthStatus", {}),
+                ("RoleGrantPermission", {"name": role}),
+                ("RoleGrantPermission", {"name": "one", "perm": {"key": b"b", "range_end": b"a"}}),
+            ]
+        )
         return f"Auth/{method}", request
 
-    def use(self):
+    def data_request(self):
         put = {"key": self.choice(KEYS), "prev_kv": self.random() < 0.3, "lease": self.choice([0, 0, 1, 2])}
         delete, read = {**self.keys(), "prev_kv": self.random() < 0.3}, self.keys()
         step = self.choice([{"request_put": put}, {"request_delete_range": delete}, {"request_range": read}])
         nested = self.choice([step, {"request_txn": {"failure": [step]}}])
-        return self.choice([
-            ("KV/Put", put), ("KV/Put", put), ("KV/DeleteRange", delete), ("KV/Range", read),
-            ("KV/Txn", {"compare": [self.keys()] * self.randrange(2), "success": [nested]}),
-            ("Watch/Watch", {"create_request": read}), ("Lease/LeaseKeepAlive", {"ID": self.choice([1, 2])}),
-            ("Lease/LeaseTimeToLive", {"ID": self.choice([1, 2]), "keys": self.random() < 0.5}), ("Lease/LeaseLeases", {}),
-        ])  # fmt: skip
+        return self.choice(
+            [
+                ("KV/Put", put),
+                ("KV/Put", put),
+                ("KV/DeleteRange", delete),
+                ("KV/Range", read),
+                ("KV/Txn", {"compare": [self.keys()] * self.randrange(2), "success": [nested]}),
+                ("Watch/Watch", {"create_request": read}),
+                ("Lease/LeaseKeepAlive", {"ID": self.choice([1, 2])}),
+                ("Lease/LeaseTimeToLive", {"ID": self.choice([1, 2]), "keys": self.random() < 0.5}),
+                ("Lease/LeaseLeases", {}),
+            ]
+        )
 
 
-def comparable(response):
+def normalize_response(response):
     """Without what depends on time or has no defined order. A JSON stream nests its error in etcd."""
     response = response.get("error", response)
     lists = {name: sorted(response[name], key=str) for name in ("keys", "leases", "perm") if name in response}
@@ -64,24 +84,27 @@ def comparable(response):
     } | lists
 
 
-def sessions(address):
+def create_sessions(address):
     anonymous = Session(address)
     for name in ("root", *USERS):
-        anonymous.ok("Auth/UserAdd", name=name, password="secret")
+        anonymous.call_ok("Auth/UserAdd", name=name, password="secret")
     for role in ("root", *ROLES):
-        anonymous.ok("Auth/RoleAdd", name=role)
+        anonymous.call_ok("Auth/RoleAdd", name=role)
     for lease in (1, 2):
-        anonymous.ok("Lease/LeaseGrant", ID=lease, TTL=10_000)
-    anonymous.ok("Auth/UserGrantRole", user="root", role="root")
-    anonymous.ok("Auth/AuthEnable")
+        anonymous.call_ok("Lease/LeaseGrant", ID=lease, TTL=10_000)
+    anonymous.call_ok("Auth/UserGrantRole", user="root", role="root")
+    anonymous.call_ok("Auth/AuthEnable")
     logins = {name: anonymous.login(name) for name in ("root", *USERS)}
     return logins | {"anonymous": anonymous, "forger": Session(address, "forged.1")}
 
 
 def is_ambiguous_regrant(root, request):
-    """Whether etcd may duplicate a permission instead of replacing it ("Repeated grants" in docs/etcd-compatibility.md)."""
+    """Whether etcd may duplicate a permission instead of replacing it.
+
+    See "Repeated grants" in docs/etcd-compatibility.md.
+    """
     key, end = (b64encode(request["perm"][field]).decode() for field in ("key", "range_end"))
-    granted = root.over("grpc")("Auth/RoleGet", role=request["name"]).get("perm", ())
+    granted = root.with_transport("grpc")("Auth/RoleGet", role=request["name"]).get("perm", ())
     ends = [permission.get("range_end", "") for permission in granted if permission["key"] == key]
     return end in ends and len(ends) > 1
 
@@ -92,34 +115,36 @@ def is_denied_for_an_unused_lease(request, ours, theirs):
     return has_lease and theirs.get("code") == 7 and "header" in ours and "response_put" not in str(ours)
 
 
-def test_random_requests_of_several_users(program, tmp_path):
-    requests = Requests(SEED)
-    with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
-        servers = sessions(address), sessions(etcd.addresses[0])
+def test_random_requests_of_several_users_match_etcd(find_executable, tmp_path):
+    requests = AuthRequests(SEED)
+    with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+        servers = create_sessions(address), create_sessions(etcd.addresses[0])
         for number in range(REQUESTS):
             is_change = requests.random() < 0.3
-            method, request = requests.change() if is_change else requests.use()
+            method, request = requests.auth_change() if is_change else requests.data_request()
             user = requests.choice([*["root"] * (40 if is_change else 2), *USERS * 6, "anonymous", "forger"])
             transport = requests.choice(["grpc", "json"])
             if "perm" in request and is_ambiguous_regrant(servers[1]["root"], request):
                 continue
-            ours, theirs = (comparable(each[user].over(transport)(method, **request)) for each in servers)
+            ours, theirs = (
+                normalize_response(each[user].with_transport(transport)(method, **request)) for each in servers
+            )
             assert ours == theirs or is_denied_for_an_unused_lease(request, ours, theirs), (
                 f"seed {SEED}, request {number}: {user} {method} {request} over {transport}"
             )
 
 
-def test_an_unknown_user_is_reported_before_an_empty_role(program, tmp_path):
-    with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
-        servers = sessions(address), sessions(etcd.addresses[0])
+def test_unknown_user_error_precedes_empty_role_as_in_etcd(find_executable, tmp_path):
+    with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+        servers = create_sessions(address), create_sessions(etcd.addresses[0])
         for method, field in (("Auth/UserGrantRole", "user"), ("Auth/UserRevokeRole", "name")):
             for caller, user in itertools.product(("root", "ann"), ("none", "ann", "")):
-                ours, theirs = (each[caller].over("grpc")(method, **{field: user}) for each in servers)
+                ours, theirs = (each[caller].with_transport("grpc")(method, **{field: user}) for each in servers)
                 assert ours == theirs, (caller, method, user)
 
 
 @contextmanager
-def running(*command):
+def running_process(*command):
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -127,12 +152,12 @@ def running(*command):
             process.kill()
 
 
-def test_etcdctl_enables_authentication_and_its_streams_log_in_again(program, tmp_path):
+def test_etcdctl_watch_logs_in_again_after_auth_changes(find_executable, tmp_path):
     with new_node(tmp_path / "node") as address:
-        etcdctl = program("bin/etcdctl"), f"--endpoints={address}", "--command-timeout=30s"
+        etcdctl = find_executable("bin/etcdctl"), f"--endpoints={address}", "--command-timeout=30s"
         subprocess.run([*etcdctl, "user", "add", "root:secret"], check=True, timeout=START_S)
         call(address, "KV/Put", {"key": b"k", "value": b"0"})
-        with running(*etcdctl, "--user=root:secret", "watch", "k", "--rev=1") as watch:
+        with running_process(*etcdctl, "--user=root:secret", "watch", "k", "--rev=1") as watch:
 
             def next_value():
                 return [watch.stdout.readline() for _ in range(3)][-1].strip()
@@ -140,8 +165,8 @@ def test_etcdctl_enables_authentication_and_its_streams_log_in_again(program, tm
             assert next_value() == "0"
             subprocess.run([*etcdctl, "auth", "enable"], check=True, timeout=START_S)
             root = Session(address).login("root")
-            root.ok("KV/Put", key=b"k", value=b"1")
+            root.call_ok("KV/Put", key=b"k", value=b"1")
             assert next_value() == "1"
-            root.ok("Auth/UserChangePassword", name="root", password="secret")
-            root.login("root").ok("KV/Put", key=b"k", value=b"2")
+            root.call_ok("Auth/UserChangePassword", name="root", password="secret")
+            root.login("root").call_ok("KV/Put", key=b"k", value=b"2")
             assert next_value() == "2"

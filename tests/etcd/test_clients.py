@@ -9,41 +9,41 @@ import pytest
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(110, method="signal")]
 
-HERE = Path(__file__).parent / "clients"
+SCRIPTS_DIR = Path(__file__).parent / "clients"
 CLIENTS = {
     "Go recipes": ("bin/recipes",),
-    "Patroni": ("python/bin/python", HERE / "patroni_leader.py"),
-    "python-etcd3": ("python/bin/python", HERE / "python_etcd3.py"),
-    "etcd3gw": ("python/bin/python", HERE / "json_gateway.py"),
+    "Patroni": ("python/bin/python", SCRIPTS_DIR / "patroni_leader.py"),
+    "python-etcd3": ("python/bin/python", SCRIPTS_DIR / "python_etcd3.py"),
+    "etcd3gw": ("python/bin/python", SCRIPTS_DIR / "json_gateway.py"),
     "jetcd": ("bin/jetcd",),
 }
-CLIENT_S = 60
-OLD_MESSAGES = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
+CLIENT_TIMEOUT_S = 60
+PURE_PYTHON_PROTOBUF = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
 """python-etcd3's generated classes are too old for protobuf's native implementation."""
 
 
 @pytest.mark.parametrize("name", CLIENTS)
-def test_a_client_survives_the_loss_of_a_node(program, cluster, name):
+def test_third_party_client_survives_node_failure(find_executable, cluster, name):
     command, *arguments = CLIENTS[name]
     leader = cluster.leader()
     followers = [node.config.etcd_listen for node in cluster.nodes if node is not leader]
-    call = [program(command), *arguments, ",".join([*followers, leader.config.etcd_listen])]
+    command_line = [find_executable(command), *arguments, ",".join([*followers, leader.config.etcd_listen])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(call, text=True, env=os.environ | OLD_MESSAGES, **pipes) as client:
-        word, *address = client.stdout.readline().split() or ["nothing"]
-        if word == "kill":
-            lost = cluster.kill_node(*(address or [leader.config.etcd_listen]))
-        output, errors = client.communicate("\n", CLIENT_S)
-    if word == "kill":
-        cluster.start(lost)
-    assert (word, output, client.returncode) == ("kill", "done\n", 0), errors
+    with subprocess.Popen(command_line, text=True, env=os.environ | PURE_PYTHON_PROTOBUF, **pipes) as client:
+        first_word, *address = client.stdout.readline().split() or ["nothing"]
+        if first_word == "kill":
+            killed_node = cluster.kill_node(*(address or [leader.config.etcd_listen]))
+        output, errors = client.communicate("\n", CLIENT_TIMEOUT_S)
+    if first_word == "kill":
+        cluster.start(killed_node)
+    assert (first_word, output, client.returncode) == ("kill", "done\n", 0), errors
 
 
-def test_patroni_with_a_password_survives_the_loss_of_the_leader(program, cluster):
+def test_patroni_with_password_survives_leader_failure(find_executable, cluster):
     command, script = CLIENTS["Patroni"]
-    call = [program(command), script, ",".join(cluster.addresses), "patroni", "secret"]
+    command_line = [find_executable(command), script, ",".join(cluster.addresses), "patroni", "secret"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with cluster.store(timeout_ms=1_000 * CLIENT_S) as store, ExitStack() as stack:
+    with cluster.store(timeout_ms=1_000 * CLIENT_TIMEOUT_S) as store, ExitStack() as stack:
         store.add_role("patroni")
         store.grant_permission("patroni", "readwrite", "/service/", prefix=True)
         for name in ("root", "patroni"):
@@ -51,16 +51,16 @@ def test_patroni_with_a_password_survives_the_loss_of_the_leader(program, cluste
             store.grant_role(name, name)
         store.enable_auth()
         try:
-            client = stack.enter_context(subprocess.Popen(call, text=True, **pipes))
+            client = stack.enter_context(subprocess.Popen(command_line, text=True, **pipes))
             stack.callback(client.kill)
-            said = client.stdout.readline().split()
-            assert said, client.stderr.read()
-            lost = cluster.nodes[cluster.addresses.index(said[1])]
-            store.transfer_leadership(lost.config.raft_address)
-            cluster.kill(lost)
-            stack.callback(cluster.start, lost)
+            first_line = client.stdout.readline().split()
+            assert first_line, client.stderr.read()
+            killed_node = cluster.nodes[cluster.addresses.index(first_line[1])]
+            store.transfer_leadership(killed_node.config.raft_address)
+            cluster.kill(killed_node)
+            stack.callback(cluster.start, killed_node)
             cluster.leader()
-            output, errors = client.communicate("\n", CLIENT_S)
+            output, errors = client.communicate("\n", CLIENT_TIMEOUT_S)
         finally:
             # The fixture queries the etcd ports without a token.
             store.disable_auth()

@@ -19,9 +19,9 @@ from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.grpc.exchange import Caller
 from danube_raft.node.etcd import front, health
 from danube_raft.node.handler import Credentials, pack_caller
-from tests.etcd.gateway import ask, leader_of
-from tests.etcd.test_guards import failure, play
-from tests.etcd.test_port import Call, FakeLink, record, reply
+from tests.etcd.gateway import post_json, reported_leader
+from tests.etcd.test_guards import error_reply, send_replies
+from tests.etcd.test_port import FakeLink, FakeNodeCall, record, reply
 
 HEALTHY = (200, '{"health":"true","reason":""}')
 OK = (200, "ok\n")
@@ -34,7 +34,7 @@ def fetch(address, path, method="GET", body=None, headers=None):
         return response.status, response.read().decode()
 
 
-def request(client, path, body=b"", end=True, **headers):
+def send_request(client, path, body=b"", end=True, **headers):
     return client.request(body, tuple((dict(REQUEST) | {":path": path} | headers).items()), end)
 
 
@@ -42,7 +42,7 @@ def request(client, path, body=b"", end=True, **headers):
 
 
 @pytest.mark.process
-def test_probes_of_a_healthy_node(address):
+def test_probes_pass_on_healthy_node(address):
     assert fetch(address, "/health") == HEALTHY
     for path in (
         "/livez",
@@ -61,12 +61,12 @@ def test_probes_of_a_healthy_node(address):
 
 
 @pytest.mark.process
-def test_a_node_without_a_quorum_is_alive_but_not_ready(cluster):
+def test_node_without_quorum_is_live_but_not_ready(cluster):
     address, *_ = cluster.addresses
     for node in cluster.nodes[1:]:
         cluster.kill(node)
     try:
-        until(lambda: not leader_of(address), "the leader to be lost")
+        until(lambda: not reported_leader(address), "the leader to be lost")
         until(lambda: "RAFT NO LEADER" in fetch(address, "/health")[1], "the port to notice")
         assert fetch(address, "/health?serializable=true") == HEALTHY
         assert fetch(address, "/livez") == fetch(address, "/readyz?exclude=linearizable_read") == OK
@@ -88,64 +88,64 @@ def test_a_node_without_a_quorum_is_alive_but_not_ready(cluster):
         ("/readyz/serializable_read", NoLeader, "503"),
     ],
 )
-async def test_a_node_that_rejects_a_read_is_alive_and_a_silent_node_is_not(path, error, status):
+async def test_livez_passes_on_rejection_and_fails_on_no_reply(path, error, status):
     link = FakeLink()
     client = Client(front.EtcdRouter(link, has_keys=False).serve)
-    number = request(client, path, **{":method": "GET"})
-    play(SimpleNamespace(link=link), failure(error))
+    stream_id = send_request(client, path, **{":method": "GET"})
+    send_replies(SimpleNamespace(link=link), error_reply(error))
     client.step()
-    assert client.response(number)[0][":status"] == status
+    assert client.response(stream_id)[0][":status"] == status
 
 
-async def test_a_json_stream_that_needs_a_leader_ends_without_one():
-    served = front.EtcdRouter(FakeLink(), has_keys=False)
-    client = Client(served.serve)
-    number = request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
-    served._fail_leader_calls()
+async def test_json_stream_requiring_leader_fails_on_leader_loss():
+    router = front.EtcdRouter(FakeLink(), has_keys=False)
+    client = Client(router.serve)
+    stream_id = send_request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
+    router._fail_leader_calls()
     client.step()
-    assert b"etcdserver: no leader" in client.response(number)[1]
+    assert b"etcdserver: no leader" in client.response(stream_id)[1]
 
 
 @pytest.mark.process
-def test_a_json_call_ends_at_its_deadline(address):
-    held = ask(address, "lock/lock", name="ZGVhZGxpbmU=")
+def test_json_call_fails_at_its_deadline(address):
+    lock_response = post_json(address, "lock/lock", name="ZGVhZGxpbmU=")
     status, text = fetch(address, "/v3beta/lock/lock", "POST", '{"name": "ZGVhZGxpbmU="}', {"Grpc-Timeout": "50m"})
-    ask(address, "lock/unlock", key=held["key"])
+    post_json(address, "lock/unlock", key=lock_response["key"])
     assert (status, json.loads(text)["message"]) == (504, "context deadline exceeded")
 
 
-async def test_the_timer_of_a_deadline_ends_with_its_call():
+async def test_deadline_timer_is_cancelled_when_call_closes():
     client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
-    number = request(client, "/v3/kv/range", end=False, **{"grpc-timeout": "1H"})
-    timer = client.server.streams[number].timer
+    stream_id = send_request(client, "/v3/kv/range", end=False, **{"grpc-timeout": "1H"})
+    timer = client.server.streams[stream_id].timer
     client.server.connection_lost()
     assert timer.cancelled()
 
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("kind", "other", "error", "ready"),
+    ("kind", "other_kind", "error", "readyz_status"),
     [("NOSPACE", "CORRUPT", "database space exceeded", 200), ("CORRUPT", "NOSPACE", "corrupt cluster", 503)],
 )
-def test_an_alarm_stops_writes_and_shows_in_the_probes_until_it_is_disarmed(address, kind, other, error, ready):
+def test_alarm_blocks_writes_and_fails_probes_until_disarmed(address, kind, other_kind, error, readyz_status):
     alarm = {"memberID": str(2**64 - 1), "alarm": kind}
 
     def alarms(**fields):
-        response = ask(address, "maintenance/alarm", **fields)
+        response = post_json(address, "maintenance/alarm", **fields)
         assert "header" in response, response
         return response.get("alarms", [])
 
     try:
         assert alarms(action="ACTIVATE", **alarm) == alarms(action="ACTIVATE", **alarm) == [alarm]
-        assert (alarms(), alarms(alarm=kind), alarms(alarm=other)) == ([alarm], [alarm], [])
-        assert ask(address, "maintenance/status")["errors"] == [f"memberID:{2**64 - 1} alarm:{kind}"]
-        assert error in ask(address, "kv/put", key="YWxhcm0=")["message"]
+        assert (alarms(), alarms(alarm=kind), alarms(alarm=other_kind)) == ([alarm], [alarm], [])
+        assert post_json(address, "maintenance/status")["errors"] == [f"memberID:{2**64 - 1} alarm:{kind}"]
+        assert error in post_json(address, "kv/put", key="YWxhcm0=")["message"]
         assert fetch(address, "/health?serializable=true") == (
             503,
             f'{{"health":"false","reason":"ALARM {kind}"}}',
         )
         assert fetch(address, f"/health?exclude={kind}") == HEALTHY
-        assert (fetch(address, "/readyz")[0], fetch(address, "/livez")) == (ready, OK)
+        assert (fetch(address, "/readyz")[0], fetch(address, "/livez")) == (readyz_status, OK)
     finally:
         disarmed = alarms(action="DEACTIVATE", **alarm)
     assert (disarmed, alarms(action="DEACTIVATE", **alarm), alarms(action="ACTIVATE"), alarms()) == (
@@ -160,46 +160,48 @@ def test_an_alarm_stops_writes_and_shows_in_the_probes_until_it_is_disarmed(addr
 # ---------------------------------------------------------------- gRPC's health service
 
 
-async def test_a_health_watch_follows_the_leader():
-    call = Call("/grpc.health.v1.Health/Watch")
+async def test_health_watch_reports_leader_loss_and_return():
+    call = FakeNodeCall("/grpc.health.v1.Health/Watch")
     call.send(end=True)
     for has_leader in (True, False, False, True):
-        call.front.leader_changed(has_leader)
-    assert [each.status for each in call.answers()] == [health.SERVING, health.NOT_SERVING, health.SERVING]
+        call.router.leader_changed(has_leader)
+    assert [each.status for each in call.take_responses()] == [health.SERVING, health.NOT_SERVING, health.SERVING]
     call.client.server.connection_lost()
-    assert not call.front._health._watchers
+    assert not call.router._health._watchers
 
 
-async def test_health_knows_only_the_empty_service_name():
-    known, unknown, watch = (Call(f"/grpc.health.v1.Health/{name}") for name in ("Check", "Check", "Watch"))
-    known.send(end=True)
-    for call in (unknown, watch):
+async def test_health_accepts_only_empty_service_name():
+    known_check, unknown_check, watch = (
+        FakeNodeCall(f"/grpc.health.v1.Health/{name}") for name in ("Check", "Check", "Watch")
+    )
+    known_check.send(end=True)
+    for call in (unknown_check, watch):
         call.send(service="etcdserverpb.KV", end=True)
-    assert [each.status for each in known.answers() + watch.answers()] == [
+    assert [each.status for each in known_check.take_responses() + watch.take_responses()] == [
         health.SERVING,
         health.SERVICE_UNKNOWN,
     ]
-    assert unknown.client.response(unknown.number)[2]["grpc-status"] == "5"
+    assert unknown_check.client.response(unknown_check.stream_id)[2]["grpc-status"] == "5"
 
 
 # ---------------------------------------------------------------- certificates and metrics
 
 
-def port_for(user, is_admin=False, text=b"up 1\n"):
+def client_with_certificate(user, is_admin=False, text=b"up 1\n"):
     """A client with this name in its certificate, at a port with authentication enabled."""
     link = FakeLink()
     link.config = replace(link.config, etcd_client_ca_file="ca.pem", etcd_certificates_admin=is_admin)
-    served = front.EtcdRouter(link, has_keys=True, metrics=lambda done: done(text))
-    client = Client(served.serve)
+    router = front.EtcdRouter(link, has_keys=True, metrics=lambda on_metrics: on_metrics(text))
+    client = Client(router.serve)
     client.server.caller = Caller(user, "host")
-    return link, served, client
+    return link, router, client
 
 
 @pytest.mark.parametrize(("user", "is_admin"), [("app", False), ("*", False), ("app", True), ("", True)])
-def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
-    _, served, client = port_for(user, is_admin)
+def test_certificate_maps_to_user_or_admin_by_setting(user, is_admin):
+    _, router, client = client_with_certificate(user, is_admin)
     exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
-    assert served._callers.client(exchange).user == pack_caller(
+    assert router._callers.client(exchange).user == pack_caller(
         Credentials(is_admin, name=user.encode()).pack(), b"host"
     )
 
@@ -208,25 +210,25 @@ def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
     ("user", "is_admin", "replies", "status"),
     [
         ("app", False, [reply({})], "200"),
-        ("app", False, [failure(Unauthenticated), reply(), failure(Unauthenticated)], "403"),
-        ("app", False, [failure(Unauthenticated), failure(NoLeader)], "503"),
+        ("app", False, [error_reply(Unauthenticated), reply(), error_reply(Unauthenticated)], "403"),
+        ("app", False, [error_reply(Unauthenticated), error_reply(NoLeader)], "503"),
     ],
 )
-async def test_metrics_are_for_the_clients_that_the_port_serves(user, is_admin, replies, status):
-    link, _, client = port_for(user, is_admin)
-    number = request(client, "/metrics", **{":method": "GET"})
-    play(SimpleNamespace(link=link), *replies)
+async def test_metrics_require_authenticated_client(user, is_admin, replies, status):
+    link, _, client = client_with_certificate(user, is_admin)
+    stream_id = send_request(client, "/metrics", **{":method": "GET"})
+    send_replies(SimpleNamespace(link=link), *replies)
     client.step()
-    headers, body, *_ = client.response(number)
+    headers, body, *_ = client.response(stream_id)
     assert (headers[":status"], body == b"up 1\n") == (status, status == "200")
 
 
-def test_metrics_may_be_unavailable():
-    link, _, client = port_for(None, text=None)
-    number = request(client, "/metrics", **{":method": "GET"})
-    play(SimpleNamespace(link=link), reply({}))
+def test_unavailable_metrics_return_503():
+    link, _, client = client_with_certificate(None, text=None)
+    stream_id = send_request(client, "/metrics", **{":method": "GET"})
+    send_replies(SimpleNamespace(link=link), reply({}))
     client.step()
-    assert client.response(number)[0][":status"] == "503"
+    assert client.response(stream_id)[0][":status"] == "503"
 
 
 # ---------------------------------------------------------------- rejected calls
@@ -242,25 +244,27 @@ def test_metrics_may_be_unavailable():
     ],
     ids=lambda value: value[:30],
 )
-def test_an_unsupported_method_says_why_before_the_request_ends(path, text):
+def test_unsupported_method_fails_early_with_reason(path, text):
     client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
-    _, _, trailers, ended = client.response(request(client, path, end=False, **{"content-type": "application/grpc"}))
-    assert (trailers["grpc-status"], ended) == ("12", True)
+    _, _, trailers, has_ended = client.response(
+        send_request(client, path, end=False, **{"content-type": "application/grpc"})
+    )
+    assert (trailers["grpc-status"], has_ended) == ("12", True)
     assert text in unquote(trailers["grpc-message"])
 
 
 @pytest.mark.process
-def test_an_unsupported_route_says_why(address):
+def test_unsupported_route_returns_501_with_reason(address):
     status, text = fetch(address, "/v3beta/maintenance/downgrade", "POST")
     assert (status, "feature levels" in text) == (501, True)
 
 
 @pytest.mark.process
-def test_a_member_that_cannot_be_added_says_why(address):
-    absent = f"http://127.0.0.1:{free_ports(1)[0]}"
+def test_invalid_member_add_fails_with_reason(address):
+    absent_url = f"http://127.0.0.1:{free_ports(1)[0]}"
     for urls, text in (
-        ([absent], "start the node first"),
-        ([absent, absent], "one peer URL"),
+        ([absent_url], "start the node first"),
+        ([absent_url, absent_url], "one peer URL"),
         (["http://["], "given member URLs are invalid"),
         ([], "given member URLs are invalid"),
     ):
@@ -272,7 +276,7 @@ def test_a_member_that_cannot_be_added_says_why(address):
 
 async def call_node(address, path, **fields):
     """The responses to a gRPC call to a real node, and its status."""
-    call = Call(path)
+    call = FakeNodeCall(path)
     h2 = type(call.client.h2)(call.client.h2.config)
     h2.initiate_connection()
     h2.send_headers(1, tuple((dict(REQUEST) | {":path": path}).items()))
@@ -288,58 +292,59 @@ async def call_node(address, path, **fields):
                 call.client.events.append(event)
                 if size := getattr(event, "flow_controlled_length", 0):
                     h2.acknowledge_received_data(size, 1)
-    return call.answers(), call.client.response(1)[2]["grpc-status"]
+    return call.take_responses(), call.client.response(1)[2]["grpc-status"]
 
 
 @pytest.mark.process
-async def test_the_merged_responses_of_a_range_stream_equal_the_range(address):
+async def test_merged_range_stream_responses_equal_range(address):
     value = base64.b64encode(bytes(300_000)).decode()
-    for number in range(10):
-        put = ask(address, "kv/put", key=base64.b64encode(b"s/%d" % number).decode(), value=value)
-    past = int(put["header"]["revision"]) - 2
+    for key_index in range(10):
+        put = post_json(address, "kv/put", key=base64.b64encode(b"s/%d" % key_index).decode(), value=value)
+    past_revision = int(put["header"]["revision"]) - 2
     for options in (
-        {}, {"limit": 7}, {"limit": 10}, {"limit": -1}, {"revision": past}, {"revision": past, "limit": 5}, {"keys_only": True},
-        {"count_only": True}, {"range_end": b"", "key": b"s/1"}, {"key": b"s/x"}, {"revision": 1 << 40}, {"key": b""}, {"sort_order": 9},
+        {}, {"limit": 7}, {"limit": 10}, {"limit": -1}, {"revision": past_revision},
+        {"revision": past_revision, "limit": 5}, {"keys_only": True}, {"count_only": True},
+        {"range_end": b"", "key": b"s/1"}, {"key": b"s/x"}, {"revision": 1 << 40}, {"key": b""}, {"sort_order": 9},
     ):  # fmt: skip
         fields = {"key": b"s/", "range_end": b"s0"} | options
-        whole, expected = await call_node(address, "/etcdserverpb.KV/Range", **fields)
+        range_responses, expected = await call_node(address, "/etcdserverpb.KV/Range", **fields)
         parts, status = await call_node(address, "/etcdserverpb.KV/RangeStream", **fields)
         assert options or len(parts) > 1
         assert not any(part.range_response.HasField("header") for part in parts[:-1])
         for part in parts[1:]:
             parts[0].MergeFrom(part)
-        assert ([part.range_response for part in parts[:1]], status) == (whole, expected), options
+        assert ([part.range_response for part in parts[:1]], status) == (range_responses, expected), options
 
 
 @pytest.mark.parametrize("options", [{"sort_order": 2}, {"sort_order": 1, "sort_target": 3}, {"min_mod_revision": 1}])
-async def test_a_range_stream_neither_sorts_nor_filters(options):
-    call = Call("/etcdserverpb.KV/RangeStream")
+async def test_range_stream_rejects_sorting_and_filters(options):
+    call = FakeNodeCall("/etcdserverpb.KV/RangeStream")
     call.send(key=b"a", range_end=b"b", end=True, **options)
-    assert (call.client.response(call.number)[2]["grpc-status"], call.link.asked) == ("12", [])
+    assert (call.client.response(call.stream_id)[2]["grpc-status"], call.link.requests) == ("12", [])
 
 
 @pytest.mark.parametrize("cancels", [False, True])
-async def test_a_range_stream_reads_no_page_until_the_client_has_taken_the_last(cancels):
-    call = Call("/etcdserverpb.KV/RangeStream")
+async def test_range_stream_reads_next_page_only_after_sending(cancels):
+    call = FakeNodeCall("/etcdserverpb.KV/RangeStream")
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     call.send(key=b"a", range_end=b"b", end=True)
     page = reply((record("a", 1),), b"token", 1, 1, 3)
-    play(call, page, page)
-    assert len(call.link.asked) == 2
+    send_replies(call, page, page)
+    assert len(call.link.requests) == 2
     if cancels:
-        call.client.h2.reset_stream(call.number)
+        call.client.h2.reset_stream(call.stream_id)
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_000})
     call.client.step()
-    assert (len(call.link.asked), call.client.server._abandoned_count) == (2 if cancels else 3, 0)
+    assert (len(call.link.requests), call.client.server._abandoned_count) == (2 if cancels else 3, 0)
 
 
 @pytest.mark.process
-async def test_hash_follows_the_keys(address):
-    async def current():
-        (found,), _ = await call_node(address, "/etcdserverpb.Maintenance/Hash")
-        return found.hash
+async def test_hash_changes_only_when_keys_change(address):
+    async def current_hash():
+        (response,), _ = await call_node(address, "/etcdserverpb.Maintenance/Hash")
+        return response.hash
 
-    before = await current()
-    assert await current() == before
-    ask(address, "kv/put", key="aGFzaA==")
-    assert await current() != before
+    initial_hash = await current_hash()
+    assert await current_hash() == initial_hash
+    post_json(address, "kv/put", key="aGFzaA==")
+    assert await current_hash() != initial_hash

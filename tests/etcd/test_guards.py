@@ -13,18 +13,18 @@ from danube_raft.node.etcd import election, kv, lease, messages, pages, txn
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.watches import range_watch
 from danube_raft.wire.operations import OPERATIONS
-from tests.etcd.gateway import ask
-from tests.etcd.test_port import Call, record, reply, watching
+from tests.etcd.gateway import post_json
+from tests.etcd.test_port import FakeNodeCall, call_with_watches, record, reply
 
 
-def failure(error):
+def error_reply(error):
     return (1, 1, error.code, 1, 1, 1, 1, "failed", None)
 
 
-def play(call, *replies):
+def send_replies(call, *replies):
     """Reply to the requests of a call in order."""
-    for each in replies:
-        call.link.asked[-1][2](each)
+    for node_reply in replies:
+        call.link.requests[-1][2](node_reply)
 
 
 def set_window(call, size):
@@ -34,112 +34,112 @@ def set_window(call, size):
 
 @pytest.mark.process
 @pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
-@pytest.mark.parametrize("leaving", [0, 1])
-def test_a_call_that_gives_up_leaves_the_place_to_another_call_with_its_lease(address, path, leaving):
-    holder, shared = (ask(address, "lease/grant", TTL=60)["ID"] for _ in range(2))
-    ask(address, path, name="Tg==", lease=holder)
+@pytest.mark.parametrize("cancelled_index", [0, 1])
+def test_cancelled_call_keeps_key_shared_with_same_lease(address, path, cancelled_index):
+    holder_lease, shared_lease = (post_json(address, "lease/grant", TTL=60)["ID"] for _ in range(2))
+    post_json(address, path, name="Tg==", lease=holder_lease)
     calls = [http.client.HTTPConnection(address, timeout=5) for _ in range(2)]
 
-    def versions():
-        return sum(int(each["version"]) for each in ask(address, "kv/range", key="Tg==", range_end="Tw==")["kvs"])
+    def sum_versions():
+        return sum(int(item["version"]) for item in post_json(address, "kv/range", key="Tg==", range_end="Tw==")["kvs"])
 
     try:
         for number, call in enumerate(calls):
-            call.request("POST", f"/v3/{path}", json.dumps({"name": "Tg==", "lease": shared}))
-            until(lambda number=number: versions() == 2 + number, "the call to wait", 5)
-        calls[leaving].close()
+            call.request("POST", f"/v3/{path}", json.dumps({"name": "Tg==", "lease": shared_lease}))
+            until(lambda number=number: sum_versions() == 2 + number, "the call to wait", 5)
+        calls[cancelled_index].close()
         # The port sees the closed connection before it responds to this request.
-        ask(address, "kv/range", key="Tg==")
-        ask(address, "lease/revoke", ID=holder)
-        assert calls[1 - leaving].getresponse().status == 200
-        assert versions() == 2
+        post_json(address, "kv/range", key="Tg==")
+        post_json(address, "lease/revoke", ID=holder_lease)
+        assert calls[1 - cancelled_index].getresponse().status == 200
+        assert sum_versions() == 2
     finally:
-        for call, each in zip(calls, (holder, shared), strict=True):
+        for call, item in zip(calls, (holder_lease, shared_lease), strict=True):
             call.close()
-            ask(address, "lease/revoke", ID=each)
+            post_json(address, "lease/revoke", ID=item)
 
 
 @pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
-async def test_a_second_call_that_fails_does_not_free_the_lock(path):
-    call = Call(path)
+async def test_failed_second_call_does_not_release_lock(path):
+    call = FakeNodeCall(path)
     call.send(name=b"l", lease=1, end=True)
-    play(call, reply(False, ((9, 2, None),)), failure(NoLeader))
-    assert [op for op, *_ in call.link.asked] == ["txn", "range"]
+    send_replies(call, reply(False, ((9, 2, None),)), error_reply(NoLeader))
+    assert [op for op, *_ in call.link.requests] == ["txn", "range"]
 
 
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("path", "body"), [("/v3/kv/put", '{"key": "bw=="}'), ("/etcdserverpb.KV/Put", b"\0\0\0\0\3\n\1o")]
 )
-def test_a_web_page_is_refused(address, path, body):
+def test_request_with_origin_header_is_rejected(address, path, body):
     connection = http.client.HTTPConnection(address, timeout=5)
     connection.request("POST", path, body, {"Origin": "null", "Content-Type": "text/plain"})
     status = connection.getresponse().status
     connection.close()
-    assert (status, ask(address, "kv/range", key="bw==").get("kvs")) == (403, None)
+    assert (status, post_json(address, "kv/range", key="bw==").get("kvs")) == (403, None)
 
 
-async def test_renewals_that_wait_have_a_limit(monkeypatch):
+async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
     monkeypatch.setattr(lease, "RENEWALS_MAX", 2, raising=False)
-    call = Call("/etcdserverpb.Lease/LeaseKeepAlive")
+    call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for _ in range(3):
         call.send(ID=1)
-        play(call, reply((5_000,)))
-    assert len(call.answers()) == 3
-    for number in (1, 1, 2):
-        call.send(ID=number)
-    assert call.client.response(call.number)[2].get("grpc-status") == "8"
+        send_replies(call, reply((5_000,)))
+    assert len(call.take_responses()) == 3
+    for lease_id in (1, 1, 2):
+        call.send(ID=lease_id)
+    assert call.client.response(call.stream_id)[2].get("grpc-status") == "8"
 
 
-async def test_a_stalled_watcher_gets_no_credit_for_the_parts_of_a_revision(monkeypatch):
+async def test_watch_credit_is_withheld_while_client_is_stalled(monkeypatch):
     monkeypatch.setattr(range_watch, "CREDIT_BYTES", 1)
-    call = watching()
+    call = call_with_watches()
     set_window(call, 0)
-    for revision, more in ((6, False), (7, True)):
-        call.link.frames[0](reply(0, ((0, record("a", revision), None),), revision, more))
-    assert call.link.told == []
+    for revision, has_more in ((6, False), (7, True)):
+        call.link.watch_callbacks[0](reply(0, ((0, record("a", revision), None),), revision, has_more))
+    assert call.link.one_way_requests == []
     set_window(call, 10_000)
-    assert [op for op, *_ in call.link.told] == ["watch_credit"]
+    assert [op for op, *_ in call.link.one_way_requests] == ["watch_credit"]
 
 
-async def test_whole_revisions_do_not_wait_for_the_rest_of_a_later_one():
+async def test_complete_revisions_are_sent_before_partial_one():
     """Every frame may end within a revision."""
-    call = watching()
+    call = call_with_watches()
     for revision in (6, 7):
         events = (0, record("a2", revision), None), (0, record("a1", revision + 1), None)
-        call.link.frames[0](reply(0, events, revision + 1, True))
-    assert [[event.kv.mod_revision for event in answer.events] for answer in call.answers()] == [[6], [7, 7]]
+        call.link.watch_callbacks[0](reply(0, events, revision + 1, True))
+    assert [[event.kv.mod_revision for event in response.events] for response in call.take_responses()] == [[6], [7, 7]]
 
 
-def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
+def test_ranges_share_page_budget_that_counts_keys(monkeypatch):
     monkeypatch.setattr(pages, "MAX_HELD_BYTES", 3_000)
     page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
 
-    def begun():
-        plan = kv.read_range(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
-        next(plan)
-        return plan
+    def start_range():
+        procedure = kv.read_range(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
+        next(procedure)
+        return procedure
 
-    first = begun()
+    first = start_range()
     first.send(page)
     with pytest.raises(EtcdError, match="too many requests"):
-        begun().send(page)
+        start_range().send(page)
     with pytest.raises(StopIteration):
-        begun().send(reply((record("a" * 2_000, 2),), None, 2, 1, 1))
-    with pytest.raises(EtcdError, match="too large") as refusal:
+        start_range().send(reply((record("a" * 2_000, 2),), None, 2, 1, 1))
+    with pytest.raises(EtcdError, match="too large") as caught:
         first.send(page)
-    assert refusal.value.status == Status.RESOURCE_EXHAUSTED
-    begun().send(page)
+    assert caught.value.status == Status.RESOURCE_EXHAUSTED
+    start_range().send(page)
 
 
 @pytest.mark.parametrize("path", ["/v3electionpb.Election/Leader", "/v3electionpb.Election/Observe"])
-async def test_the_queue_of_an_election_counts_in_that_budget(path):
+async def test_election_queue_is_charged_to_page_budget(path):
     """A name may be a prefix of very many keys."""
-    call = Call(path)
+    call = FakeNodeCall(path)
     call.send(name=b"e")
-    play(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
+    send_replies(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
     assert pages.PageBudget._total_bytes > 2_000
-    play(call, failure(NoLeader))
+    send_replies(call, error_reply(NoLeader))
     assert pages.PageBudget._total_bytes == 0
 
 
@@ -151,103 +151,103 @@ async def test_the_queue_of_an_election_counts_in_that_budget(path):
         {"success": [{"request_range": {"key": b"a", "sort_target": 99}}]},
     ],
 )
-def test_a_transaction_with_an_unknown_choice_is_invalid(fields):
-    with pytest.raises(EtcdError) as refusal:
+def test_txn_with_unknown_enum_value_is_invalid(fields):
+    with pytest.raises(EtcdError) as caught:
         next(txn.txn(messages.METHODS["/etcdserverpb.KV/Txn"].request(**fields)))
-    assert refusal.value.status == Status.INVALID_ARGUMENT
+    assert caught.value.status == Status.INVALID_ARGUMENT
 
 
-async def test_an_observer_learns_the_leader_from_one_read():
+async def test_observer_finds_leader_with_one_read():
     """A second read could fail, and would need another permission."""
-    call = Call("/v3electionpb.Election/Observe")
+    call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
-    play(call, reply((record("e/1", 9),), None, 9, 1))
-    assert [answer.kv.key for answer in call.answers()] == [b"e/1"]
+    send_replies(call, reply((record("e/1", 9),), None, 9, 1))
+    assert [response.kv.key for response in call.take_responses()] == [b"e/1"]
 
 
-async def test_an_observer_reads_the_queue_again_only_when_the_leader_has_gone():
+async def test_observer_rereads_queue_only_after_leader_is_deleted():
     """With an empty name, the queue is the whole store, and every write changes it."""
-    call = Call("/v3electionpb.Election/Observe")
+    call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
-    play(call, reply((record("e/1", 9), record("e/2", 10)), None, 10, 2), reply((), 11, False))
-    play(call, reply(((1, record("e/1", 12), None),), 12, False), reply((record("e/2", 10),), None, 12, 1))
-    assert [op for op, *_ in call.link.asked] == ["range", "watch_poll", "watch_poll", "range", "watch_poll"]
-    assert [arguments[:2] for _, arguments, _ in call.link.asked[1:3]] == [(b"e/1", 10), (b"e/1", 11)]
-    assert [answer.kv.key for answer in call.answers()] == [b"e/1", b"e/2"]
+    send_replies(call, reply((record("e/1", 9), record("e/2", 10)), None, 10, 2), reply((), 11, False))
+    send_replies(call, reply(((1, record("e/1", 12), None),), 12, False), reply((record("e/2", 10),), None, 12, 1))
+    assert [op for op, *_ in call.link.requests] == ["range", "watch_poll", "watch_poll", "range", "watch_poll"]
+    assert [arguments[:2] for _, arguments, _ in call.link.requests[1:3]] == [(b"e/1", 10), (b"e/1", 11)]
+    assert [response.kv.key for response in call.take_responses()] == [b"e/1", b"e/2"]
 
 
-async def test_an_observer_gets_every_value_of_the_leader_once_and_none_of_another():
-    call = Call("/v3electionpb.Election/Observe")
+async def test_observer_gets_each_leader_value_exactly_once():
+    call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
     changes = record("e/1", 10, b"b"), record("e/1f", 11, b"other"), record("e/1", 12, b"c")
-    play(call, reply((record("e/1", 9, b"a"),), None, 9, 1))
-    play(call, reply([(0, change, None) for change in changes], 12, False))
-    play(call, failure(Compacted), reply((changes[2],), None, 20, 1))
-    assert [(answer.kv.value, answer.header.revision) for answer in call.answers()] == [
+    send_replies(call, reply((record("e/1", 9, b"a"),), None, 9, 1))
+    send_replies(call, reply([(0, change, None) for change in changes], 12, False))
+    send_replies(call, error_reply(Compacted), reply((changes[2],), None, 20, 1))
+    assert [(response.kv.value, response.header.revision) for response in call.take_responses()] == [
         (b"a", 9), (b"b", 10), (b"c", 12)
     ]  # fmt: skip
 
 
-async def test_a_lock_is_freed_whose_client_leaves_during_the_last_read():
-    call = Call("/v3lockpb.Lock/Lock")
+async def test_lock_is_released_if_client_leaves_during_last_read():
+    call = FakeNodeCall("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
-    play(call, reply(True, ((9, 1, None),)))
+    send_replies(call, reply(True, ((9, 1, None),)))
     call.client.server.connection_lost()
-    play(call, reply((record("l/1", 9),), None, 9, 1))
-    assert call.link.asked[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),), ()))
+    send_replies(call, reply((record("l/1", 9),), None, 9, 1))
+    assert call.link.requests[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),), ()))
 
 
-@pytest.mark.parametrize("rest", [b"\0", b"\1\0\0\0\0", b"\0\0\0\0\1\xff"])
-async def test_a_write_that_has_begun_is_not_refused_for_what_follows_it(rest):
-    call = Call("/etcdserverpb.KV/Put")
-    call.client.h2.send_data(call.number, b"\0\0\0\0\3\n\1a" + rest, end_stream=True)
+@pytest.mark.parametrize("trailing_bytes", [b"\0", b"\1\0\0\0\0", b"\0\0\0\0\1\xff"])
+async def test_grpc_put_succeeds_despite_trailing_garbage(trailing_bytes):
+    call = FakeNodeCall("/etcdserverpb.KV/Put")
+    call.client.h2.send_data(call.stream_id, b"\0\0\0\0\3\n\1a" + trailing_bytes, end_stream=True)
     call.client.step()
-    play(call, reply(2, 1, None))
-    assert (len(call.answers()), call.client.response(call.number)[2]) == (1, {"grpc-status": "0"})
+    send_replies(call, reply(2, 1, None))
+    assert (len(call.take_responses()), call.client.response(call.stream_id)[2]) == (1, {"grpc-status": "0"})
 
 
 @pytest.mark.process
-def test_a_put_in_json_is_not_refused_for_what_follows_it(address):
+def test_json_put_succeeds_despite_trailing_garbage(address):
     connection = http.client.HTTPConnection(address, timeout=5)
     connection.request("POST", "/v3/kv/put", '{"key": "eg==", "value": "MQ=="}}')
     status = connection.getresponse().status
     connection.close()
-    assert (status, ask(address, "kv/range", key="eg==")["count"]) == (200, "1")
+    assert (status, post_json(address, "kv/range", key="eg==")["count"]) == (200, "1")
 
 
-@pytest.mark.parametrize("first", [reply(1, 5), failure(PermissionDenied)])
-async def test_requests_for_watches_are_answered_in_their_order(first):
-    call = Call("/etcdserverpb.Watch/Watch")
+@pytest.mark.parametrize("first_reply", [reply(1, 5), error_reply(PermissionDenied)])
+async def test_watch_create_responses_keep_request_order(first_reply):
+    call = FakeNodeCall("/etcdserverpb.Watch/Watch")
     for create in ({"key": b"a"}, {"key": b"b", "range_end": b"a"}, {"key": b"c"}):
         call.send(create_request=create)
-    call.link.frames[0](first)
-    call.link.frames[1](reply(1, 5))
-    if call.link.asked:
-        play(call, reply())
-        call.link.frames[2](first)
-    answers = call.answers()
-    assert [answer.created for answer in answers] == [True] * 3
-    assert ["empty" in answer.cancel_reason for answer in answers] == [False, True, False]
+    call.link.watch_callbacks[0](first_reply)
+    call.link.watch_callbacks[1](reply(1, 5))
+    if call.link.requests:
+        send_replies(call, reply())
+        call.link.watch_callbacks[2](first_reply)
+    responses = call.take_responses()
+    assert [response.created for response in responses] == [True] * 3
+    assert ["empty" in response.cancel_reason for response in responses] == [False, True, False]
 
 
-def test_leader_reads_only_below_the_name():
-    plan = election.get_leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
-    next(plan)
+def test_election_leader_needs_only_one_read():
+    procedure = election.get_leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
+    next(procedure)
     with pytest.raises(StopIteration):
-        plan.send(reply((record("e/1", 9),), None, 9, 1))
+        procedure.send(reply((record("e/1", 9),), None, 9, 1))
 
 
-@pytest.mark.parametrize(("method", "number"), [("TimeToLive", 0), ("TimeToLive", 7), ("KeepAlive", 0)])
-async def test_no_right_is_needed_to_learn_that_a_lease_is_gone(method, number):
-    call = Call(f"/etcdserverpb.Lease/Lease{method}")
-    call.send(ID=number)
-    if number:
-        play(call, failure(LeaseNotFound))
-    op, arguments, _ = call.link.asked[-1]
+@pytest.mark.parametrize(("method", "lease_id"), [("TimeToLive", 0), ("TimeToLive", 7), ("KeepAlive", 0)])
+async def test_missing_lease_response_needs_no_permission(method, lease_id):
+    call = FakeNodeCall(f"/etcdserverpb.Lease/Lease{method}")
+    call.send(ID=lease_id)
+    if lease_id:
+        send_replies(call, error_reply(LeaseNotFound))
+    op, arguments, _ = call.link.requests[-1]
     assert OPERATIONS[op].parse(arguments).required_permissions() == ()
 
 
 @pytest.mark.process
-def test_the_lease_with_the_highest_id_is_listed(address):
-    highest = ask(address, "lease/grant", TTL=60, ID=str(2**63 - 1))["ID"]
-    assert {"ID": highest} in ask(address, "lease/leases").get("leases", ())
+def test_lease_with_highest_id_is_listed(address):
+    highest_id = post_json(address, "lease/grant", TTL=60, ID=str(2**63 - 1))["ID"]
+    assert {"ID": highest_id} in post_json(address, "lease/leases").get("leases", ())

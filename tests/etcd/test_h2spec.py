@@ -7,7 +7,7 @@ import pytest
 
 pytestmark = pytest.mark.process
 
-CASES = 146
+CASE_COUNT = 146
 TIMEOUT_S = 5
 """How long h2spec waits for a frame. Only a failing case waits that long."""
 KNOWN_FAILURES = {
@@ -20,21 +20,21 @@ KNOWN_FAILURES = {
 }
 
 
-def test_the_port_conforms_to_http2(program, address, tmp_path):
+def test_port_passes_h2spec(find_executable, address, tmp_path):
     host, port = address.split(":")
     report = tmp_path / "report.xml"
     # The flow-control cases need a path whose response has a body.
     options = ["--host", host, "--port", port, "--path", "/version", "--timeout", str(TIMEOUT_S), "--strict"]
-    done = subprocess.run(
-        [program("bin/h2spec"), *options, "--junit-report", report],
+    result = subprocess.run(
+        [find_executable("bin/h2spec"), *options, "--junit-report", report],
         capture_output=True,
         text=True,
         timeout=100,
         check=False,
     )
-    assert report.exists(), done.stdout + done.stderr
+    assert report.exists(), result.stdout + result.stderr
     cases = list(ET.parse(report).iter("testcase"))
     # A case that failed or was skipped has a child element.
     not_passed = {(case.get("package"), case.get("classname")) for case in cases if len(case)}
-    assert not_passed <= KNOWN_FAILURES, done.stdout.rpartition("Failures:")[2]
-    assert len(cases) == CASES
+    assert not_passed <= KNOWN_FAILURES, result.stdout.rpartition("Failures:")[2]
+    assert len(cases) == CASE_COUNT

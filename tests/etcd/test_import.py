@@ -26,7 +26,7 @@ from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.user_copy import UserCopy
 from danube_raft_cli.progress import ProgressBar
-from tests.etcd.gateway import ask
+from tests.etcd.gateway import post_json
 
 PUT = EtcdMethod("/etcdserverpb.KV/Put", "kv/put")
 DELETE = EtcdMethod("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
@@ -37,11 +37,12 @@ REVOKE = EtcdMethod("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke")
 CERTIFICATES = """
 new() { openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$1 -keyout $1.key "${@:2}"; }
 new ca -x509 -out ca.pem
-new root -addext subjectAltName=IP:127.0.0.1 | openssl x509 -req -CA ca.pem -CAkey ca.key -copy_extensions copy -out root.pem
+new root -addext subjectAltName=IP:127.0.0.1 |
+  openssl x509 -req -CA ca.pem -CAkey ca.key -copy_extensions copy -out root.pem
 """
 
 
-def text64(data):
+def to_base64(data):
     return base64.b64encode(data).decode()
 
 
@@ -53,10 +54,10 @@ class Etcd(EtcdSource):
         self.address, self.variables, self.etcdctl = address, variables, etcdctl
 
     def put(self, key, value=b"1", lease=0):
-        self.call(PUT, key=text64(key), value=text64(value), lease=str(lease))
+        self.call(PUT, key=to_base64(key), value=to_base64(value), lease=str(lease))
 
     def delete(self, key):
-        self.call(DELETE, key=text64(key))
+        self.call(DELETE, key=to_base64(key))
 
     def grant(self, *leases, ttl_s=600):
         for lease in leases:
@@ -78,7 +79,7 @@ class Etcd(EtcdSource):
 
 
 @pytest.fixture
-def start_etcd(program, tmp_path):
+def start_etcd(find_executable, tmp_path):
     """Starts one etcd with these flags. With `tls`, it requires the client certificate of the user root."""
     with ExitStack() as stack:
 
@@ -96,16 +97,23 @@ def start_etcd(program, tmp_path):
                     "--client-cert-auth",
                 )
             command = [
-                program("bin/server"), f"--data-dir=etcd{client}", "--unsafe-no-fsync", "--bcrypt-cost=4", "--election-timeout=100",
-                "--heartbeat-interval=10", f"--listen-client-urls={url}", f"--advertise-client-urls={url}",
-                f"--listen-peer-urls=http://127.0.0.1:{peer}", *flags,
-            ]  # fmt: skip
+                find_executable("bin/server"),
+                f"--data-dir=etcd{client}",
+                "--unsafe-no-fsync",
+                "--bcrypt-cost=4",
+                "--election-timeout=100",
+                "--heartbeat-interval=10",
+                f"--listen-client-urls={url}",
+                f"--advertise-client-urls={url}",
+                f"--listen-peer-urls=http://127.0.0.1:{peer}",
+                *flags,
+            ]
             guard = stack.enter_context(closing(Guard()))
             log = stack.enter_context((tmp_path / f"etcd{client}.log").open("wb"))
             process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log))
             stack.callback(process.kill)
             guard.watch(process.pid)
-            etcd = stack.enter_context(closing(Etcd(url, program("bin/etcdctl"), variables)))
+            etcd = stack.enter_context(closing(Etcd(url, find_executable("bin/etcdctl"), variables)))
             until(etcd.is_up, "etcd to start", START_S)
             return etcd
 
@@ -119,7 +127,7 @@ def node(tmp_path_factory):
 
 
 @pytest.fixture
-def here(node):
+def local_store(node):
     """An empty store."""
     with MetadataStore(node.endpoint, raw=True) as store:
         for lease in store.lease_list():
@@ -137,22 +145,22 @@ def here(node):
 @pytest.fixture(params=["grpc", "gateway"])
 def transport(request, monkeypatch):
     if request.param == "gateway":
-        without_extra(monkeypatch)
+        hide_grpc_extra(monkeypatch)
 
 
-def without_extra(monkeypatch):
+def hide_grpc_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "danube_raft_cli.migrate.etcd_grpc", None)
     monkeypatch.delattr(danube_raft_cli.migrate, "etcd_grpc", raising=False)
 
 
 @pytest.fixture
-def follow(here):
+def start_following(local_store):
     """Prepares an import from a source, and returns its follower."""
     with ExitStack() as stack:
 
         def prepare(source):
             stack.enter_context(closing(source))
-            copy = KeyCopy(source, here, stack.enter_context(LeaseCopy(source, here)), ProgressBar(""))
+            copy = KeyCopy(source, local_store, stack.enter_context(LeaseCopy(source, local_store)), ProgressBar(""))
             return stack.enter_context(closing(live_import.EtcdFollower(source, copy)))
 
         yield prepare
@@ -161,18 +169,18 @@ def follow(here):
 def run_import(node, etcd):
     command = [sys.executable, "-m", "danube_raft_cli", "import", "--from-etcd", etcd.address, "-o", "json"]
     variables = os.environ | etcd.variables | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}
-    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
 
 
-def queue_of(store):
+def queued_leases(store):
     records = sorted(store.get_prefix("job/"), key=lambda record: record.create_revision)
     assert len({record.create_revision for record in records}) == len(records)
     return [record.lease for record in records]
 
 
-def test_a_lock_keeps_its_order_in_every_phase(start_etcd, transport, here, follow):
+def test_import_keeps_lock_queue_order_in_every_phase(start_etcd, transport, local_store, start_following):
     etcd = start_etcd()
 
     def enqueue(*leases):
@@ -182,42 +190,42 @@ def test_a_lock_keeps_its_order_in_every_phase(start_etcd, transport, here, foll
 
     etcd.grant(0x10, 0x20, 0x30)
     enqueue(0x20, 0x10)
-    follow(etcd).complete_copy()
-    assert queue_of(here) == [0x20, 0x10]
+    start_following(etcd).complete_copy()
+    assert queued_leases(local_store) == [0x20, 0x10]
     enqueue(0x20)
-    second_run = follow(etcd)
+    second_run = start_following(etcd)
     second_run.complete_copy()
-    assert queue_of(here) == [0x10, 0x20]
+    assert queued_leases(local_store) == [0x10, 0x20]
     enqueue(0x30, 0x10)
     second_run.complete_copy()
-    assert queue_of(here) == [0x20, 0x30, 0x10]
+    assert queued_leases(local_store) == [0x20, 0x30, 0x10]
     etcd.call(REVOKE, ID=str(0x20))
     second_run.complete_copy()
-    assert queue_of(here) == [0x30, 0x10]
-    assert [lease.lease for lease in here.lease_list()] == [0x10, 0x30]
+    assert queued_leases(local_store) == [0x30, 0x10]
+    assert [lease.lease for lease in local_store.lease_list()] == [0x10, 0x30]
 
 
-def test_a_second_run_deletes_only_what_an_import_from_that_etcd_wrote(start_etcd, node, here):
-    etcd, other = start_etcd(), start_etcd()
-    assert etcd.cluster_id() == other.cluster_id()
+def test_second_import_deletes_only_keys_it_imported(start_etcd, node, local_store):
+    etcd, other_etcd = start_etcd(), start_etcd()
+    assert etcd.cluster_id() == other_etcd.cluster_id()
     for key in (b"k/kept", b"k/deleted", b"k/edited"):
         etcd.put(key)
-    here.put("k/own", b"")
+    local_store.put("k/own", b"")
     run_import(node, etcd)
-    here.put("k/edited", b"here")
+    local_store.put("k/edited", b"here")
     etcd.delete(b"k/deleted")
     etcd.delete(b"k/edited")
     etcd.call(COMPACT, revision=etcd.revision())
-    done = run_import(node, etcd)
-    assert (done["state"], done["keys"], done["only_here"]) == ("everything is here", 1, 2)
-    assert here.keys("k/") == ["k/edited", "k/kept", "k/own"]
+    result = run_import(node, etcd)
+    assert (result["state"], result["keys"], result["only_here"]) == ("everything is here", 1, 2)
+    assert local_store.keys("k/") == ["k/edited", "k/kept", "k/own"]
     for _ in range(10):
-        other.put(b"k/other")
-    run_import(node, other)
-    assert here.keys("k/") == ["k/edited", "k/kept", "k/other", "k/own"]
+        other_etcd.put(b"k/other")
+    run_import(node, other_etcd)
+    assert local_store.keys("k/") == ["k/edited", "k/kept", "k/other", "k/own"]
 
 
-def test_a_compaction_during_the_first_copy_is_survived(start_etcd, transport, here, follow, monkeypatch):
+def test_import_survives_compaction_during_first_copy(start_etcd, transport, local_store, start_following, monkeypatch):
     etcd = start_etcd()
     etcd.put(b"k/deleted")
     pages, watch, compacted = etcd.pages, etcd.watch, threading.Event()
@@ -236,40 +244,40 @@ def test_a_compaction_during_the_first_copy_is_survived(start_etcd, transport, h
 
     monkeypatch.setattr(etcd, "pages", pages_then_compaction)
     monkeypatch.setattr(etcd, "watch", late_watch)
-    follow(etcd).complete_copy()
-    assert here.keys("k/") == ["k/new"]
+    start_following(etcd).complete_copy()
+    assert local_store.keys("k/") == ["k/new"]
 
 
-def test_a_write_of_a_client_here_fails_the_import_and_is_kept(start_etcd, here, follow):
+def test_local_write_fails_import_and_is_kept(start_etcd, local_store, start_following):
     etcd = start_etcd()
     etcd.put(b"k/a")
-    follower = follow(etcd)
+    follower = start_following(etcd)
     follower.complete_copy()
-    here.put("k/a", b"newer")
+    local_store.put("k/a", b"newer")
     with pytest.raises(EtcdFailed, match="another client changed copied keys"):
         follower.complete_copy()
-    assert here.get("k/a").raw == b"newer"
+    assert local_store.get("k/a").raw == b"newer"
 
 
-def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
+def test_import_handles_pages_and_events_above_4_mib(start_etcd, transport, local_store, start_following):
     etcd = start_etcd()
-    follower = follow(etcd)
+    follower = start_following(etcd)
     for value in (b"a", b"b"):
         for number in range(6):
             etcd.put(b"k/%d" % number, value * 1_000_000)
         follower.complete_copy()
         follower.close()
-        assert [record.raw == value * 1_000_000 for record in here.get_prefix("k/")] == [True] * 6
+        assert [record.raw == value * 1_000_000 for record in local_store.get_prefix("k/")] == [True] * 6
 
 
-def test_a_negative_lease_id_is_kept(start_etcd, transport, here, follow):
+def test_import_keeps_negative_lease_id(start_etcd, transport, local_store, start_following):
     etcd = start_etcd()
     etcd.grant(-5)
     etcd.put(b"k/a", lease=-5)
     ((change,),) = etcd.pages()
     assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
-    follow(etcd).complete_copy()
-    assert [record.lease for record in here.get_prefix("k/")] == [2**64 - 5]
+    start_following(etcd).complete_copy()
+    assert [record.lease for record in local_store.get_prefix("k/")] == [2**64 - 5]
 
 
 def add_role_and_user(etcd, name, *permission):
@@ -279,69 +287,69 @@ def add_role_and_user(etcd, name, *permission):
     etcd.ctl("user", "grant-role", name, name)
 
 
-def test_users_and_roles_are_copied_without_changing_existing_ones(start_etcd, transport, here):
+def test_import_copies_users_and_roles_but_keeps_existing(start_etcd, transport, local_store):
     etcd = start_etcd()
     add_role_and_user(etcd, "app ü", "readwrite", "k/", "--prefix")
     etcd.ctl("role", "grant-permission", "app ü", "read", "m", "--from-key")
     add_role_and_user(etcd, "role-taken", "read", "a")
     add_role_and_user(etcd, "user-taken", "write", "a", "c")
     etcd.enable_users()
-    here.add_role("role-taken")
-    here.grant_permission("role-taken", "readwrite", "", prefix=True)
-    here.set_user("user-taken", read="/mine")
-    before = here.users(), here.roles()
+    local_store.add_role("role-taken")
+    local_store.grant_permission("role-taken", "readwrite", "", prefix=True)
+    local_store.set_user("user-taken", read="/mine")
+    before = local_store.users(), local_store.roles()
 
-    def copied(user):
+    def copy_users_as(user):
         with closing(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": f"{user}:secret"})) as source:
-            copy = UserCopy(source, here)
+            copy = UserCopy(source, local_store)
             copy.synchronize()
         return copy.report
 
-    denied = copied("app ü")
-    assert (list(denied["not_copied"]), denied["enabled_in_etcd"]) == (["users and roles"], True)
-    assert (here.users(), here.roles()) == before
+    denied_report = copy_users_as("app ü")
+    assert (list(denied_report["not_copied"]), denied_report["enabled_in_etcd"]) == (["users and roles"], True)
+    assert (local_store.users(), local_store.roles()) == before
 
-    report = copied("root")
+    report = copy_users_as("root")
     assert report["enabled_in_etcd"]
-    assert not here.auth_status()["enabled"]
+    assert not local_store.auth_status()["enabled"]
     assert set(report["not_copied"]) == {"role role-taken", "roles of user role-taken", "user user-taken"}
     assert report["need_password"] == ["app ü", "role-taken", "root", "user-taken"]
-    granted = {name: user.get("roles") for name, user in here.users().items()}
-    assert granted == {"app ü": ["app ü"], "role-taken": None, "root": ["root"], "user-taken": None}
-    assert (here.users("user-taken"), here.roles("role-taken")) == before
-    assert here.roles()["app ü"] == [
+    roles_by_user = {name: user.get("roles") for name, user in local_store.users().items()}
+    assert roles_by_user == {"app ü": ["app ü"], "role-taken": None, "root": ["root"], "user-taken": None}
+    assert (local_store.users("user-taken"), local_store.roles("role-taken")) == before
+    assert local_store.roles()["app ü"] == [
         {"access": "readwrite", "key": "k/", "end": "k0"},
         {"access": "read", "key": "m", "end": "\0"},
     ]
-    assert here.roles()["user-taken"] == [{"access": "write", "key": "a", "end": "c"}]
+    assert local_store.roles()["user-taken"] == [{"access": "write", "key": "a", "end": "c"}]
 
-    here.set_password("root", "new")
-    revision = here.auth_status()["revision"]
-    assert copied("root") == report | {"need_password": ["app ü", "role-taken", "user-taken"]}
-    assert here.auth_status()["revision"] == revision
+    local_store.set_password("root", "new")
+    revision = local_store.auth_status()["revision"]
+    assert copy_users_as("root") == report | {"need_password": ["app ü", "role-taken", "user-taken"]}
+    assert local_store.auth_status()["revision"] == revision
 
 
-def test_what_etcd_revokes_during_a_run_is_revoked_here(start_etcd, node, here):
+def test_import_follows_revocations_in_etcd(start_etcd, node, local_store):
     etcd = start_etcd()
     for name in ("changed", "deleted"):
         add_role_and_user(etcd, name, "readwrite", "a")
-    copy = UserCopy(etcd, here)
+    copy = UserCopy(etcd, local_store)
     copy.synchronize()
     etcd.ctl("role", "grant-permission", "changed", "read", "a")
     etcd.ctl("user", "delete", "deleted")
     copy.synchronize()
-    assert here.roles()["changed"] == [{"access": "read", "key": "a", "end": None}]
-    assert "roles" not in here.users()["deleted"]
+    assert local_store.roles()["changed"] == [{"access": "read", "key": "a", "end": None}]
+    assert "roles" not in local_store.users()["deleted"]
     assert list(copy.report["not_copied"]) == ["removal of user deleted"]
     assert list(copy.lines())[-1] == "authentication is disabled in etcd"
     assert run_import(node, etcd)["auth"]["need_password"] == ["changed"]
 
 
-def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkeypatch):
+def test_import_with_certificates_and_auth_needs_grpc(start_etcd, node, local_store, monkeypatch):
     etcd = start_etcd(tls=True)
     etcd.put(b"k/a")
     etcd.enable_users()
-    assert run_import(node, etcd)["keys"] == here.count("k/") == 1
+    assert run_import(node, etcd)["keys"] == local_store.count("k/") == 1
     assert not parse_server(etcd.address, etcd.variables).tls.verify_flags & ssl.VERIFY_X509_STRICT
     authority = {"ETCDCTL_CACERT": etcd.variables["ETCDCTL_CACERT"]}
     for address, variables, cause in (
@@ -352,27 +360,27 @@ def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkey
     ):
         with pytest.raises(EtcdFailed, match=cause):
             EtcdSource(address, 30_000, variables).revision()
-    without_extra(monkeypatch)
+    hide_grpc_extra(monkeypatch)
     with pytest.raises(EtcdFailed, match=r"rejects client certificates.*danube-raft\[etcd\]"):
         EtcdSource(etcd.address, 30_000, etcd.variables).revision()
 
 
-def test_an_etcd_without_a_gateway_needs_grpc(start_etcd, node, here, monkeypatch):
+def test_import_from_etcd_without_gateway_needs_grpc(start_etcd, node, local_store, monkeypatch):
     etcd = start_etcd("--enable-grpc-gateway=false")
     etcd.put(b"k/a")
-    assert run_import(node, etcd)["keys"] == here.count("k/") == 1
-    without_extra(monkeypatch)
+    assert run_import(node, etcd)["keys"] == local_store.count("k/") == 1
+    hide_grpc_extra(monkeypatch)
     with pytest.raises(EtcdFailed, match=r"no JSON gateway.*danube-raft\[etcd\]"):
         EtcdSource(etcd.address, 30_000, {}).revision()
 
 
-def test_a_proxy_for_json_is_used_through_the_gateway(start_etcd):
+def test_import_uses_gateway_behind_json_only_proxy(start_etcd):
     etcd = start_etcd()
 
     class Proxy(BaseHTTPRequestHandler):
         def do_POST(self):
             request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            response = ask(etcd.address.removeprefix("http://"), self.path.removeprefix("/v3/"), **request)
+            response = post_json(etcd.address.removeprefix("http://"), self.path.removeprefix("/v3/"), **request)
             self.send_response(200)
             self.end_headers()
             self.wfile.write(json.dumps(response).encode())
@@ -386,13 +394,13 @@ def test_a_proxy_for_json_is_used_through_the_gateway(start_etcd):
 
 
 @pytest.mark.parametrize("token", ["simple", "jwt,sign-method=HS256,priv-key=secret"])
-def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path, token):
+def test_import_renews_stale_token(start_etcd, transport, local_store, start_following, tmp_path, token):
     (tmp_path / "secret").write_text("s" * 32)
     etcd = start_etcd(f"--auth-token={token}")
     etcd.enable_users()
     with pytest.raises(EtcdFailed, match="set ETCDCTL_USER"):
         etcd.revision()
-    follower = follow(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
+    follower = start_following(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
     follower.complete_copy()
     follower.close()
     # A password change invalidates simple tokens, and makes the revision in a JWT stale.
@@ -409,10 +417,10 @@ def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path,
     subprocess.run(command, input=b"secret\n", check=True, capture_output=True, timeout=60)
     etcd.ctl("--user=root:secret", "put", "k/a", "1")
     follower.complete_copy()
-    assert here.keys("k/") == ["k/a"]
+    assert local_store.keys("k/") == ["k/a"]
 
 
-def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
+def test_import_copies_many_short_leases(start_etcd, local_store, start_following, monkeypatch):
     """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
     etcd = start_etcd()
     with ThreadPoolExecutor(4) as pool:
@@ -421,6 +429,6 @@ def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
         etcd.put(b"k/%d" % lease, lease=lease)
     ttl_s = etcd.lease_ttl_s
     monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
-    follow(etcd).complete_copy()
-    assert [lease.ttl_ms for lease in here.lease_list()] == [5_000] * 2_000
-    assert here.count("k/") == 100
+    start_following(etcd).complete_copy()
+    assert [lease.ttl_ms for lease in local_store.lease_list()] == [5_000] * 2_000
+    assert local_store.count("k/") == 100

@@ -14,23 +14,23 @@ from real_node import START_S, until
 from tests.etcd import differences
 from tests.etcd.calls import call
 from tests.etcd.conftest import NODES
-from tests.etcd.gateway import leader_of
+from tests.etcd.gateway import reported_leader
 from tests.etcd.real_etcd import RealEtcd
 
 pytestmark = pytest.mark.process
 KEY = {"key": b"a"}
-LOCAL = KEY | {"serializable": True}
+SERIALIZABLE_KEY = KEY | {"serializable": True}
 CALLS = {
     "get": ("KV/Range", KEY),
-    "serializable get": ("KV/Range", LOCAL),
+    "serializable get": ("KV/Range", SERIALIZABLE_KEY),
     "range": ("KV/Range", KEY | {"range_end": b"b"}),
-    "serializable range": ("KV/Range", LOCAL | {"range_end": b"b"}),
+    "serializable range": ("KV/Range", SERIALIZABLE_KEY | {"range_end": b"b"}),
     "put": ("KV/Put", KEY),
     "delete": ("KV/DeleteRange", KEY),
     "delete prefix": ("KV/DeleteRange", KEY | {"range_end": b"b"}),
     "txn": ("KV/Txn", {"success": [{"request_put": KEY}]}),
     "read-only txn": ("KV/Txn", {"success": [{"request_range": KEY}]}),
-    "serializable txn": ("KV/Txn", {"compare": [KEY], "failure": [{"request_range": LOCAL}]}),
+    "serializable txn": ("KV/Txn", {"compare": [KEY], "failure": [{"request_range": SERIALIZABLE_KEY}]}),
     "compact": ("KV/Compact", {"revision": 2}),
     "grant": ("Lease/LeaseGrant", {"TTL": 100}),
     "revoke": ("Lease/LeaseRevoke", {"ID": 1}),
@@ -63,7 +63,7 @@ def probe(address, path):
         return {"http": response.status, "lines": sorted(response.read().decode().strip().splitlines())}
 
 
-def summary(address, method, *arguments):
+def summarize_call(address, method, *arguments):
     """The response without the addresses and sizes of this cluster."""
     response = call(address, method, *arguments)
     if "members" in response:
@@ -73,19 +73,19 @@ def summary(address, method, *arguments):
     return response
 
 
-def script(address):
+def build_calls(address):
     """By name, transport and metadata: a function that makes the call."""
     calls = {(path, "http", ""): partial(probe, address, path) for path in PROBES}
     for name, (method, request) in CALLS.items():
         for transport in ("grpc",) if method.startswith("Health") else ("grpc", "json"):
-            send = partial(summary, address, method, request, transport)
+            send = partial(summarize_call, address, method, request, transport)
             calls[name, transport, ""] = send
             calls[name, transport, "hasleader"] = partial(send, {"hasleader": "true"})
     return calls
 
 
-def test_calls_without_a_quorum(cluster, program, tmp_path):
-    with RealEtcd(program("bin/server"), tmp_path, NODES) as etcd:
+def test_calls_without_quorum_match_etcd(cluster, find_executable, tmp_path):
+    with RealEtcd(find_executable("bin/server"), tmp_path, NODES) as etcd:
         addresses = cluster.addresses[0], etcd.addresses[0]
         for address in addresses:
             call(address, "Lease/LeaseGrant", {"ID": 1, "TTL": 1_000})
@@ -93,15 +93,15 @@ def test_calls_without_a_quorum(cluster, program, tmp_path):
         etcd.lose_quorum()
         for node in cluster.nodes[1:]:
             cluster.kill(node)
-        until(lambda: not any(map(leader_of, addresses)), "both to lose their leaders", START_S)
-        scripts = [script(address) for address in addresses]
+        until(lambda: not any(map(reported_leader, addresses)), "both to lose their leaders", START_S)
+        scripts = [build_calls(address) for address in addresses]
         with ThreadPoolExecutor(sum(map(len, scripts))) as pool:
             ours, theirs = [{name: pool.submit(send) for name, send in each.items()} for each in scripts]
-    explained = set()
+    explained_rows = set()
     for name, future in ours.items():
-        found, expected = future.result(), theirs[name].result()
-        if found != expected:
-            rows = {row for row, applies in differences.NO_QUORUM.items() if applies(name[0], found, expected)}
-            assert rows, f"{name}\nnode: {found}\netcd: {expected}"
-            explained |= rows
-    assert explained == set(differences.NO_QUORUM)
+        actual, expected = future.result(), theirs[name].result()
+        if actual != expected:
+            rows = {row for row, applies in differences.NO_QUORUM.items() if applies(name[0], actual, expected)}
+            assert rows, f"{name}\nnode: {actual}\netcd: {expected}"
+            explained_rows |= rows
+    assert explained_rows == set(differences.NO_QUORUM)

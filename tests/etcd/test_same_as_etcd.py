@@ -12,12 +12,12 @@ from functools import partial
 import pytest
 
 from tests.etcd import differences
-from tests.etcd.gateway import ask
+from tests.etcd.gateway import post_json
 from tests.etcd.real_etcd import RealEtcd
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(110, method="signal")]
 
-REQUESTS = r"""
+REQUESTS = """
 kv/put {"key": "/k/a", "value": "1"}
 kv/put {"key": "/k/b", "value": "2"}
 kv/put {"key": "/k/c", "value": "3", "prev_kv": true}
@@ -41,7 +41,8 @@ kv/txn {"success": [{}]}
 kv/txn {"success": [{"request_put": {"key": "/x"}}, {"request_delete_range": {"key": "/x"}}]}
 kv/txn {"success": [{"request_delete_range": {"key": "/x"}}, {"request_delete_range": {"key": "/x"}}]}
 kv/txn {"success": [{"request_put": {"key": "/x"}}, {"request_range": {"key": "/", "range_end": "0"}}]}
-kv/txn {"success": [{"request_range": {"key": "/k/a", "revision": 3}}, {"request_range": {"key": "/k/a", "count_only": true}}]}
+kv/txn {"success": [{"request_range": {"key": "/k/a", "revision": 3}}, \
+{"request_range": {"key": "/k/a", "count_only": true}}]}
 kv/txn {"success": [{"request_range": {"key": "/k/a", "revision": 3000}}]}
 kv/txn {"compare": [{"key": "/k/", "range_end": "/k0", "target": "MOD", "result": "LESS", "mod_revision": 100}]}
 kv/txn {"compare": [{"key": "/none", "target": "VALUE", "result": "NOT_EQUAL", "value": "1"}]}
@@ -175,29 +176,29 @@ user delete app
 downgrade validate 3.6
 """
 """One command per line. The text after `<` is its stdin, with `|` standing for a newline."""
-ENDLESS = {"watch": 1, "elect": 2}
+ENDLESS_COMMANDS = {"watch": 1, "elect": 2}
 """Commands that never exit, and the number of output lines to read from each."""
 TIMEOUT_S = 20
 NODES = 3
 
 
-def run(etcdctl, addresses, directory, command):
+def run_etcdctl(etcdctl, addresses, directory, command):
     """The output and exit code of a command."""
-    line, _, typed = command.replace("FIRST", addresses[0]).partition(" < ")
+    line, _, stdin_text = command.replace("FIRST", addresses[0]).partition(" < ")
     words = shlex.split(line)
-    everywhere = () if "--endpoints" in words else (f"--endpoints={','.join(addresses)}",)
-    call = [etcdctl, "--command-timeout=5s", *everywhere, *words]
+    endpoints_option = () if "--endpoints" in words else (f"--endpoints={','.join(addresses)}",)
+    command_line = [etcdctl, "--command-timeout=5s", *endpoints_option, *words]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(call, text=True, cwd=directory, **pipes) as process:
-        if words[0] in ENDLESS:
-            lines = [process.stdout.readline() for _ in range(ENDLESS[words[0]])]
+    with subprocess.Popen(command_line, text=True, cwd=directory, **pipes) as process:
+        if words[0] in ENDLESS_COMMANDS:
+            lines = [process.stdout.readline() for _ in range(ENDLESS_COMMANDS[words[0]])]
             process.kill()
             return "".join(lines)
-        output, _ = process.communicate(typed.replace("|", "\n"), TIMEOUT_S)
+        output, _ = process.communicate(stdin_text.replace("|", "\n"), TIMEOUT_S)
         return f"{output}exit code {process.returncode}"
 
 
-def plain(output):
+def mask_varying_values(output):
     """Mask the values that differ between any two clusters: IDs, addresses, hashes and times."""
     output = re.sub(r'\{"level":.*\n', "", output)
     output = re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", output)
@@ -208,62 +209,63 @@ def plain(output):
     return re.sub(r" +|─+", " ", output)
 
 
-def outputs(etcdctl, directory, cluster):
+def run_all_commands(etcdctl, directory, cluster):
     """The output of every command."""
-    found, lease = [], ""
+    results, lease = [], ""
     for command in COMMANDS.strip().splitlines():
         if command == "KILL THE LEADER":
             cluster.kill_leader()
             continue
-        output = run(etcdctl, cluster.addresses, directory, command.replace("LEASE", lease))
+        output = run_etcdctl(etcdctl, cluster.addresses, directory, command.replace("LEASE", lease))
         if command.startswith("lease grant"):
             lease = output.split()[1]
-        found.append((command, plain(output)))
-    return found
+        results.append((command, mask_varying_values(output)))
+    return results
 
 
-def encoded(value):
+def encode_base64_fields(value):
     """The message with its keys and values in base64."""
     if isinstance(value, list):
-        return [encoded(each) for each in value]
+        return [encode_base64_fields(each) for each in value]
     if not isinstance(value, dict):
         return value
-    are_bytes = ("key", "value", "range_end", "rangeEnd")
+    bytes_fields = ("key", "value", "range_end", "rangeEnd")
     return {
-        name: b64encode(each.encode()).decode() if name in are_bytes else encoded(each) for name, each in value.items()
+        name: b64encode(each.encode()).decode() if name in bytes_fields else encode_base64_fields(each)
+        for name, each in value.items()
     }
 
 
-def answers(cluster):
+def send_all_requests(cluster):
     """The response to each request. The port's errors also have an `error` field for clients of older etcd releases."""
-    found = []
+    results = []
     for line in REQUESTS.strip().splitlines():
         path, _, message = line.partition(" ")
-        answer = ask(cluster.addresses[0], path, **encoded(json.loads(message)))
-        if "message" in answer:
-            answer.pop("error", None)
-        found.append((line, re.sub(r'(_id|term)": "\d+"', r'\1": 0', json.dumps(answer))))
-    return found
+        response = post_json(cluster.addresses[0], path, **encode_base64_fields(json.loads(message)))
+        if "message" in response:
+            response.pop("error", None)
+        results.append((line, re.sub(r'(_id|term)": "\d+"', r'\1": 0', json.dumps(response))))
+    return results
 
 
 @pytest.fixture(scope="module")
-def etcd(program, tmp_path_factory):
-    with RealEtcd(program("bin/server"), tmp_path_factory.mktemp("etcd"), NODES) as etcd:
+def etcd(find_executable, tmp_path_factory):
+    with RealEtcd(find_executable("bin/server"), tmp_path_factory.mktemp("etcd"), NODES) as etcd:
         yield etcd
 
 
-def test_requests_get_the_same_answers(cluster, etcd):
-    for ours, theirs in zip(answers(cluster), answers(etcd), strict=True):
+def test_json_responses_match_etcd(cluster, etcd):
+    for ours, theirs in zip(send_all_requests(cluster), send_all_requests(etcd), strict=True):
         assert ours == theirs
 
 
-def test_commands_print_the_same(program, cluster, etcd, tmp_path):
-    with ThreadPoolExecutor() as both:
-        ours, theirs = both.map(partial(outputs, program("bin/etcdctl"), tmp_path), (cluster, etcd))
-    explained = set()
+def test_etcdctl_output_matches_etcd(find_executable, cluster, etcd, tmp_path):
+    with ThreadPoolExecutor() as pool:
+        ours, theirs = pool.map(partial(run_all_commands, find_executable("bin/etcdctl"), tmp_path), (cluster, etcd))
+    explained_prefixes = set()
     for (command, output), (_, expected) in zip(ours, theirs, strict=True):
-        reasons = {beginning for beginning in differences.COMMANDS if command.startswith(beginning)}
+        reasons = {prefix for prefix in differences.COMMANDS if command.startswith(prefix)}
         assert reasons or output == expected, command
         if output != expected:
-            explained |= reasons
-    assert explained == set(differences.COMMANDS)
+            explained_prefixes |= reasons
+    assert explained_prefixes == set(differences.COMMANDS)

@@ -7,22 +7,24 @@ from danube_raft.node.etcd import scrapes
 from danube_raft.wire.local import MetricsReply, MetricsRequest
 
 
-def supervised():
+def fake_supervisor():
     """A function that scrapes, the messages to the supervisor, and the frames from it."""
     sent, frames = [], []
-    source = scrapes.MetricsFetcher(SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None))
+    fetcher = scrapes.MetricsFetcher(
+        SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None)
+    )
 
     def scrape():
         result = asyncio.get_running_loop().create_future()
-        source.fetch(result.set_result)
+        fetcher.fetch(result.set_result)
         return result
 
     return scrape, sent, frames
 
 
-async def test_many_scrapes_share_one_request(monkeypatch):
+async def test_concurrent_scrapes_share_one_request(monkeypatch):
     monkeypatch.setattr(scrapes, "CACHE_S", 600)
-    scrape, sent, frames = supervised()
+    scrape, sent, frames = fake_supervisor()
     results = [scrape() for _ in range(scrapes.WAITING_MAX + 1)]
     frames.append([MetricsReply(b"up 1")])
     assert await asyncio.gather(*results) == [b"up 1"] * scrapes.WAITING_MAX + [None]
@@ -30,10 +32,10 @@ async def test_many_scrapes_share_one_request(monkeypatch):
     assert sent == [MetricsRequest()]
 
 
-async def test_a_stalled_supervisor_gets_one_request_and_its_late_reply_is_discarded(monkeypatch):
+async def test_stalled_supervisor_gets_one_request_and_no_stale_data(monkeypatch):
     monkeypatch.setattr(scrapes, "CACHE_S", 0)
     monkeypatch.setattr(scrapes, "TIMEOUT_S", 0)
-    scrape, sent, frames = supervised()
+    scrape, sent, frames = fake_supervisor()
     assert [await scrape(), await scrape(), len(sent)] == [None, None, 1]
     frames.append([MetricsReply(b"stale")])
     assert [await scrape(), len(sent)] == [None, 2]

@@ -27,8 +27,8 @@ def files(tmp_path):
 
 
 @asynccontextmanager
-async def serving(certificates, connections_max=10):
-    """Yields the port's address, and `connect`, which returns the names of node and user, or None if the handshake fails."""
+async def serving_port(certificates, connections_max=10):
+    """Yield the port's address and `connect`, which returns (node name, user name), or None if the handshake fails."""
     callers = asyncio.Queue()
 
     def serve(exchange):
@@ -49,17 +49,17 @@ async def serving(certificates, connections_max=10):
                 writer.transport.abort()
         return None if callers.empty() else (node, callers.get_nowait())
 
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        address, port = bound.getsockname(), GrpcPort(serve, connections_max, certificate_user)
-        await port.listen(bound, lambda: certificates.context)
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        address, port = bound_socket.getsockname(), GrpcPort(serve, connections_max, certificate_user)
+        await port.listen(bound_socket, lambda: certificates.context)
         try:
             yield address, connect
         finally:
             await port.drain(0)
 
 
-async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(files):
+async def test_swapped_symlink_reloads_certificate_and_client_ca(files):
     issue(files, "host2", "ca")
     issue(files, "new-ca", is_ca=True)
     issue(files, "newcomer", "new-ca")
@@ -69,13 +69,13 @@ async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(file
             shutil.copy(source, target)
     (files / "data").symlink_to("1")
     certificates = Certificates(Config(**settings(files / "data")))
-    old, new = client_context(files, "broker"), client_context(files, "newcomer")
-    async with serving(certificates) as (_, connect):
-        assert [await connect(old), await connect(new)] == [("host1", "broker"), None]
+    old_context, new_context = client_context(files, "broker"), client_context(files, "newcomer")
+    async with serving_port(certificates) as (_, connect):
+        assert [await connect(old_context), await connect(new_context)] == [("host1", "broker"), None]
         (files / "next").symlink_to("2")
         (files / "next").replace(files / "data")
         certificates.refresh()
-        assert [await connect(old), await connect(new)] == [None, ("host2", "newcomer")]
+        assert [await connect(old_context), await connect(new_context)] == [None, ("host2", "newcomer")]
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(file
         ("ca.pem", "empty", "etcd_client_ca_file"),
     ],
 )
-def test_unusable_files_keep_the_old_certificates_and_are_logged_once(files, caplog, name, fault, cause):
+def test_unusable_files_keep_old_certificates_and_log_once(files, caplog, name, fault, cause):
     certificates, file = Certificates(Config(**settings(files))), files / name
     context, report, intact = certificates.context, certificates.report, file.read_bytes()
     faults = {
@@ -113,26 +113,26 @@ def test_unusable_files_keep_the_old_certificates_and_are_logged_once(files, cap
 
 
 @pytest.mark.parametrize(
-    ("trusted", "sends_chain", "is_accepted"),
+    ("trusted_ca", "sends_chain", "is_accepted"),
     [("middle", False, True), ("middle", True, True), ("ca", True, True), ("ca", False, False)],
 )
-async def test_an_intermediate_ca(files, trusted, sends_chain, is_accepted):
+async def test_client_chain_with_intermediate_ca_is_verified(files, trusted_ca, sends_chain, is_accepted):
     issue(files, "middle", "ca", is_ca=True)
     issue(files, "leaf", "middle")
     if sends_chain:
         (files / "leaf.pem").write_text((files / "leaf.pem").read_text() + (files / "middle.pem").read_text())
-    async with serving(Certificates(Config(**settings(files, authority=trusted)))) as (_, connect):
+    async with serving_port(Certificates(Config(**settings(files, authority=trusted_ca)))) as (_, connect):
         assert bool(await connect(client_context(files, "leaf"))) is is_accepted
         # Trusting an intermediate CA does not trust its root.
-        assert bool(await connect(client_context(files, "broker"))) is (trusted == "ca")
+        assert bool(await connect(client_context(files, "broker"))) is (trusted_ca == "ca")
 
 
-async def test_failed_handshakes_are_logged_with_peer_and_cause_at_a_limited_rate(files, caplog, monkeypatch):
+async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monkeypatch):
     monkeypatch.setattr(listener, "FAILURE_LINES", 3)
     monkeypatch.setattr(listener, "FAILURE_WINDOW_S", 600)
     caplog.set_level(logging.WARNING)
     issue(files, "stranger")
-    async with serving(Certificates(Config(**settings(files)))) as (_, connect):
+    async with serving_port(Certificates(Config(**settings(files)))) as (_, connect):
         for context in (client_context(files, "stranger"), client_context(files), None, None, None):
             assert await connect(context) is None
         assert await connect(client_context(files, "broker"))
@@ -143,20 +143,20 @@ async def test_failed_handshakes_are_logged_with_peer_and_cause_at_a_limited_rat
     ]
 
 
-async def test_a_handshake_in_flight_counts_against_the_limit_of_connections(files):
-    async with serving(Certificates(Config(**settings(files))), connections_max=1) as (address, connect):
+async def test_pending_handshake_counts_against_connection_limit(files):
+    async with serving_port(Certificates(Config(**settings(files))), connections_max=1) as (address, connect):
         with socket.create_connection(address):
             assert await connect(client_context(files, "broker")) is None
 
 
 @pytest.mark.parametrize("days", [3, 20_000], ids=["UTCTime", "GeneralizedTime"])
-def test_the_expiry_of_a_file_is_that_of_its_first_certificate_to_expire(tmp_path, days):
+def test_file_expiry_is_earliest_certificate_expiry(tmp_path, days):
     issue(tmp_path, "late", days=30_000)
     issue(tmp_path, "early", days=days)
     pem = b"".join((tmp_path / name).read_bytes() for name in ("late.pem", "late-key.pem", "early.pem"))
     assert earliest_expiry(pem) == pytest.approx(time.time() + days * 86_400, abs=600)
 
 
-def test_admin_certificates_need_a_client_ca():
+def test_admin_certificates_need_client_ca():
     with pytest.raises(ConfigInvalid, match="needs etcd_client_ca_file"):
         load(flags={"etcd_listen": "127.0.0.1:2379", "etcd_certificates_admin": True})

@@ -9,38 +9,38 @@ from http2_client import REQUEST, Client
 from danube_raft.grpc.call import GrpcCall, Status
 from danube_raft.grpc.limits import MESSAGE_BYTES
 
-PACKED = gzip.compress(b"hello")
+GZIPPED = gzip.compress(b"hello")
 
 
-def measure(exchange):
+def respond_with_size(exchange):
     call = GrpcCall(exchange, bytes)
     call.on_message = lambda message: call.finish(b"%d" % len(message))
 
 
 def send_compressed(data, encoding="gzip"):
-    client = Client(measure)
+    client = Client(respond_with_size)
     headers = (*REQUEST, ("grpc-encoding", encoding))
     _, body, trailers, _ = client.response(client.request(b"\1" + len(data).to_bytes(4, "big") + data, headers))
     return Status(int(trailers["grpc-status"])), body[5:]
 
 
 @pytest.mark.parametrize("size", [0, 5, MESSAGE_BYTES])
-def test_a_message_may_be_compressed_with_gzip(size):
+def test_gzip_message_is_decompressed(size):
     assert send_compressed(gzip.compress(bytes(size))) == (Status.OK, b"%d" % size)
 
 
 @pytest.mark.parametrize(
     ("data", "encoding", "status"),
     [
-        (PACKED, "identity", Status.INTERNAL),
-        (PACKED, "snappy", Status.UNIMPLEMENTED),
-        (PACKED[:-1], "gzip", Status.INTERNAL),
-        (PACKED + b"x", "gzip", Status.INTERNAL),
+        (GZIPPED, "identity", Status.INTERNAL),
+        (GZIPPED, "snappy", Status.UNIMPLEMENTED),
+        (GZIPPED[:-1], "gzip", Status.INTERNAL),
+        (GZIPPED + b"x", "gzip", Status.INTERNAL),
         (b"hello", "gzip", Status.INTERNAL),
     ],
     ids=["no encoding", "unknown encoding", "truncated", "trailing bytes", "not gzip"],
 )
-def test_a_message_that_cannot_be_decompressed_is_rejected(data, encoding, status):
+def test_undecodable_compressed_message_is_rejected(data, encoding, status):
     assert send_compressed(data, encoding) == (status, b"")
 
 
@@ -55,15 +55,17 @@ def test_decompression_stops_at_the_size_limit():
 
 
 @pytest.mark.parametrize("has_sent", [False, True])
-def test_an_error_before_any_message_is_sent_trailers_only(has_sent):
+def test_error_before_first_message_is_sent_trailers_only(has_sent):
     client = Client()
-    number = client.request()
+    stream_id = client.request()
     call = GrpcCall(client.exchanges[0], bytes)
     if has_sent:
         call.send(b"first")
     call.finish(status=Status.UNAVAILABLE, text="no leader")
     client.step()
-    head = {":status": "200", "content-type": "application/grpc"}
+    response_headers = {":status": "200", "content-type": "application/grpc"}
     status = {"grpc-status": "14", "grpc-message": "no leader"}
-    headers, _, trailers, ended = client.response(number)
-    assert (headers, trailers, ended) == ((head, status, True) if has_sent else (head | status, head | status, True))
+    headers, _, trailers, has_ended = client.response(stream_id)
+    assert (headers, trailers, has_ended) == (
+        (response_headers, status, True) if has_sent else (response_headers | status, response_headers | status, True)
+    )

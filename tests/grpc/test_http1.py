@@ -8,67 +8,67 @@ from danube_raft.grpc.exchange import UNKNOWN_CALLER
 from danube_raft.grpc.http1 import Http1
 
 
-def test_what_is_no_request_behind_one_ends_the_connection_after_its_answer():
+def test_malformed_pipelined_request_closes_after_response():
     """The response may be sent from a callback, which does not expect an error caused by this client."""
-    sent, exchanges, closed = [], [], []
-    server = Http1(sent.append, exchanges.append, UNKNOWN_CALLER, lambda: closed.append(True))
+    output, exchanges, close_calls = [], [], []
+    server = Http1(output.append, exchanges.append, UNKNOWN_CALLER, lambda: close_calls.append(True))
     server.receive(b"GET /a HTTP/1.1\r\nhost: a\r\n\r\n{}POST /b HTTP/1.1\r\nhost: a\r\n\r\n")
     (exchange,) = exchanges
-    assert not closed
+    assert not close_calls
     exchange.send_headers(200, {"content-length": "0"})
     exchange.finish()
-    answers = b"".join(sent)
-    assert answers.startswith(b"HTTP/1.1 200 ")
-    assert b"HTTP/1.1 400 " in answers
-    assert closed
+    responses = b"".join(output)
+    assert responses.startswith(b"HTTP/1.1 200 ")
+    assert b"HTTP/1.1 400 " in responses
+    assert close_calls
 
 
-def test_an_answer_begins_once():
+def test_grpc_response_over_http1_sends_headers_once():
     """gRPC requires HTTP/2. A client that sends it over HTTP/1.1 gets a response and affects no other client."""
-    sent, exchanges = [], []
-    server = Http1(sent.append, exchanges.append, UNKNOWN_CALLER, lambda: None)
+    output, exchanges = [], []
+    server = Http1(output.append, exchanges.append, UNKNOWN_CALLER, lambda: None)
     server.receive(b"POST /etcdserverpb.KV/Range HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0")
     GrpcCall(exchanges[0], bytes).finish(b"answer")
-    assert b"".join(sent).count(b"HTTP/1.1 200 ") == 1
+    assert b"".join(output).count(b"HTTP/1.1 200 ") == 1
     assert server.is_idle
 
 
-def test_requests_behind_an_open_answer_have_a_limit():
-    closed = []
-    server = Http1(lambda _: None, lambda _: None, UNKNOWN_CALLER, lambda: closed.append(True))
+def test_pipelined_input_beyond_limit_closes_connection():
+    close_calls = []
+    server = Http1(lambda _: None, lambda _: None, UNKNOWN_CALLER, lambda: close_calls.append(True))
     server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
     for _ in range(3):
         server.receive(bytes(1 << 20))
-    assert closed
+    assert close_calls
 
 
-def test_a_client_that_takes_no_answers_gets_no_new_ones():
-    served = []
+def test_no_request_is_served_while_transport_is_paused():
+    exchanges = []
 
     def serve(exchange):
-        served.append(exchange)
+        exchanges.append(exchange)
         server.is_paused = True
         exchange.send_headers(200, {"content-length": "0"})
         exchange.on_end = exchange.finish
 
     server = Http1(lambda _: None, serve, UNKNOWN_CALLER, pytest.fail)
     server.receive(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 3)
-    assert len(served) == 1
+    assert len(exchanges) == 1
     server.is_paused = False
     server.resume()
-    assert len(served) == 2
+    assert len(exchanges) == 2
 
 
-def test_an_open_answer_that_the_client_does_not_take_has_a_limit(monkeypatch):
+def test_unread_response_beyond_limit_closes_connection(monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES", 100)
-    exchanges, closed = [], []
-    server = Http1(lambda _: None, exchanges.append, UNKNOWN_CALLER, lambda: closed.append(True))
+    exchanges, close_calls = [], []
+    server = Http1(lambda _: None, exchanges.append, UNKNOWN_CALLER, lambda: close_calls.append(True))
     server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
     (exchange,) = exchanges
     exchange.send_headers(200, {})
     server.is_paused = True
     exchange.write(bytes(200))
-    assert not closed
+    assert not close_calls
     exchange.write(bytes(200))
-    assert closed
+    assert close_calls
     assert exchange.is_finished

@@ -14,7 +14,7 @@ from danube_raft.grpc.frames import ACK, END_HEADERS, PREFACE, ConnectionFault, 
 from danube_raft.grpc.http2 import Http2
 
 
-def answered(exchange, body=b"fine"):
+def respond_immediately(exchange, body=b"fine"):
     """Respond immediately."""
     exchange.on_end = lambda: (
         exchange.send_headers(200, {"x": "1"}),
@@ -23,126 +23,126 @@ def answered(exchange, body=b"fine"):
     )
 
 
-def test_a_request_gets_its_answer():
-    client = Client(answered)
-    number = client.request(b"question")
-    assert client.response(number) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
+def test_request_gets_headers_body_and_trailers():
+    client = Client(respond_immediately)
+    stream_id = client.request(b"question")
+    assert client.response(stream_id) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
     assert client.server.streams == {}
     assert client.server.unsent_bytes == 0
 
 
-def test_equal_headers_are_decoded_once_and_the_deadline_each_time():
+def test_timeout_is_decoded_for_each_cached_header_block():
     client = Client()
-    for timeout, ms in (("5S", 5_000), ("250m", 250), ("90000u", 90), ("1n", 1)):
+    for timeout, timeout_ms in (("5S", 5_000), ("250m", 250), ("90000u", 90), ("1n", 1)):
         client.request(headers=(*REQUEST, ("grpc-timeout", timeout), ("te", "trailers")))
-        assert client.exchanges[-1].headers.timeout_ms == ms
+        assert client.exchanges[-1].headers.timeout_ms == timeout_ms
         assert client.exchanges[-1].headers.fields[":path"] == "/service/Method"
 
 
-def test_a_large_answer_leaves_as_the_client_takes_it():
+def test_large_response_follows_flow_control_window():
     body = random.Random(1).randbytes(300_000)
-    client = Client(lambda exchange: answered(exchange, body))
-    number = client.request()
+    client = Client(lambda exchange: respond_immediately(exchange, body))
+    stream_id = client.request()
     # The default window is 65,535 bytes.
-    assert len(client.response(number)[1]) == 65_535
+    assert len(client.response(stream_id)[1]) == 65_535
     assert client.server.unsent_bytes == len(body) - 65_535
-    while not client.response(number)[3]:
+    while not client.response(stream_id)[3]:
         client.h2.increment_flow_control_window(50_000)
-        client.h2.increment_flow_control_window(50_000, number)
+        client.h2.increment_flow_control_window(50_000, stream_id)
         client.step()
-    assert client.response(number)[1] == body
+    assert client.response(stream_id)[1] == body
     assert client.server.unsent_bytes == 0
 
 
 @pytest.mark.parametrize("size", [0, 100, 65_536])
-def test_a_client_may_change_the_size_of_its_header_table(size):
-    client = Client(answered)
+def test_client_may_change_header_table_size(size):
+    client = Client(respond_immediately)
     client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: size})
     client.step()
     assert client.response(client.request()) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
 
 
-def test_a_larger_window_is_acknowledged_before_it_is_used():
-    client = Client(lambda exchange: answered(exchange, bytes(100)))
+def test_larger_window_is_acknowledged_before_use():
+    client = Client(lambda exchange: respond_immediately(exchange, bytes(100)))
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
     client.step()
-    number = client.request()
-    assert len(client.response(number)[1]) == 10
+    stream_id = client.request()
+    assert len(client.response(stream_id)[1]) == 10
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
     client.step()
-    assert len(client.response(number)[1]) == 100
+    assert len(client.response(stream_id)[1]) == 100
 
 
-def test_a_paused_transport_gets_nothing_more():
+def test_data_is_queued_while_transport_is_paused():
     client = Client()
     client.request()
     (exchange,) = client.exchanges
     client.server.is_paused = True
-    sent = []
-    exchange.on_sent = lambda: sent.append(client.server.unsent_bytes)
+    unsent_at_callback = []
+    exchange.on_sent = lambda: unsent_at_callback.append(client.server.unsent_bytes)
     exchange.send_headers(200, {})
     exchange.write(b"x" * 100)
-    assert (client.server.unsent_bytes, sent) == (100, [])
+    assert (client.server.unsent_bytes, unsent_at_callback) == (100, [])
     client.server.is_paused = False
     client.server.resume()
-    assert (client.server.unsent_bytes, sent) == (0, [0])
+    assert (client.server.unsent_bytes, unsent_at_callback) == (0, [0])
 
 
-def test_a_client_that_gives_up_frees_what_waits_and_its_place_when_the_work_is_done(monkeypatch):
+def test_reset_stream_holds_its_slot_until_work_is_done(monkeypatch):
     """Otherwise a client could open and reset unlimited requests, each as costly as a completed request."""
     monkeypatch.setattr(limits, "MAX_CONCURRENT_CALLS", 2)
     client = Client()
-    cancelled = []
+    cancelled_ids = []
     for _ in range(2):
-        number = client.request(end=False)
+        stream_id = client.request(end=False)
         exchange = client.exchanges[-1]
         exchange.is_working = True
-        exchange.on_close = lambda number=number: cancelled.append(number)
-        client.h2.reset_stream(number, int(ErrorCode.CANCEL))
+        exchange.on_close = lambda stream_id=stream_id: cancelled_ids.append(stream_id)
+        client.h2.reset_stream(stream_id, int(ErrorCode.CANCEL))
         client.step()
-    assert cancelled == [1, 3]
+    assert cancelled_ids == [1, 3]
     assert client.resets() == {}
-    refused = client.request()
-    assert client.resets() == {refused: ErrorCode.REFUSED_STREAM}
+    refused_id = client.request()
+    assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
     client.exchanges[0].finish()
     client.request()
     assert len(client.exchanges) == 3
 
 
-def test_who_takes_no_answers_gets_no_new_ones(monkeypatch):
+def test_new_stream_is_refused_above_unsent_limit(monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES", 100_000)
-    client = Client(lambda exchange: answered(exchange, b"x" * 200_000))
+    client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
     client.request()
-    refused = client.request()
-    assert client.resets() == {refused: ErrorCode.REFUSED_STREAM}
+    refused_id = client.request()
+    assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
 
 
-def test_large_answers_cost_no_request_while_the_client_takes_them(monkeypatch):
+def test_new_stream_is_refused_only_once_client_stalls(monkeypatch):
     monkeypatch.setattr(limits, "STALLED_BYTES", 100_000)
-    client = Client(lambda exchange: answered(exchange, b"x" * 200_000))
+    client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
     client.request()
     client.server.check()
     client.request()
     assert client.resets() == {}
     client.server.check()
-    refused = client.request()
-    assert client.resets() == {refused: ErrorCode.REFUSED_STREAM}
+    refused_id = client.request()
+    assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
 
 
-def test_a_short_answer_overtakes_a_long_one():
+def test_short_response_overtakes_long_response():
     bodies = iter((bytes(200_000), b"short"))
-    client = Client(lambda exchange: answered(exchange, next(bodies)))
+    client = Client(lambda exchange: respond_immediately(exchange, next(bodies)))
     client.h2.increment_flow_control_window(200_000, client.request())
     client.step()
-    short = client.request()
+    short_stream_id = client.request()
     client.h2.increment_flow_control_window(100)
     client.step()
-    assert client.response(short)[1] == b"short"
+    assert client.response(short_stream_id)[1] == b"short"
 
 
-def test_a_long_answer_is_not_copied_for_each_frame():
+def test_long_response_is_not_copied_for_each_frame():
     body = bytes(10_000_000)
-    client = Client(lambda exchange: answered(exchange, body))
+    client = Client(lambda exchange: respond_immediately(exchange, body))
     tracemalloc.start()
     try:
         client.request()
@@ -151,28 +151,28 @@ def test_a_long_answer_is_not_copied_for_each_frame():
         tracemalloc.stop()
 
 
-def test_a_ping_after_each_answer_is_no_flood(monkeypatch):
+def test_pings_after_responses_are_not_rate_limited(monkeypatch):
     monkeypatch.setattr(limits, "CONTROL_FRAMES_PER_S", 10)
-    client = Client(answered)
+    client = Client(respond_immediately)
     for _ in range(20):
         client.request()
         client.h2.ping(bytes(8))
     assert client.goaway_error() is None
 
 
-def test_a_client_may_keep_its_table_of_headers():
+def test_client_using_dynamic_header_table_is_served():
     """Some clients ignore the advertised table size. Their second request refers to the headers of the first."""
     encoder, exchanges = hpack.Encoder(), []
     server = Http2(lambda _: None, exchanges.append)
     server.receive(PREFACE + pack_frame(FrameType.SETTINGS, 0, 0) + pack_frame(FrameType.SETTINGS, ACK, 0))
     blocks = [encoder.encode(REQUEST) for _ in range(3)]
     assert len(blocks[1]) < len(blocks[0])
-    for place, block in enumerate(blocks):
-        server.receive(pack_frame(FrameType.HEADERS, END_HEADERS, 2 * place + 1, block))
+    for block_index, block in enumerate(blocks):
+        server.receive(pack_frame(FrameType.HEADERS, END_HEADERS, 2 * block_index + 1, block))
     assert [exchange.headers.fields for exchange in exchanges] == [dict(REQUEST)] * 3
 
 
-def raw(*frames):
+def server_after_frames(*frames):
     """A server that has received these frames from a client."""
     server = Http2(lambda _: None, lambda exchange: None)
     server.receive(PREFACE + pack_frame(FrameType.SETTINGS, 0, 0) + b"".join(frames))
@@ -212,28 +212,28 @@ HEADERS = pack_frame(FrameType.HEADERS, 0x4, 1, bytes.fromhex("838684") + b"\x41
         ([pack_frame(FrameType.SETTINGS, 0, 0, bytes(5))], ErrorCode.FRAME_SIZE_ERROR),
     ],
 )
-def test_what_no_client_does_ends_the_connection(frames, code):
+def test_protocol_violation_raises_connection_fault(frames, code):
     with pytest.raises(ConnectionFault) as caught:
-        raw(*frames)
+        server_after_frames(*frames)
     assert caught.value.code == code
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_any_bytes_end_in_a_fault_or_in_silence(seed):
+def test_random_frames_cause_no_crash_or_leak(seed):
     """A client cannot crash the process."""
-    source = random.Random(seed)
+    rng = random.Random(seed)
     frames = []
-    for _ in range(source.randrange(1, 30)):
-        size = source.choice((0, 1, 4, 5, 6, 8, 9, 30))
-        payload = source.choice((bytes(size), source.randbytes(size), bytes.fromhex("838684")))
-        frames.append(pack_frame(source.randrange(0, 12), source.randrange(64), source.randrange(0, 8), payload))
+    for _ in range(rng.randrange(1, 30)):
+        size = rng.choice((0, 1, 4, 5, 6, 8, 9, 30))
+        payload = rng.choice((bytes(size), rng.randbytes(size), bytes.fromhex("838684")))
+        frames.append(pack_frame(rng.randrange(0, 12), rng.randrange(64), rng.randrange(0, 8), payload))
     data = bytearray(b"".join(frames))
-    for _ in range(source.randrange(3)):
-        data[source.randrange(len(data))] = source.randrange(256)
-    server = raw()
+    for _ in range(rng.randrange(3)):
+        data[rng.randrange(len(data))] = rng.randrange(256)
+    server = server_after_frames()
     try:
         while data:
-            size = source.randrange(1, 40)
+            size = rng.randrange(1, 40)
             server.receive(bytes(data[:size]))
             del data[:size]
     except ConnectionFault:
@@ -243,22 +243,22 @@ def test_any_bytes_end_in_a_fault_or_in_silence(seed):
     assert server.unsent_bytes == server.partial_bytes == 0
 
 
-def test_a_stalled_client_cannot_go_on_asking_on_an_open_stream(monkeypatch):
+def test_stalled_client_sending_more_data_is_reset(monkeypatch):
     monkeypatch.setattr(limits, "STALLED_BYTES", 100)
     client = Client()
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    number = client.request(end=False)
+    stream_id = client.request(end=False)
     (exchange,) = client.exchanges
     exchange.send_headers(200, {})
     exchange.on_data = exchange.write
     for _ in range(2):
         client.server.check()
-        client.h2.send_data(number, bytes(200))
+        client.h2.send_data(stream_id, bytes(200))
         client.step()
-    assert (client.resets(), client.server.unsent_bytes) == ({number: ErrorCode.INTERNAL_ERROR}, 0)
+    assert (client.resets(), client.server.unsent_bytes) == ({stream_id: ErrorCode.INTERNAL_ERROR}, 0)
 
 
-def test_answers_to_requests_that_were_accepted_together_have_a_limit(monkeypatch):
+def test_stream_writing_above_unsent_limit_is_reset(monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES", 100_000)
     client = Client()
     _, second, _ = (client.request() for _ in range(3))
@@ -270,25 +270,30 @@ def test_answers_to_requests_that_were_accepted_together_have_a_limit(monkeypatc
     assert (client.resets(), client.server.unsent_bytes) == ({second: ErrorCode.INTERNAL_ERROR}, 200_010 - 65_535)
 
 
-def cancelled(count, first=1):
+def cancelled_call_frames(count, first=1):
     """The frames of calls that the client starts, and then cancels all at once."""
-    numbers = range(first, first + 2 * count, 2)
-    opened = [pack_frame(FrameType.HEADERS, END_HEADERS, number, bytes.fromhex("838684")) for number in numbers]
+    stream_ids = range(first, first + 2 * count, 2)
+    header_frames = [
+        pack_frame(FrameType.HEADERS, END_HEADERS, stream_id, bytes.fromhex("838684")) for stream_id in stream_ids
+    ]
     return b"".join(
-        opened
-        + [pack_frame(FrameType.RST_STREAM, 0, number, struct.pack(">I", ErrorCode.CANCEL)) for number in numbers]
+        header_frames
+        + [
+            pack_frame(FrameType.RST_STREAM, 0, stream_id, struct.pack(">I", ErrorCode.CANCEL))
+            for stream_id in stream_ids
+        ]
     )
 
 
-def test_a_client_may_cancel_all_of_its_calls_at_once():
-    assert raw(cancelled(limits.MAX_CONCURRENT_CALLS)).streams == {}
+def test_client_may_cancel_all_calls_at_once():
+    assert server_after_frames(cancelled_call_frames(limits.MAX_CONCURRENT_CALLS)).streams == {}
 
 
-def test_a_client_that_keeps_resetting_streams_loses_the_connection(monkeypatch):
+def test_rapid_resets_close_connection(monkeypatch):
     monkeypatch.setattr(limits, "RESET_BURST", 20)
     monkeypatch.setattr(limits, "RESETS_PER_S", 5)
-    server = raw(cancelled(20))
+    server = server_after_frames(cancelled_call_frames(20))
     server.check()
-    server.receive(cancelled(5, first=101))
+    server.receive(cancelled_call_frames(5, first=101))
     with pytest.raises(ConnectionFault, match="too many streams were reset"):
-        server.receive(cancelled(1, first=201))
+        server.receive(cancelled_call_frames(1, first=201))

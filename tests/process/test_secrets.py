@@ -16,7 +16,7 @@ from danube_raft.client.core.operation import Request
 from danube_raft.errors import DanubeRaftError
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft_cli.ui.api import UiApi
-from tests.etcd.gateway import ask, leader_of
+from tests.etcd.gateway import post_json, reported_leader
 
 pytestmark = pytest.mark.process
 
@@ -110,15 +110,17 @@ def test_no_output_contains_a_secret(tmp_path):
     node = RealNode(tmp_path / "data", etcd_listen=etcd, health_listen=health, log_level="debug", slow_request_ms=1)
     client = {"env": os.environ | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}, "text": False}
     with node, node.store(raw=True) as store:
-        until(lambda: leader_of(etcd), "the etcd port")
+        until(lambda: reported_leader(etcd), "the etcd port")
         # The node records requests for `top` from this call on.
         store.usage()
         store.create_user("root", PASSWORDS["root"])
         store.grant_role("root", "root")
-        assert "code" not in ask(etcd, "auth/user/add", name="app", password=PASSWORDS["app"])
+        assert "code" not in post_json(etcd, "auth/user/add", name="app", password=PASSWORDS["app"])
         store.set_user("app", read="*")
         store.enable_auth()
-        tokens = [ask(etcd, "auth/authenticate", name=name, password=item)["token"] for name, item in PASSWORDS.items()]
+        tokens = [
+            post_json(etcd, "auth/authenticate", name=name, password=item)["token"] for name, item in PASSWORDS.items()
+        ]
         node.run("snapshot", "save", str(tmp_path / "saved.snap"), check=True, **client)
         accounts = load_native(tmp_path / "saved.snap", None)[1].users.accounts.by_name
 

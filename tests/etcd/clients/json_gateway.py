@@ -24,7 +24,9 @@ assert lock.is_acquired()
 assert lock.release()
 assert client.delete("/tasks/b")
 assert [value for value, _ in client.get_prefix("/tasks/")] == [b"2"]
-seen = [(event.get("type"), event["kv"]["key"]) for _, event in zip(range(4), events, strict=False)]
-assert seen == [(None, b"/tasks/a"), (None, b"/tasks/b"), (None, b"/tasks/a"), ("DELETE", b"/tasks/b")], seen
+received_events = [(event.get("type"), event["kv"]["key"]) for _, event in zip(range(4), events, strict=False)]
+assert received_events == [(None, b"/tasks/a"), (None, b"/tasks/b"), (None, b"/tasks/a"), ("DELETE", b"/tasks/b")], (
+    received_events
+)
 cancel()
 print("done", flush=True)

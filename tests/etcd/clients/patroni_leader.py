@@ -11,20 +11,20 @@ from threading import Event
 from patroni.dcs import get_dcs
 
 
-def member(name):
+def connect_member(name):
     """Create Patroni's etcd backend from its settings."""
     common = {"scope": "orders", "namespace": "/service", "loop_wait": 2, "ttl": 20, "retry_timeout": 10}
     login = dict(zip(("username", "password"), sys.argv[2:], strict=False))
     return get_dcs({"etcd3": {"hosts": sys.argv[1].split(","), **login}, "name": name, **common})
 
 
-def settled(condition):
+def wait_until(condition):
     """Wait until a condition holds. Each member caches the keys, and a watch updates that cache."""
     while not condition():
         Event().wait(0.02)
 
 
-first, second = member("first"), member("second")
+first, second = connect_member("first"), connect_member("second")
 assert first.initialize(sysid="1")
 assert not second.initialize(sysid="2")
 assert first.touch_member({"role": "primary"})
@@ -40,7 +40,7 @@ sys.stdin.readline()
 assert first.update_leader(first.get_cluster(), 100)
 cluster = first.get_cluster()
 assert (cluster.leader.name, cluster.leader.session) == ("first", lease)
-settled(lambda: second.get_cluster().status.last_lsn == 100)
+wait_until(lambda: second.get_cluster().status.last_lsn == 100)
 version = cluster.config.version
 assert second.set_config_value(json.dumps({"ttl": 30}), version)
 assert not first.set_config_value(json.dumps({"ttl": 40}), version)

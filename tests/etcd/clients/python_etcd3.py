@@ -17,24 +17,24 @@ print("kill", flush=True)
 sys.stdin.readline()
 
 assert client.replace("/jobs/a", "1", "2")
-held, (records, *_) = client.transaction(
+succeeded, (records, *_) = client.transaction(
     compare=[client.transactions.value("/jobs/a") == "2", client.transactions.version("/jobs/b") > 0],
     success=[client.transactions.get("/jobs/a"), client.transactions.delete("/jobs/b")],
     failure=[],
 )
-assert held
+assert succeeded
 assert records[0][0] == b"2"
 assert lease.refresh()[0].TTL > 20
 assert lock.is_acquired()
 assert not client.put_if_not_exists(lock.key, "")
 assert lock.release()
-seen = [(type(event).__name__, event.key, event.value) for _, event in zip(range(4), events, strict=False)]
-assert seen == [
+received_events = [(type(event).__name__, event.key, event.value) for _, event in zip(range(4), events, strict=False)]
+assert received_events == [
     ("PutEvent", b"/jobs/a", b"1"),
     ("PutEvent", b"/jobs/b", b"1"),
     ("PutEvent", b"/jobs/a", b"2"),
     ("DeleteEvent", b"/jobs/b", b""),
-], seen
+], received_events
 cancel()
 assert client.get_prefix_response("/jobs/").count == 1
 assert len(list(client.members)) == 3

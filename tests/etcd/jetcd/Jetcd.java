@@ -18,7 +18,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 
 public class Jetcd {
-  static final int ANSWER_S = 20;
+  static final int TIMEOUT_S = 20;
 
   public static void main(String[] arguments) {
     // The threads of the client would keep the program alive after an error.
@@ -34,35 +34,36 @@ public class Jetcd {
 
   static void run(Client client) throws Exception {
     KV kv = client.getKVClient();
-    ByteSequence first = bytes("/java/a"), second = bytes("/java/b"), office = bytes("/java-office");
+    ByteSequence first = bytes("/java/a"), second = bytes("/java/b"), election = bytes("/java-office");
     long revision = await(kv.put(first, bytes("1"))).getHeader().getRevision();
     var events = new LinkedBlockingQueue<String>();
     client.getWatchClient().watch(
         bytes("/java/"),
         WatchOption.builder().isPrefix(true).withRevision(revision).build(),
-        answer -> answer.getEvents().forEach(event -> events.add(event.getEventType() + " " + event.getKeyValue().getKey())));
+        response -> response.getEvents().forEach(
+            event -> events.add(event.getEventType() + " " + event.getKeyValue().getKey())));
     long lease = await(client.getLeaseClient().grant(30)).getID();
-    long rival = await(client.getLeaseClient().grant(30)).getID();
+    long rivalLease = await(client.getLeaseClient().grant(30)).getID();
     await(kv.put(second, bytes("1"), PutOption.builder().withLeaseId(lease).build()));
-    var held = await(client.getLockClient().lock(bytes("/java-lock"), lease)).getKey();
-    var waiting = client.getLockClient().lock(bytes("/java-lock"), rival);
-    await(client.getElectionClient().campaign(office, lease, bytes("me")));
+    var lockKey = await(client.getLockClient().lock(bytes("/java-lock"), lease)).getKey();
+    var rivalLock = client.getLockClient().lock(bytes("/java-lock"), rivalLease);
+    await(client.getElectionClient().campaign(election, lease, bytes("me")));
 
     System.out.println("kill");
     System.in.read();
 
-    var replaced = kv.txn()
+    var replaceTxn = kv.txn()
         .If(new Cmp(first, Cmp.Op.EQUAL, CmpTarget.value(bytes("1"))))
         .Then(Op.put(first, bytes("2"), PutOption.DEFAULT), Op.get(first, GetOption.DEFAULT));
-    expect(bytes("2"), await(replaced.commit()).getGetResponses().get(0).getKvs().get(0).getValue());
+    expect(bytes("2"), await(replaceTxn.commit()).getGetResponses().get(0).getKvs().get(0).getValue());
     expect(30L, await(client.getLeaseClient().keepAliveOnce(lease)).getTTL());
-    expect(bytes("me"), await(client.getElectionClient().leader(office)).getKv().getValue());
-    expect(false, waiting.isDone());
-    await(client.getLockClient().unlock(held));
-    await(waiting);
+    expect(bytes("me"), await(client.getElectionClient().leader(election)).getKv().getValue());
+    expect(false, rivalLock.isDone());
+    await(client.getLockClient().unlock(lockKey));
+    await(rivalLock);
     await(client.getLeaseClient().revoke(lease));
     for (String event : List.of("PUT /java/a", "PUT /java/b", "PUT /java/a", "DELETE /java/b")) {
-      expect(event, events.poll(ANSWER_S, SECONDS));
+      expect(event, events.poll(TIMEOUT_S, SECONDS));
     }
     expect(3, await(client.getClusterClient().listMember()).getMembers().size());
   }
@@ -71,13 +72,13 @@ public class Jetcd {
     return ByteSequence.from(text, UTF_8);
   }
 
-  static <T> T await(Future<T> answer) throws Exception {
-    return answer.get(ANSWER_S, SECONDS);
+  static <T> T await(Future<T> future) throws Exception {
+    return future.get(TIMEOUT_S, SECONDS);
   }
 
-  static void expect(Object expected, Object found) {
-    if (!expected.equals(found)) {
-      throw new IllegalStateException("expected " + expected + ", found " + found);
+  static void expect(Object expected, Object actual) {
+    if (!expected.equals(actual)) {
+      throw new IllegalStateException("expected " + expected + ", found " + actual);
     }
   }
 }

@@ -27,9 +27,9 @@ func must(err error) {
 	}
 }
 
-// repeat calls work until it succeeds. A request in flight during the failover may fail, and this client does not
+// retry calls work until it succeeds. A request in flight during the failover may fail, and this client does not
 // retry writes.
-func repeat(ctx context.Context, work func() error) {
+func retry(ctx context.Context, work func() error) {
 	for {
 		err := work()
 		if err == nil {
@@ -42,10 +42,10 @@ func repeat(ctx context.Context, work func() error) {
 	}
 }
 
-// count adds 1 to the number in a key, once for each round.
-func count(ctx context.Context, client *clientv3.Client, key string) {
+// increment adds 1 to the number in a key, once for each round.
+func increment(ctx context.Context, client *clientv3.Client, key string) {
 	for range rounds {
-		repeat(ctx, func() error {
+		retry(ctx, func() error {
 			_, err := concurrency.NewSTM(client, func(stm concurrency.STM) error {
 				number, _ := strconv.Atoi(stm.Get(key))
 				stm.Put(key, strconv.Itoa(number+1))
@@ -56,42 +56,42 @@ func count(ctx context.Context, client *clientv3.Client, key string) {
 	}
 }
 
-// countLocked is count with a lock instead of a transaction, so two concurrent holders would lose an increment.
-func countLocked(ctx context.Context, client *clientv3.Client, session *concurrency.Session, key string) {
+// incrementLocked is increment with a lock instead of a transaction, so two concurrent holders would lose an update.
+func incrementLocked(ctx context.Context, client *clientv3.Client, session *concurrency.Session, key string) {
 	mutex := concurrency.NewMutex(session, "/lock")
 	for range rounds {
-		repeat(ctx, func() error { return mutex.Lock(ctx) })
+		retry(ctx, func() error { return mutex.Lock(ctx) })
 		var number int
-		repeat(ctx, func() error {
-			found, err := client.Get(ctx, key)
-			if err == nil && len(found.Kvs) > 0 {
-				number, err = strconv.Atoi(string(found.Kvs[0].Value))
+		retry(ctx, func() error {
+			response, err := client.Get(ctx, key)
+			if err == nil && len(response.Kvs) > 0 {
+				number, err = strconv.Atoi(string(response.Kvs[0].Value))
 			}
 			return err
 		})
-		repeat(ctx, func() error {
+		retry(ctx, func() error {
 			_, err := client.Put(ctx, key, strconv.Itoa(number+1))
 			return err
 		})
-		repeat(ctx, func() error { return mutex.Unlock(ctx) })
+		retry(ctx, func() error { return mutex.Unlock(ctx) })
 	}
 }
 
 func inParallel(work func(number int)) {
-	var wait sync.WaitGroup
+	var group sync.WaitGroup
 	for number := range workers {
-		wait.Go(func() { work(number) })
+		group.Go(func() { work(number) })
 	}
-	wait.Wait()
+	group.Wait()
 }
 
-func check(ctx context.Context, client *clientv3.Client, key string, least int) {
-	found, err := client.Get(ctx, key)
+func checkCounter(ctx context.Context, client *clientv3.Client, key string, minimum int) {
+	response, err := client.Get(ctx, key)
 	must(err)
-	number, err := strconv.Atoi(string(found.Kvs[0].Value))
+	number, err := strconv.Atoi(string(response.Kvs[0].Value))
 	must(err)
-	if number < least {
-		log.Fatalf("%s is %d, and not at least %d", key, number, least)
+	if number < minimum {
+		log.Fatalf("%s is %d, expected at least %d", key, number, minimum)
 	}
 }
 
@@ -109,29 +109,29 @@ func main() {
 
 	first := concurrency.NewElection(sessions[0], "/election")
 	must(first.Campaign(ctx, "first"))
-	led := first.Observe(ctx)
-	if leader := <-led; string(leader.Kvs[0].Value) != "first" {
+	leaders := first.Observe(ctx)
+	if leader := <-leaders; string(leader.Kvs[0].Value) != "first" {
 		log.Fatalf("the leader is %s", leader.Kvs[0].Value)
 	}
 
 	round := func(number int) {
-		count(ctx, client, "/counted")
-		countLocked(ctx, client, sessions[number], "/locked")
+		increment(ctx, client, "/counted")
+		incrementLocked(ctx, client, sessions[number], "/locked")
 	}
 	inParallel(round)
 	fmt.Println("kill")
 	inParallel(round)
 	// A request whose response was lost is retried, and may count twice.
-	check(ctx, client, "/counted", 2*workers*rounds)
-	check(ctx, client, "/locked", 2*workers*rounds)
+	checkCounter(ctx, client, "/counted", 2*workers*rounds)
+	checkCounter(ctx, client, "/locked", 2*workers*rounds)
 
 	second := concurrency.NewElection(sessions[1], "/election")
-	won := make(chan error, 1)
-	go func() { won <- second.Campaign(ctx, "second") }()
+	campaignResult := make(chan error, 1)
+	go func() { campaignResult <- second.Campaign(ctx, "second") }()
 	must(first.Proclaim(ctx, "still first"))
-	repeat(ctx, func() error { return first.Resign(ctx) })
-	must(<-won)
-	for leader := range led {
+	retry(ctx, func() error { return first.Resign(ctx) })
+	must(<-campaignResult)
+	for leader := range leaders {
 		if string(leader.Kvs[0].Value) == "second" {
 			break
 		}
@@ -142,7 +142,7 @@ func main() {
 		must(response.Err())
 		for _, event := range response.Events {
 			if number, _ := strconv.Atoi(string(event.Kv.Value)); number != next {
-				log.Fatalf("the watch has shown %d instead of %d", number, next)
+				log.Fatalf("the watch delivered %d, expected %d", number, next)
 			}
 			next++
 		}

@@ -39,28 +39,33 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.transactions import FIELDS, STEPS, TxnOp
 
-ANY, READ, WRITER, ADMINS = range(4)
+NO_PERMISSIONS, READER, WRITER, ADMIN_LEVEL = range(4)
 """Privilege levels in ascending order: no permissions, reader, writer, admin."""
 
-LEAST = {
+REQUIRED_LEVEL = {
     **dict.fromkeys(
         ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock",
          "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
         WRITER,
     ),
-    **dict.fromkeys(("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_range", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
-        ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members", "member_history", "status", "whoami"),
-        ANY,
+        ("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_range", "watch_poll",
+         "lock_list"),
+        READER,
+    ),
+    **dict.fromkeys(
+        ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members",
+         "member_history", "status", "whoami"),
+        NO_PERMISSIONS,
     ),
     **dict.fromkeys(
         ("compact", "alarm", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
          "diagnostics", "usage", "user_set", "user_remove", "user_key_add", "user_key_remove", "user_copies",
-         "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove", "role_grant", "role_revoke",
-         "auth_enable", "auth_disable", "user_list", "role_list"),
-        ADMINS,
+         "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove",
+         "role_grant", "role_revoke", "auth_enable", "auth_disable", "user_list", "role_list"),
+        ADMIN_LEVEL,
     ),
-    "user_login": ADMINS + 2,
+    "user_login": ADMIN_LEVEL + 2,
 }  # fmt: skip
 """The required level per operation, duplicated here so that a wrong entry in `wire/operations.py` fails."""
 
@@ -72,23 +77,23 @@ def node(tmp_path):
     return node
 
 
-def add_all(node):
+def add_user_per_level(node):
     """Create a user of each kind, with permissions on all keys. Returns their access keys."""
     return {
-        ANY: node.add_user("nobody"),
-        READ: node.add_user("reader", read=("*",)),
+        NO_PERMISSIONS: node.add_user("nobody"),
+        READER: node.add_user("reader", read=("*",)),
         WRITER: node.add_user("writer", write=("*",)),
-        ADMINS: node.add_user("boss", admin=True),
+        ADMIN_LEVEL: node.add_user("boss", admin=True),
     }
 
 
-def statuses(node, number):
-    return [status for status, *_ in node.replies(number)]
+def statuses(node, request_id):
+    return [status for status, *_ in node.replies(request_id)]
 
 
-def refusal(node, number):
+def denial_message(node, request_id):
     """Return the message of the PermissionDenied response to this request."""
-    ((status, _, message, _),) = node.replies(number)
+    ((status, _, message, _),) = node.replies(request_id)
     assert status == PermissionDenied.code
     return str(message)
 
@@ -97,40 +102,40 @@ def refusal(node, number):
 
 
 @pytest.mark.parametrize("op", OPERATIONS)
-def test_every_operation_is_for_those_who_may(node, op):
+def test_each_operation_requires_its_privilege_level(node, op):
     """In etcd, some operations had no check at all (CVE-2026-33413)."""
-    users = {**add_all(node), ADMINS + 1: ADMIN}
-    for number, (kind, key) in enumerate(users.items(), 10):
-        node.send_and_run(op, number, *REQUESTS[op][0], key=key)
-        is_refused = PermissionDenied.code in statuses(node, number)
+    users = {**add_user_per_level(node), ADMIN_LEVEL + 1: ADMIN}
+    for request_id, (kind, key) in enumerate(users.items(), 10):
+        node.send_and_run(op, request_id, *REQUESTS[op][0], key=key)
+        is_denied = PermissionDenied.code in statuses(node, request_id)
         if operation_kind(op) == INTERNAL:
-            assert statuses(node, number) == [errors.ProtocolVersion.code]
+            assert statuses(node, request_id) == [errors.ProtocolVersion.code]
         else:
-            assert is_refused == (kind < LEAST[op]), (op, kind)
-        if is_refused:
+            assert is_denied == (kind < REQUIRED_LEVEL[op]), (op, kind)
+        if is_denied:
             assert not node.pop_sent(local.Propose)
         node.settle()
-        assert Unauthenticated.code not in statuses(node, number)
+        assert Unauthenticated.code not in statuses(node, request_id)
     node.send_and_run(op, 9, *REQUESTS[op][0], key="s" * 40)
     node.send_and_run(op, 8, *REQUESTS[op][0])
     assert statuses(node, 8) == statuses(node, 9) == [Unauthenticated.code]
 
 
 @pytest.mark.parametrize("op", [op for op in OPERATIONS if operation_kind(op) in (WRITE, INTERNAL)])
-def test_every_write_is_checked_again_where_it_is_applied(node, op):
+def test_write_permission_is_rechecked_on_apply(node, op):
     """A node that has not applied a revocation, or does not check, still proposes the write."""
-    for kind, key in add_all(node).items():
-        before = node.machine.revision
-        if kind < LEAST.get(op, ADMINS + 1):
+    for kind, key in add_user_per_level(node).items():
+        revision = node.machine.revision
+        if kind < REQUIRED_LEVEL.get(op, ADMIN_LEVEL + 1):
             with pytest.raises(PermissionDenied):
                 node.machine.users.authorize(key, OPERATIONS[op].parse(REQUESTS[op][1]))
         else:
             node.machine.users.authorize(key, OPERATIONS[op].parse(REQUESTS[op][1]))
-        assert node.machine.revision == before
+        assert node.machine.revision == revision
 
 
-@pytest.mark.parametrize("op", [op for op, least in LEAST.items() if least != ANY])
-def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
+@pytest.mark.parametrize("op", [op for op, level in REQUIRED_LEVEL.items() if level != NO_PERMISSIONS])
+def test_applied_serial_does_not_authorize_other_requests(node, op):
     """A retried write gets its cached result regardless of current permissions. No other request may exploit that."""
     key = node.add_user("broker", write=("/mine",))
     node.send_and_run("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
@@ -143,13 +148,13 @@ def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
         assert node.replies(2) == node.replies(1)
     else:
         # A user with any write permission may query its own leases.
-        for_all = {"lease_keep_alive": 0, "lease_list": 0, "lease_time_to_live": errors.LeaseNotFound.code}
-        assert statuses(node, 2) == [for_all.get(op, PermissionDenied.code)]
+        allowed_statuses = {"lease_keep_alive": 0, "lease_list": 0, "lease_time_to_live": errors.LeaseNotFound.code}
+        assert statuses(node, 2) == [allowed_statuses.get(op, PermissionDenied.code)]
         assert node.replies(2) != node.replies(1)
     assert node.machine.revision == revision
 
 
-def test_only_the_clusters_admin_writes_without_naming_a_key(node):
+def test_member_key_of_former_user_cannot_write_as_admin(node):
     """A command without an access key may do everything. A member's key may previously have belonged to a user."""
     key = node.add_user("broker", write=("/mine",))
     node.send_and_run("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
@@ -165,7 +170,7 @@ def test_only_the_clusters_admin_writes_without_naming_a_key(node):
 
 # ---------------------------------------------------------------- transactions, leases and locks
 
-FOREIGN = {
+FORBIDDEN_STEPS = {
     "put": ("/theirs/x", b"v"),
     "delete": ("/theirs/x",),
     "delete_prefix": ("/theirs/",),
@@ -175,44 +180,44 @@ FOREIGN = {
     "range": ("/theirs/",),
 }
 """Transaction steps that the user of these tests may not execute."""
-UNDECIDED = (("exists", "/mine/x", True), ("exists", "/mine/x", False))
+BRANCH_CONDITIONS = (("exists", "/mine/x", True), ("exists", "/mine/x", False))
 """Each condition chooses another branch."""
 
 
 @pytest.mark.parametrize("name", STEPS)
-def test_every_step_needs_its_right_in_both_branches(node, name):
+def test_txn_step_needs_permission_in_both_branches(node, name):
     """etcd did not check nested operations (CVE-2026-33343). Here a step is checked even if its branch is not taken."""
     key = node.add_user("broker", write=("/mine",))
     node.machine.feature_level = 2
-    step, own = (name, *FOREIGN[name]), ("put", "/mine/x", b"v")
-    for number, condition in enumerate(UNDECIDED):
-        for place, branches in enumerate((((own, step), ()), ((), (own, step)))):
-            node.send_and_run("txn", 2 * number + place, (condition,), *branches, key=key)
-            assert statuses(node, 2 * number + place) == [PermissionDenied.code]
+    step, permitted_step = (name, *FORBIDDEN_STEPS[name]), ("put", "/mine/x", b"v")
+    for condition_index, condition in enumerate(BRANCH_CONDITIONS):
+        for branch_index, branches in enumerate((((permitted_step, step), ()), ((), (permitted_step, step)))):
+            node.send_and_run("txn", 2 * condition_index + branch_index, (condition,), *branches, key=key)
+            assert statuses(node, 2 * condition_index + branch_index) == [PermissionDenied.code]
             with pytest.raises(PermissionDenied):
                 node.machine.users.authorize(key, TxnOp((condition,), *branches))
     assert not node.pop_sent(local.Propose)
-    mine = tuple(each.replace("theirs", "mine") if type(each) is str else each for each in step)
+    own_step = tuple(argument.replace("theirs", "mine") if type(argument) is str else argument for argument in step)
     node.write("user_set", "broker", (), ("/mine", "/counters/mine"))
-    node.send_and_run("txn", 9, (), (mine,), key=key)
+    node.send_and_run("txn", 9, (), (own_step,), key=key)
     node.settle()
     assert statuses(node, 9) == [0]
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_a_condition_needs_the_right_to_read(node, field):
+def test_txn_condition_needs_read_permission(node, field):
     """Otherwise a user could guess a value, and find out whether a key exists."""
     key = node.add_user("broker", read=("/seen",), write=("/mine",))
     expected = {"value": b"v", "exists": True, "empty": True}.get(field, 1)
-    for number, name in enumerate(("/theirs/x", "/seen/x", "/seen")):
-        node.send_and_run("txn", number, ((field, name, expected),), (), key=key)
+    for request_id, name in enumerate(("/theirs/x", "/seen/x", "/seen")):
+        node.send_and_run("txn", request_id, ((field, name, expected),), (), key=key)
     node.settle()
     # The prefix /seen covers /seen2 as well.
-    wide = PermissionDenied.code if field == "empty" else 0
-    assert [statuses(node, number) for number in range(3)] == [[PermissionDenied.code], [0], [wide]]
+    prefix_status = PermissionDenied.code if field == "empty" else 0
+    assert [statuses(node, request_id) for request_id in range(3)] == [[PermissionDenied.code], [0], [prefix_status]]
 
 
-def test_a_repeated_transaction_returns_no_record_that_its_user_may_not_read_any_more(node):
+def test_retried_txn_omits_records_after_permission_is_revoked(node):
     """The permission was revoked between two attempts."""
     key = node.add_user("broker", write=("/mine", "/lost"))
     node.write("put", "/lost/x", b"canary")
@@ -229,7 +234,7 @@ def test_a_repeated_transaction_returns_no_record_that_its_user_may_not_read_any
     assert statuses(node, 3) == [Unauthenticated.code]
 
 
-def test_a_foreign_lease_looks_as_if_there_were_none(node):
+def test_lease_of_another_user_appears_not_found(node):
     """In etcd, a put could attach another user's lease, and the key was deleted with it (CVE-2026-44283)."""
     owner, key = node.add_user("owner", write=("*",)), node.add_user("other", write=("*",))
     node.send_and_run("lease_grant", 1, 60_000, key=owner)
@@ -238,7 +243,7 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
     node.write("put_with_ttl", "/ttl", b"v", 60_000)
     leases = [lease.id for lease in node.machine.leases.all()]
     assert len(leases) == 3
-    before, number = node.machine.revision, 10
+    revision, request_id = node.machine.revision, 10
     for lease in (*leases, 99):
         for op, *args in (
             ("put", "/a", b"v", False, lease),
@@ -247,10 +252,10 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
             ("lease_revoke", lease),
             ("lease_time_to_live", lease),
         ):
-            number += 1
-            node.send_and_run(op, number, *args, key=key)
+            request_id += 1
+            node.send_and_run(op, request_id, *args, key=key)
             node.settle()
-            assert [(reply[0], reply[3]) for reply in node.replies(number)] == [(errors.LeaseNotFound.code, lease)]
+            assert [(reply[0], reply[3]) for reply in node.replies(request_id)] == [(errors.LeaseNotFound.code, lease)]
     node.send_and_run("lease_keep_alive", 2, (*leases, 99), key=key)
     node.send_and_run("lease_list", 3, key=key)
     node.send_and_run("lease_list", 4, key=owner)
@@ -258,57 +263,57 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
     assert node.replies(2)[0][2] == (0,) * 4
     assert node.replies(3)[0][2] == ()
     assert [row[0] for row in node.replies(4)[0][2]] == leases[:1]
-    assert node.machine.revision == before
+    assert node.machine.revision == revision
     assert [lease.generation for lease in node.machine.leases.all()] == [0] * 3
 
 
-def test_a_nearly_full_disk_tells_nothing_about_a_key_that_a_user_may_not_read(node):
+def test_low_disk_rejection_does_not_leak_unreadable_value(node):
     """A put with a TTL needs no space if it only renews the key, so its rejection depends on the stored value."""
     key = node.add_user("nobody")
     node.write("put_with_ttl", "/secret", b"value", 60_000)
     node.receive_from_consensus(local.DiskSpaceStatus(low=True))
-    for number, guess in enumerate((b"value", b"other"), 1):
-        node.send_and_run("put_with_ttl", number, "/secret", guess, 60_000, key=key)
-        assert statuses(node, number) == [PermissionDenied.code]
+    for request_id, guess in enumerate((b"value", b"other"), 1):
+        node.send_and_run("put_with_ttl", request_id, "/secret", guess, 60_000, key=key)
+        assert statuses(node, request_id) == [PermissionDenied.code]
 
 
-def test_what_may_be_repeated_takes_no_room_in_a_session(node):
+def test_repeatable_write_stores_no_session_result(node):
     """A user with access to a single key could fill the whole store, because each result lists a thousand leases."""
     key = node.add_user("broker", write=("/mine",))
-    before = node.machine.state_bytes
+    state_bytes = node.machine.state_bytes
     for serial in range(1, 4):
         node.send_and_run("lease_keep_alive", serial, (1,) * 1_000, key=key, client_id=7, serial=serial, low_water=1)
     node.settle()
     assert node.replies(3)[0][2] == (0,) * 1_000
-    assert node.machine.state_bytes == before
+    assert node.machine.state_bytes == state_bytes
 
 
-# ---------------------------------------------------------------- texts
+# ---------------------------------------------------------------- error messages
 
 
-def test_a_refusal_names_what_is_missing_and_what_there_is(node):
+def test_denial_message_names_missing_and_granted_permissions(node):
     key = node.add_user("viewer", read=("/topics",))
     node.send_and_run("put", 1, "/topics/orders", b"", key=key)
-    assert refusal(node, 1) == "user viewer may not write /topics/orders; it may read /topics"
+    assert denial_message(node, 1) == "user viewer may not write /topics/orders; it may read /topics"
     node.send_and_run("range", 2, "/topics", key=key)
-    assert refusal(node, 2) == (
+    assert denial_message(node, 2) == (
         "user viewer may read /topics and the keys below it, but the prefix /topics also matches /topics2: use /topics/"
     )
     node.send_and_run("range", 3, "", key=key)
-    assert refusal(node, 3) == "user viewer may not read all keys; it may read /topics"
+    assert denial_message(node, 3) == "user viewer may not read all keys; it may read /topics"
     node.send_and_run("compact", 4, 1, key=key)
-    assert refusal(node, 4) == "user viewer may not use compact: admin permission is required"
+    assert denial_message(node, 4) == "user viewer may not use compact: admin permission is required"
     node.send_and_run("lease_list", 6, key=key)
-    assert refusal(node, 6) == "user viewer may not use lease_list: it has no write permission"
+    assert denial_message(node, 6) == "user viewer may not use lease_list: it has no write permission"
     node.send_and_run("watch", 5, ("/topics/", "/x"), key=node.add_user("other"))
-    assert refusal(node, 5) == "user other may not read the prefix /topics/; it may not access any key"
+    assert denial_message(node, 5) == "user other may not read the prefix /topics/; it may not access any key"
 
 
-def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
+def test_denials_are_counted_and_logged_at_limited_rate(node, caplog):
     key = node.add_user("viewer")
     with caplog.at_level(logging.WARNING):
-        for number in range(100):
-            node.send("put", number, "/a\nforged", b"canary", key=key)
+        for request_id in range(100):
+            node.send("put", request_id, "/a\nforged", b"canary", key=key)
         node.tick()
         node.advance(WINDOW_MS)
         node.send_and_run("put", 100, "/a", b"canary", key="s" * 40)
@@ -324,10 +329,10 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
     assert "canary" not in caplog.text
 
 
-# ---------------------------------------------------------------- who
+# ---------------------------------------------------------------- identity and status
 
 
-def test_whoami_and_status_tell_a_user_what_concerns_it(node):
+def test_whoami_and_status_show_only_permitted_fields(node):
     key = node.add_user("viewer", read=("/topics",))
     node.send_and_run("whoami", 1, key=key)
     node.send_and_run("whoami", 2, key=ADMIN)
@@ -336,10 +341,10 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
         "client_port": NODE_KEYS.client_port_keys,
     }  # fmt: skip
     assert node.replies(2)[0][2]["admin"] is True
-    for number, sender in ((3, key), (4, ADMIN)):
-        node.send_and_run("status", number, key=sender)
-        (asked,) = node.pop_sent(local.StatusRequest)
-        told = {
+    for request_id, sender in ((3, key), (4, ADMIN)):
+        node.send_and_run("status", request_id, key=sender)
+        (consensus_request,) = node.pop_sent(local.StatusRequest)
+        consensus_status = {
             "role": "leader",
             "leader_id": 1,
             "term": 3,
@@ -347,7 +352,7 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
             "pids": {},
             "raft_addr": "secret:1",
         }
-        node.receive_from_consensus(local.StatusReply(asked.id, told))
+        node.receive_from_consensus(local.StatusReply(consensus_request.id, consensus_status))
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
         "version", "feature_level", "alarms", "auth_enabled", "auth_revision", "compaction_revision",
@@ -356,16 +361,16 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
     assert node.replies(4)[0][2]["pids"] == {KV: 3}
 
 
-def test_a_node_that_still_reads_its_log_tells_its_status(tmp_path):
+def test_status_is_served_while_log_is_still_loading(tmp_path):
     """The client port opens after an election timeout, however long the log is."""
     node = SteppedKv(tmp_path)
     node.send_and_run("status", 1)
-    (asked,) = node.pop_sent(local.StatusRequest)
-    node.receive_from_consensus(local.StatusReply(asked.id, {"role": "starting", "pids": {}}))
+    (consensus_request,) = node.pop_sent(local.StatusRequest)
+    node.receive_from_consensus(local.StatusReply(consensus_request.id, {"role": "starting", "pids": {}}))
     assert node.replies(1)[0][2]["role"] == "starting"
 
 
-def test_without_keys_everybody_is_admin(tmp_path):
+def test_every_client_is_admin_without_cluster_key(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.send_and_run("whoami", 1)
@@ -374,7 +379,7 @@ def test_without_keys_everybody_is_admin(tmp_path):
     }  # fmt: skip
 
 
-def test_the_client_port_learns_which_keys_are_known(node):
+def test_only_known_keys_may_connect(node):
     key = node.add_user("viewer")
     assert node.kv.should_accept_key(key)
     assert node.kv.should_accept_key(ADMIN)
@@ -383,39 +388,39 @@ def test_the_client_port_learns_which_keys_are_known(node):
     assert not node.kv.should_accept_key(key)
 
 
-def test_a_node_that_has_not_caught_up_refuses_nobody_for_good(tmp_path):
+def test_lagging_node_returns_no_leader_for_unknown_key(tmp_path):
     """The node may not have applied the addition of the access key yet."""
     AuthenticatedKv(tmp_path)
-    behind = SteppedKv(tmp_path, keys=NODE_KEYS)
-    assert behind.kv.should_accept_key("s" * 40)
-    behind.send_and_run("get", 1, "/a", key="s" * 40)
-    assert statuses(behind, 1) == [errors.NoLeader.code]
+    lagging_node = SteppedKv(tmp_path, keys=NODE_KEYS)
+    assert lagging_node.kv.should_accept_key("s" * 40)
+    lagging_node.send_and_run("get", 1, "/a", key="s" * 40)
+    assert statuses(lagging_node, 1) == [errors.NoLeader.code]
 
 
-# ---------------------------------------------------------------- what is open when rights change
+# ---------------------------------------------------------------- pending requests after a revocation
 
 
-def test_what_was_open_ends_when_the_right_does(node):
+def test_pending_requests_fail_when_permission_is_revoked(node):
     """A connection that was open before the revocation gets nothing that is written after it."""
-    key, other = node.add_user("viewer", read=("/a",)), node.add_user("other", read=("/a",))
+    key, other_key = node.add_user("viewer", read=("/a",)), node.add_user("other", read=("/a",))
     node.send_and_run("watch", 1, "/a/", key=key)
     node.send_and_run("watch_poll", 2, "/a/", node.machine.revision, 60_000, key=key)
     node.send_and_run("get", 3, "/a/x", consistency="linearizable", key=key)
     node.send_and_run("leadership_poll", 4, 1, 9, 60_000, key=key)
-    node.send_and_run("watch", 5, "/a/", key=other)
-    (asked,) = node.pop_sent(local.ReadIndex)
+    node.send_and_run("watch", 5, "/a/", key=other_key)
+    (consensus_request,) = node.pop_sent(local.ReadIndex)
     node.write("user_set", "viewer", ("/b",), ())
     node.write("put", "/a/x", b"canary")
-    node.receive_from_consensus(local.ReadReady(asked.id, node.machine.applied_index))
+    node.receive_from_consensus(local.ReadReady(consensus_request.id, node.machine.applied_index))
     node.write("user_remove", "viewer")
     node.advance(60_000)
     assert statuses(node, 1) == [0, PermissionDenied.code]
     assert statuses(node, 2) == statuses(node, 3) == [PermissionDenied.code]
     assert statuses(node, 4) == [Unauthenticated.code]
-    assert sum(b"canary" in body for body in node.bodies()) == 1, "only the other user has it"
+    assert sum(b"canary" in body for body in node.bodies()) == 1, "only the other user receives the value"
 
 
-def test_each_page_needs_the_right_anew(node):
+def test_permission_is_checked_for_each_page(node):
     key = node.add_user("viewer", read=("/a",))
     for name in "xyz":
         node.write("put", f"/a/{name}", b"v")
@@ -424,10 +429,10 @@ def test_each_page_needs_the_right_anew(node):
     node.send_and_run("range", 2, "/a/", 1, token, key=key)
     node.write("user_set", "viewer", (), ())
     node.send_and_run("range", 3, "/a/", 1, token, key=key)
-    assert [statuses(node, number) for number in (1, 2, 3)] == [[0], [0], [PermissionDenied.code]]
+    assert [statuses(node, request_id) for request_id in (1, 2, 3)] == [[0], [0], [PermissionDenied.code]]
 
 
-def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
+def test_in_flight_write_is_rejected_after_revocation(node):
     """The node accepted the write before the permission was revoked."""
     key = node.add_user("broker", write=("/a",))
     node.send_and_run("put", 1, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
@@ -439,21 +444,21 @@ def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
     node.sent.append(("consensus", second))
     node.settle()
     assert statuses(node, 1) == [0]
-    assert "permissions changed before it was applied" in refusal(node, 2)
+    assert "permissions changed before it was applied" in denial_message(node, 2)
     assert "/a/y" not in node.machine.history.records
     node.send_and_run("put", 3, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
     node.settle()
-    assert node.replies(3) == node.replies(1), "it was applied, so it is not refused"
+    assert node.replies(3) == node.replies(1), "the retry of an applied write gets its cached result"
     node.send_and_run("put", 4, "/a/x", b"v", key=key, client_id=7, serial=3, low_water=1)
     assert statuses(node, 4) == [PermissionDenied.code]
 
 
-# ---------------------------------------------------------------- no byte too much
+# ---------------------------------------------------------------- data leaks
 
 KEYS = ("/", "/a", "/a/", "/a/b", "/a/c", "/ab", "/b", "b")
 KEY = st.sampled_from(KEYS)
 PATHS = st.lists(st.sampled_from(("/", "/a", "/a/", "/a*", "/a/b", "/b", "b*")), max_size=2).map(tuple)
-MAYBE = st.none() | KEY
+OPTIONAL_KEY = st.none() | KEY
 CONDITION = st.tuples(st.sampled_from(("exists", "empty")), KEY, st.booleans())
 BRANCH = st.lists(
     st.one_of(
@@ -470,9 +475,12 @@ REQUEST = st.one_of(
     st.tuples(st.just("get_bulk"), KEY, st.just(1)),
     st.tuples(
         st.just("range"), st.just("") | KEY, st.none() | st.just(1), st.none(), st.none() | st.integers(1, 30),
-        st.booleans(), st.booleans(), st.booleans(), MAYBE, MAYBE,
+        st.booleans(), st.booleans(), st.booleans(), OPTIONAL_KEY, OPTIONAL_KEY,
     ),
-    st.tuples(st.just("watch"), st.lists(KEY, min_size=1, max_size=2).map(tuple), st.none() | st.integers(1, 30), st.just(10**6), st.just(value=True)),
+    st.tuples(
+        st.just("watch"), st.lists(KEY, min_size=1, max_size=2).map(tuple), st.none() | st.integers(1, 30),
+        st.just(10**6), st.just(value=True),
+    ),
     st.tuples(st.just("watch_key"), KEY, st.none() | st.integers(1, 30), st.just(10**6), st.just(value=True)),
     st.tuples(st.just("watch_poll"), KEY, st.integers(0, 30), st.sampled_from((0, 1_000)), st.just(value=True)),
     st.tuples(st.just("put"), KEY, st.just(b"new"), st.just(value=True)),
@@ -488,47 +496,47 @@ STEP = st.one_of(
 )
 
 
-def value_of(key):
+def canary_value(key):
     return f"<value of {key}>".encode()
 
 
-def texts(answer):
+def collect_strings(response):
     """Return all strings in a response. Searching its bytes would not work: a number can encode like a short key."""
-    if isinstance(answer, str):
-        yield answer
-    elif isinstance(answer, dict):
-        yield from texts((*answer, *answer.values()))
-    elif isinstance(answer, list | tuple):
-        for part in answer:
-            yield from texts(part)
+    if isinstance(response, str):
+        yield response
+    elif isinstance(response, dict):
+        yield from collect_strings((*response, *response.values()))
+    elif isinstance(response, list | tuple):
+        for part in response:
+            yield from collect_strings(part)
 
 
 @settings(max_examples=300, deadline=None)
 @given(paths=st.tuples(PATHS, PATHS), steps=st.lists(STEP, min_size=1, max_size=12))
-def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
-    """In etcd, a reader of one key could watch an open range from it and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
-    with tempfile.TemporaryDirectory() as scratch:
-        node = AuthenticatedKv(Path(scratch))
+def test_responses_never_contain_unreadable_keys_or_values(paths, steps):
+    """In etcd, a reader of one key could watch an open range and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
+    with tempfile.TemporaryDirectory() as directory:
+        node = AuthenticatedKv(Path(directory))
     user = node.add_user("u", *paths)
     for key in KEYS:
-        node.write("put", key, value_of(key))
-    for number, (op, *args) in enumerate(steps, 1):
+        node.write("put", key, canary_value(key))
+    for request_id, (op, *args) in enumerate(steps, 1):
         if op == "user_set":
             paths = (args[1], args[2])
             node.write(op, *args)
         elif op == "its write":
-            node.write("put", args[0], value_of(args[0]))
+            node.write("put", args[0], canary_value(args[0]))
         else:
             # Serials are reused by other requests, and a write's cached result must not authorize any of them.
-            session = {"client_id": 7, "serial": 1 + number % 3, "low_water": 1} if number % 4 else {}
-            node.send_and_run(op, number, *args, key=user, **session)
+            session = {"client_id": 7, "serial": 1 + request_id % 3, "low_water": 1} if request_id % 4 else {}
+            node.send_and_run(op, request_id, *args, key=user, **session)
             node.settle()
-        covered = PathSet(paths[0] + paths[1])
+        readable_paths = PathSet(paths[0] + paths[1])
         bodies = node.bodies()
-        told = b"".join(bodies)
-        names = {name for body in bodies for reply in unpack_replies(body) for name in texts(reply)}
+        sent_bytes = b"".join(bodies)
+        names = {name for body in bodies for reply in unpack_replies(body) for name in collect_strings(reply)}
         for key in KEYS:
-            if not covered.covers(RequiredPermission(permissions.READ, key)):
-                assert value_of(key) not in told, (op, args, key)
+            if not readable_paths.covers(RequiredPermission(permissions.READ, key)):
+                assert canary_value(key) not in sent_bytes, (op, args, key)
                 # A key in a rejection is one that the user supplied.
                 assert key not in names, (op, args, key)

@@ -63,7 +63,7 @@ class Follower(SteppedKv):
         return fields[0] if status else ""
 
 
-def raised_from_level_2(directory, level):
+def follower_raised_from_level_2(directory, level):
     node = Follower(directory)
     for write in (("raise_feature_level", 2), ("raise_feature_level", level), *ADD_ROOT):
         node.write(*write)
@@ -75,7 +75,7 @@ def raised_from_level_2(directory, level):
 
 
 @pytest.mark.parametrize("digest_ms", [0, Config().digest_ms])
-def test_no_node_of_a_new_cluster_is_ready_below_the_level(digest_ms):
+def test_new_cluster_is_not_ready_below_latest_level(digest_ms):
     config = replace(Config(), digest_ms=digest_ms)
     cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
     while not all(node.kv.ready for node in cluster.running_nodes()):
@@ -88,11 +88,11 @@ def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
     node.commit(members(1, 1))
-    (skipped,) = node.pop_sent(local.Propose)
-    node.commit(batch(2, skipped.payload, (1, 1, skipped.seq)))
+    (skipped_proposal,) = node.pop_sent(local.Propose)
+    node.commit(batch(2, skipped_proposal.payload, (1, 1, skipped_proposal.seq)))
     node.tick()
-    (repeated,) = node.pop_sent(local.Propose)
-    assert [command[NAME] for command in unpack_batch(repeated.payload)] == ["digest"]
+    (repeated_proposal,) = node.pop_sent(local.Propose)
+    assert [command[NAME] for command in unpack_batch(repeated_proposal.payload)] == ["digest"]
 
 
 def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
@@ -127,7 +127,7 @@ def test_node_is_ready_at_level_1_if_no_rise_is_imminent(tmp_path, keep_level_1)
     assert node.kv.ready
 
 
-def test_wait_for_a_failed_member_ends_and_names_it(tmp_path, caplog):
+def test_readiness_wait_times_out_and_names_failed_member(tmp_path, caplog):
     node = Follower(tmp_path)
     node.report_digest({2: FEATURE_LEVEL})
     node.commit_proposals()
@@ -142,7 +142,7 @@ def test_wait_for_a_failed_member_ends_and_names_it(tmp_path, caplog):
 
 @pytest.mark.parametrize("outcome", ["confirms", "is replaced"])
 def test_auth_enable_waits_for_the_unconfirmed_member(tmp_path, outcome):
-    node = raised_from_level_2(tmp_path, 4)
+    node = follower_raised_from_level_2(tmp_path, 4)
     node.write("confirm_feature_level", node_id=2)
     assert "waiting for h3:1 (node 3) to confirm feature level 4" in node.enable_auth(1)
     assert not node.machine.users.accounts.is_enabled
@@ -157,14 +157,14 @@ def test_auth_enable_waits_for_the_unconfirmed_member(tmp_path, outcome):
 def test_auth_enable_at_level_3_needs_reports_after_the_rise(tmp_path):
     node = Follower(tmp_path)
     node.write("raise_feature_level", 2)
-    earlier = node.write("digest")
+    earlier_digest = node.write("digest")
     for write in (("raise_feature_level", 3), *ADD_ROOT):
         node.write(*write)
-    node.write("digest_report", earlier, FORMAT, bytes(32), 3, node_id=3)
+    node.write("digest_report", earlier_digest, FORMAT, bytes(32), 3, node_id=3)
     node.advance(20)
     node.commit_proposals()
     assert "h1:1 (node 1), h2:1 (node 2), h3:1 (node 3)" in node.enable_auth(1)
-    assert node.machine.digests.requested_index > earlier
+    assert node.machine.digests.requested_index > earlier_digest
     node.report_digest({2: 3})
     node.commit_proposals()
     assert "waiting for h3:1 (node 3) to" in node.enable_auth(2)
@@ -173,7 +173,7 @@ def test_auth_enable_at_level_3_needs_reports_after_the_rise(tmp_path):
 
 
 def test_node_confirms_the_rise_from_level_3(tmp_path):
-    node = raised_from_level_2(tmp_path, 3)
+    node = follower_raised_from_level_2(tmp_path, 3)
     node.write("raise_feature_level", 4)
     assert "confirm_feature_level" in node.commit_proposals()
     assert node.machine.unconfirmed_members == {2, 3}
@@ -195,7 +195,7 @@ def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
     )
     node.receive_from_consensus(node.kv.replica.role._replace(role="leader", leader_id=1))
     # The new leader replays the entries of an earlier boot epoch, and then processes the reports.
-    node.commit(*(batch(at, payload(*write), (sender, 0, at)) for at, (sender, *write) in enumerate(log, 2)))
+    node.commit(*(batch(index, payload(*write), (sender, 0, index)) for index, (sender, *write) in enumerate(log, 2)))
     assert "raise_feature_level" in node.commit_proposals()
     for write in (("confirm_feature_level",), *ADD_ROOT):
         node.write(*write)
@@ -209,11 +209,11 @@ def test_node_confirms_only_after_its_anonymous_writes(tmp_path, level, confirma
     node = Follower(tmp_path)
     node.write("raise_feature_level", 2)
     node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
-    (delayed,) = node.pop_sent(local.Propose)
+    (delayed_proposal,) = node.pop_sent(local.Propose)
     node.write("raise_feature_level", level)
     node.report_digest({})
-    assert not any(confirmation.encode() in each.payload for each in node.pop_sent(local.Propose))
-    node.commit_proposal(delayed)
+    assert not any(confirmation.encode() in proposal.payload for proposal in node.pop_sent(local.Propose))
+    node.commit_proposal(delayed_proposal)
     node.report_digest({})
     assert confirmation in node.commit_proposals()
 

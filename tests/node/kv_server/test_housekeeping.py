@@ -19,12 +19,12 @@ from danube_raft.wire.limits import REQUEST_MS
 TTL_MS = 100
 
 
-def proposed(node):
+def take_proposals(node):
     """Return the seq and first command of each batch since the last call."""
-    return {(each.seq, unpack(each.payload)[0][NAME]) for each in node.pop_sent(local.Propose)}
+    return {(proposal.seq, unpack(proposal.payload)[0][NAME]) for proposal in node.pop_sent(local.Propose)}
 
 
-def test_a_lost_expiry_of_what_was_renewed_meanwhile_wakes_nobody(tmp_path):
+def test_lost_expiry_of_renewed_lease_causes_no_busy_loop(tmp_path):
     """A timer in the past without anything due would keep the process busy."""
     node = SteppedKv(tmp_path)
     node.serve()
@@ -37,28 +37,28 @@ def test_a_lost_expiry_of_what_was_renewed_meanwhile_wakes_nobody(tmp_path):
 
     renew(1, TTL_MS)
     node.advance(2 * TTL_MS)
-    assert proposed(node) == {(1, "expire")}
+    assert take_proposals(node) == {(1, "expire")}
     for index in range(2, 80):
         renew(index, 5_000)
         node.advance(1_000)
     assert node.now - start > REQUEST_MS
 
 
-def test_an_expiry_that_got_lost_is_proposed_again(tmp_path):
+def test_lost_expiry_is_proposed_again(tmp_path):
     """The batch is abandoned after `REQUEST_MS`, although the leader has not changed."""
     node = SteppedKv(tmp_path)
     node.serve()
     node.commit(batch(1, payload("put_with_ttl", "/a", b"x", TTL_MS)))
     node.receive_from_consensus(local.Role("leader", 1, 1, 10, node.now, 1))
     node.advance(TTL_MS)
-    assert proposed(node) == {(1, "expire")}
+    assert take_proposals(node) == {(1, "expire")}
     node.advance(REQUEST_MS - 1)
-    assert proposed(node) <= {(1, "expire")}, "the same one, again and again"
+    assert take_proposals(node) <= {(1, "expire")}, "only the same batch is retried"
     node.advance(1)
-    assert proposed(node) == {(2, "expire")}
+    assert take_proposals(node) == {(2, "expire")}
 
 
-def test_compactions_follow_one_another_until_the_history_fits(monkeypatch):
+def test_compaction_repeats_until_history_fits_limit(monkeypatch):
     """Otherwise a large delete would fill the store with its own events."""
     monkeypatch.setattr(history, "MAX_COMPACTED_EVENTS", 3)
     node = SteppedNode(replace(Config(), history_max_events=10))
@@ -68,7 +68,7 @@ def test_compactions_follow_one_another_until_the_history_fits(monkeypatch):
     assert len(node.machine.history.events) <= 12
 
 
-def test_a_follower_releases_memory_once_after_its_state_has_shrunk(tmp_path, monkeypatch):
+def test_follower_releases_memory_once_after_state_shrinks(tmp_path, monkeypatch):
     trims = []
     monkeypatch.setattr(memory, "RELEASE_MIN_BYTES", 10_000)
     monkeypatch.setattr(memory, "_malloc_trim", trims.append)

@@ -8,7 +8,7 @@ from danube_raft.errors import Compacted
 from danube_raft.node.kv_server import key_waiters
 
 
-def waiting_poll(node, prefix):
+def start_poll(node, prefix):
     request = node.send("watch_poll", prefix, node.kv.replica.machine.revision, 5_000)
     node.settle()
     return request
@@ -21,33 +21,33 @@ def poll_result(node, request):
 
 
 @pytest.mark.parametrize("max_events", [0, 100])
-def test_a_poll_skips_other_keys_even_if_their_events_are_compacted(monkeypatch, max_events):
+def test_poll_ignores_compacted_events_of_other_keys(monkeypatch, max_events):
     monkeypatch.setattr(key_waiters, "MAX_EVENTS", max_events)
     node = SteppedNode()
-    woken, idle = waiting_poll(node, ("/a", "/c")), waiting_poll(node, "/idle")
+    matching_poll, idle_poll = start_poll(node, ("/a", "/c")), start_poll(node, "/idle")
     for _ in range(3):
         node.call("put", "/b", b"")
     node.call("compact", node.kv.replica.machine.revision)
-    assert node.pop_replies(woken) == []
+    assert node.pop_replies(matching_poll) == []
     node.call("put", "/c/1", b"")
     node.settle()
     revision = node.kv.replica.machine.revision
-    assert poll_result(node, woken) == (0, ["/c/1"], revision)
+    assert poll_result(node, matching_poll) == (0, ["/c/1"], revision)
     node.advance(5_000)
-    assert poll_result(node, idle) == (0, [], revision)
+    assert poll_result(node, idle_poll) == (0, [], revision)
 
 
-def test_a_poll_fails_if_its_event_is_compacted_in_the_same_batch():
+def test_poll_fails_if_its_event_is_compacted_in_same_batch():
     node = SteppedNode()
-    poll = waiting_poll(node, "/a")
+    poll = start_poll(node, "/a")
     node.send("put", "/a", b"")
     node.send("compact", node.kv.replica.machine.revision + 1)
     node.settle()
     assert [reply[2] for reply in node.pop_replies(poll)] == [Compacted.code]
 
 
-def test_a_write_costs_nothing_for_the_polls_of_other_keys():
-    def work(size):
+def test_write_cost_is_independent_of_unrelated_polls():
+    def count_lines_run(size):
         node = SteppedNode()
         for number in range(size):
             node.send("watch_poll", f"/p/{number:04d}", node.kv.replica.machine.revision, 5_000)
@@ -55,11 +55,11 @@ def test_a_write_costs_nothing_for_the_polls_of_other_keys():
         node.call("put", "/warm", b"")
         return count_executed_lines(lambda: node.call("put", "/p/0001", b""))
 
-    assert work(300) < 1.2 * work(30)
+    assert count_lines_run(300) < 1.2 * count_lines_run(30)
 
 
-def test_releasing_a_lock_costs_nothing_for_the_waiters_of_other_locks():
-    def work(size):
+def test_unlock_cost_is_independent_of_other_locks_waiters():
+    def count_lines_run(size):
         node = SteppedNode()
         for lease in (1, 2):
             node.call("lease_grant", 60_000)
@@ -69,7 +69,7 @@ def test_releasing_a_lock_costs_nothing_for_the_waiters_of_other_locks():
         assert [len(node.pop_replies(request)) for request in requests[:2]] == [1, 0]
         return lines
 
-    assert work(300) < 1.2 * work(30)
+    assert count_lines_run(300) < 1.2 * count_lines_run(30)
 
 
 @pytest.mark.parametrize(
@@ -82,8 +82,8 @@ def test_releasing_a_lock_costs_nothing_for_the_waiters_of_other_locks():
     ],
     ids=lambda operation: operation[0],
 )  # fmt: skip
-def test_an_operation_costs_the_same_with_ten_times_the_keys_leases_and_watches(operation):
-    def work(size):
+def test_operation_cost_is_independent_of_store_size(operation):
+    def count_lines_run(size):
         node = SteppedNode()
         for number in range(size):
             node.send("lease_grant", 60_000)
@@ -94,4 +94,4 @@ def test_an_operation_costs_the_same_with_ten_times_the_keys_leases_and_watches(
         node.call("watch_poll", "/k/0002", 1, 0)
         return count_executed_lines(lambda: node.call(*operation))
 
-    assert work(400) < 1.3 * work(40)
+    assert count_lines_run(400) < 1.3 * count_lines_run(40)

@@ -15,88 +15,88 @@ TERM = 2
 """The term of a cluster's first leader."""
 
 
-def role(node, name, term, leader_id):
+def send_role(node, name, term, leader_id):
     """Send the kv-server a role, as consensus does."""
     node.kv.receive(CONSENSUS, Role(name, term, leader_id, 0, node.now, 0), node.now)
     node.settle()
 
 
-@pytest.mark.parametrize("known", [(), (0, 0), (TERM, 0), (TERM, NODE_ID + 1), (TERM + 1, NODE_ID)])
-def test_what_is_not_known_is_told_at_once(known):
+@pytest.mark.parametrize("known_leadership", [(), (0, 0), (TERM, 0), (TERM, NODE_ID + 1), (TERM + 1, NODE_ID)])
+def test_poll_with_outdated_leader_returns_immediately(known_leadership):
     node = SteppedNode()
-    wait = (60_000,) if known else ()
-    assert node.call("leadership_poll", *known, *wait)[2:] == (NODE_ID, TERM, "leader")
+    wait_argument = (60_000,) if known_leadership else ()
+    assert node.call("leadership_poll", *known_leadership, *wait_argument)[2:] == (NODE_ID, TERM, "leader")
 
 
-def test_a_poll_that_does_not_wait_is_answered_though_nothing_is_new():
+def test_poll_without_wait_returns_unchanged_leader():
     node = SteppedNode()
     assert node.call("leadership_poll", TERM, NODE_ID)[2:] == (NODE_ID, TERM, "leader")
 
 
-def test_what_is_known_is_told_again_when_the_wait_is_over_and_not_before():
+def test_poll_returns_unchanged_leader_at_deadline():
     node = SteppedNode()
-    soon = node.send("leadership_poll", TERM, NODE_ID, 300)
-    late = node.send("leadership_poll", TERM, NODE_ID, 500)
-    endless = node.send("leadership_poll", TERM, NODE_ID, 2**53)
+    short_poll = node.send("leadership_poll", TERM, NODE_ID, 300)
+    long_poll = node.send("leadership_poll", TERM, NODE_ID, 500)
+    unbounded_poll = node.send("leadership_poll", TERM, NODE_ID, 2**53)
     node.settle()
     node.advance(299)
-    assert node.pop_replies(soon) == []
+    assert node.pop_replies(short_poll) == []
     node.advance(1)
-    assert node.pop_replies(soon)[0][7:] == (NODE_ID, TERM, "leader")
-    assert node.pop_replies(late) == []
+    assert node.pop_replies(short_poll)[0][7:] == (NODE_ID, TERM, "leader")
+    assert node.pop_replies(long_poll) == []
     node.advance(200)
-    assert len(node.pop_replies(late)) == 1
+    assert len(node.pop_replies(long_poll)) == 1
     node.advance(REQUEST_MS - 501)
-    assert node.pop_replies(endless) == []
+    assert node.pop_replies(unbounded_poll) == []
     node.advance(1)
-    assert len(node.pop_replies(endless)) == 1
+    assert len(node.pop_replies(unbounded_poll)) == 1
 
 
-def test_a_change_of_term_or_leader_is_pushed_to_all_who_wait_and_once():
+def test_term_or_leader_change_completes_each_poll_once():
     node = SteppedNode()
     for name, term, leader_id in (("follower", 3, 0), ("follower", 3, 7), ("follower", 4, 7)):
-        known = node.call("leadership_poll")
-        polls = [node.send("leadership_poll", known[3], known[2], 60_000) for _ in range(3)]
+        known_leadership = node.call("leadership_poll")
+        polls = [node.send("leadership_poll", known_leadership[3], known_leadership[2], 60_000) for _ in range(3)]
         node.settle()
         assert [node.pop_replies(poll) for poll in polls] == [[], [], []]
-        role(node, name, term, leader_id)
+        send_role(node, name, term, leader_id)
         for poll in polls:
-            ((*_, leader, number, own),) = node.pop_replies(poll)
-            assert (leader, number, own) == (leader_id, term, name)
+            ((*_, leader, reported_term, reported_role),) = node.pop_replies(poll)
+            assert (leader, reported_term, reported_role) == (leader_id, term, name)
     node.advance(61_000)
     assert [node.pop_replies(poll) for poll in polls] == [[], [], []]
 
 
-def test_another_role_under_the_same_leader_is_no_news():
+def test_role_change_alone_does_not_complete_poll():
     node = SteppedNode()
-    role(node, "follower", 2, 0)
+    send_role(node, "follower", 2, 0)
     poll = node.send("leadership_poll", 2, 0, 60_000)
     node.settle()
-    role(node, "pre-candidate", 2, 0)
+    send_role(node, "pre-candidate", 2, 0)
     assert node.pop_replies(poll) == []
-    role(node, "candidate", 3, 0)
+    send_role(node, "candidate", 3, 0)
     assert node.pop_replies(poll)[0][7:] == (0, 3, "candidate")
 
 
-def test_a_leader_that_steps_down_says_so_though_nobody_leads():
+def test_leader_step_down_completes_poll_with_no_leader():
     node = SteppedNode()
     poll = node.send("leadership_poll", TERM, NODE_ID, 60_000)
     node.send("put", "/a", b"1", timeout_ms=60_000)
     node.paused = {LOG}
     node.settle()
     node.advance(node.config.election_max_ms + 2 * node.config.heartbeat_ms)
-    ((*_, leader, _, own),) = node.pop_replies(poll)
+    ((*_, leader, _, reported_role),) = node.pop_replies(poll)
     assert leader == 0
-    assert own != "leader"
+    assert reported_role != "leader"
 
 
-def test_no_more_polls_wait_than_commands_may():
+def test_polls_beyond_quota_are_rejected():
     node = SteppedNode(replace(Config(), waiting_max_commands=2))
     for _ in range(2):
         node.send("leadership_poll", TERM, NODE_ID, 200)
     assert node.call("leadership_poll", TERM, NODE_ID, 200)[0] == errors.Overloaded.code
-    assert node.call("leadership_poll")[2:] == (NODE_ID, TERM, "leader"), "news does not wait"
+    assert node.call("leadership_poll")[2:] == (NODE_ID, TERM, "leader"), "a poll that need not wait is still served"
     node.advance(200)
-    waiting = node.send("leadership_poll", TERM, NODE_ID, 200)
+    pending_poll = node.send("leadership_poll", TERM, NODE_ID, 200)
     node.settle()
-    assert node.pop_replies(waiting) == []
+    assert node.pop_replies(pending_poll) == []

@@ -1,4 +1,4 @@
-"""`lock_list` returns the true holder of each readable lock; `lease_list` returns no ID that a client cannot page from."""
+"""`lock_list` returns the holder of each readable lock; `lease_list` returns only IDs that clients can page from."""
 
 from dataclasses import replace
 
@@ -14,60 +14,60 @@ from danube_raft.node.kv_server import locks as service
 from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
 
 
-def with_leases(count, config=None):
+def node_with_leases(count, config=None):
     node = SteppedNode(config)
     for _ in range(count):
         node.call("lease_grant", 60_000)
     return node
 
 
-def listed(node, prefix=""):
+def list_locks(node, prefix=""):
     """Return each lock's name, holder key and number of waiters, and whether the list is complete."""
-    _, _, found, is_all = node.call("lock_list", prefix)
-    return [(name, holder[0], waiting) for name, holder, _, waiting in found], is_all
+    _, _, rows, is_complete = node.call("lock_list", prefix)
+    return [(name, holder[0], waiter_count) for name, holder, _, waiter_count in rows], is_complete
 
 
-def test_locks_are_listed_with_their_holders_and_those_that_wait():
-    node = with_leases(11)
+def test_lock_list_returns_holders_and_waiter_counts():
+    node = node_with_leases(11)
     for lease in (3, 1, 2):
         node.call("lock", "/locks/a", lease)
     node.call("put", "/etcd/b", b"", False, 11)
     node.call("put", "/brokers/x", b"", False, 1)
     node.call("put_with_ttl", "/private/12", b"", 60_000)
-    a = ("/locks/a", "/locks/a/3", 2)
-    assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
+    lock_a = ("/locks/a", "/locks/a/3", 2)
+    assert list_locks(node) == ([("/etcd", "/etcd/b", 0), lock_a], True)
     for number in range(20):
         node.call("put", f"/more/keys/than/leases{number}", b"")
-    assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
-    assert listed(node, "/locks/") == listed(node, "/locks/a") == ([a], True)
+    assert list_locks(node) == ([("/etcd", "/etcd/b", 0), lock_a], True)
+    assert list_locks(node, "/locks/") == list_locks(node, "/locks/a") == ([lock_a], True)
     assert 59_000 < node.call("lock_list", "/locks/")[2][0][2] <= 60_000
     # The key holds the lock, with or without its lease.
     node.call("put", "/locks/a/3", b"")
-    assert listed(node, "/locks/") == ([a], True)
+    assert list_locks(node, "/locks/") == ([lock_a], True)
 
 
-def test_a_long_list_ends_with_its_page():
-    node = with_leases(1, replace(Config(), page_max_bytes=4_096))
+def test_lock_list_is_truncated_at_page_size():
+    node = node_with_leases(1, replace(Config(), page_max_bytes=4_096))
     for name in "abc":
         node.call("lock", f"/{name}", 1, 0, bytes(3_000))
-    assert listed(node) == ([("/a", "/a/1", 0), ("/b", "/b/1", 0)], False)
-    assert listed(node, "/c") == ([("/c", "/c/1", 0)], True)
+    assert list_locks(node) == ([("/a", "/a/1", 0), ("/b", "/b/1", 0)], False)
+    assert list_locks(node, "/c") == ([("/c", "/c/1", 0)], True)
 
 
-def test_among_too_many_leases_no_waiter_is_taken_for_the_holder(monkeypatch):
+def test_truncated_lock_scan_reports_true_holder(monkeypatch):
     for module in (locks, service):
         monkeypatch.setattr(module, "MAX_LIST_WORK", 5)
-    node = with_leases(10)
+    node = node_with_leases(10)
     for lease in (10, 1):
         node.call("lock", "/a", lease)
     node.call("lock", "/b", 9)
     for number in range(20):
         node.call("put", f"/k{number}", b"")
-    assert listed(node) == ([("/a", "/a/10", 1)], False)
-    assert listed(node, "/b") == ([("/b", "/b/9", 0)], True)
+    assert list_locks(node) == ([("/a", "/a/10", 1)], False)
+    assert list_locks(node, "/b") == ([("/b", "/b/9", 0)], True)
 
 
-def test_a_user_sees_only_the_locks_that_it_may_read(tmp_path):
+def test_lock_list_shows_only_readable_locks(tmp_path):
     node = AuthenticatedKv(tmp_path)
     key = node.add_user("viewer", read=("/mine", "/theirs/2*"))
     for lease in (1, 2):
@@ -81,15 +81,15 @@ def test_a_user_sees_only_the_locks_that_it_may_read(tmp_path):
     assert node.replies(3)[0][2:] == ((), True)
 
 
-def test_a_node_that_has_not_caught_up_lists_no_locks(tmp_path):
+def test_lock_list_is_rejected_before_catch_up(tmp_path):
     node = SteppedKv(tmp_path)
     node.send_and_run("lock_list", 1)
     assert node.replies(1)[0][0] == NoLeader.code
 
 
-def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
-    """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients choose higher IDs."""
-    node = with_leases(1)
+def test_lease_page_stops_at_id_limits_of_old_clients():
+    """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients higher IDs."""
+    node = node_with_leases(1)
     node.machine.feature_level = 3
     for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE):
         assert node.call("lease_grant", 60_000, lease)[0] == 0

@@ -14,17 +14,17 @@ def test_query_is_resent_but_change_is_not(tmp_path):
     node.send_and_run("change_members", 2, "remove", "a:1")
     for _ in range(1 + CHANGE_TIMEOUT_MS // QUERY_RETRY_MS):
         node.advance(QUERY_RETRY_MS)
-    sent = [request.request[0] for request in node.pop_sent(LeaderRequest)]
-    assert (sent.count("change_members"), sent.count("members") > 1) == (1, True)
+    sent_operations = [request.request[0] for request in node.pop_sent(LeaderRequest)]
+    assert (sent_operations.count("change_members"), sent_operations.count("members") > 1) == (1, True)
     assert node.replies(2)[0][0] == Uncertain.code
 
 
 def test_change_rejected_as_overloaded_is_not_sent(tmp_path):
     node = SteppedKv(tmp_path, waiting_max_commands=8)
     node.serve()
-    for number in range(1, 12):
-        node.send("change_members", number, "remove", str(number))
+    for request_id in range(1, 12):
+        node.send("change_members", request_id, "remove", str(request_id))
     node.tick()
-    rejected = {number for number in range(1, 12) if node.replies(number)}
-    assert {node.replies(number)[0][0] for number in rejected} == {Overloaded.code}
+    rejected = {request_id for request_id in range(1, 12) if node.replies(request_id)}
+    assert {node.replies(request_id)[0][0] for request_id in rejected} == {Overloaded.code}
     assert {int(request.request[2]) for request in node.pop_sent(LeaderRequest)} == set(range(1, 12)) - rejected

@@ -11,27 +11,27 @@ from danube_raft.errors import Overloaded, Timeout
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
 from danube_raft.wire.client import pack_request
 
-OTHER = (b"other", b"")
+OTHER_ENVELOPE = (b"other", b"")
 
 
-def node_with(records, size=10, **settings):
+def node_with_keys(records, size=10, **settings):
     node = SteppedNode(replace(Config(), **settings))
     for number in range(records):
         node.call("put", f"/k{number:04}", b"v" * size)
     return node
 
 
-def body(node, envelope, *requests):
+def send_body(node, envelope, *requests):
     node.kv.receive(CLIENTS, FromClient(envelope, b"".join(requests)), node.now)
 
 
-def turns_until_quiet(node):
-    before = node.kv.replica.iterations
+def iterations_until_idle(node):
+    initial_iterations = node.kv.replica.iterations
     node.settle()
-    return node.kv.replica.iterations - before
+    return node.kv.replica.iterations - initial_iterations
 
 
-def test_rejected_transactions_use_up_the_budget_of_an_iteration(tmp_path):
+def test_rejected_transactions_consume_iteration_budget(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     for number in (1, 2):
@@ -39,11 +39,11 @@ def test_rejected_transactions_use_up_the_budget_of_an_iteration(tmp_path):
     assert node.kv.reads.report()["reads_pending"] == 1
 
 
-def test_answers_that_do_not_fit_a_turn_follow_in_the_next_ones():
+def test_reads_beyond_budget_are_deferred_in_order():
     """A rejection would not help, because the retries would be rejected too."""
-    node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20)
-    body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(50)])
-    assert turns_until_quiet(node) >= 25
+    node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20)
+    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(50)])
+    assert iterations_until_idle(node) >= 25
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(number, 0) for number in range(50)]
 
 
@@ -51,88 +51,94 @@ def test_answers_that_do_not_fit_a_turn_follow_in_the_next_ones():
     ("op", "arguments"),
     [("txn", ((), (("get", "/k0000"),))), ("compare_and_swap", ("/k0000", b"other", b""))],
 )
-def test_large_answers_to_writes_follow_in_the_next_turns_too(op, arguments):
+def test_large_write_responses_are_deferred_in_order(op, arguments):
     """Otherwise one frame of small requests could make a node encode a gigabyte at once."""
-    node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20)
-    body(node, ENVELOPE, *[pack_request(op, number, *arguments) for number in range(50)])
-    assert turns_until_quiet(node) >= 25
+    node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20)
+    send_body(node, ENVELOPE, *[pack_request(op, number, *arguments) for number in range(50)])
+    assert iterations_until_idle(node) >= 25
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(number, 0) for number in range(50)]
 
 
-def test_answers_to_writes_wait_in_limited_number():
+def test_deferred_write_responses_are_bounded():
     """A write completes when it is applied.
 
     If only writes were counted, responses could pile up behind a slow reader.
     """
-    node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20, waiting_max_commands=40)
+    node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20, waiting_max_commands=40)
     request = pack_request("txn", 1, (), (("get", "/k0000"),))
-    waiting = []
+    pending_counts = []
     for _ in range(20):
-        body(node, ENVELOPE, *[request] * 5)
+        send_body(node, ENVELOPE, *[request] * 5)
         for name in node.handlers:
             node.step(name)
-        waiting.append(node.kv.report(node.now)["reads_pending"])
+        pending_counts.append(node.kv.report(node.now)["reads_pending"])
     node.settle()
-    assert 5 < max(waiting) < 25
+    assert 5 < max(pending_counts) < 25
     assert {reply[2] for reply in node.replies.pop(ENVELOPE)} == {0, Overloaded.code}
 
 
-def test_a_write_that_was_answered_does_not_count_as_a_waiting_read():
+def test_completed_write_does_not_count_as_pending_read():
     """Otherwise one transaction would make the node reject all later transactions of its connection for seconds."""
-    node = node_with(1, waiting_max_commands=2)
+    node = node_with_keys(1, waiting_max_commands=2)
     for _ in range(3):
-        body(node, ENVELOPE, pack_request("txn", 1, (), (("get", "/k0000"),)))
+        send_body(node, ENVELOPE, pack_request("txn", 1, (), (("get", "/k0000"),)))
         node.settle()
     assert [reply[2] for reply in node.replies.pop(ENVELOPE)] == [0, 0, 0]
 
 
-def test_a_client_with_one_read_does_not_wait_for_all_of_another():
-    node = node_with(100, turn_work_max=500)
-    body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(50)])
-    body(node, OTHER, pack_request("get", 1, "/k0001"))
+def test_single_read_overtakes_backlog_of_another_client():
+    node = node_with_keys(100, turn_work_max=500)
+    send_body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(50)])
+    send_body(node, OTHER_ENVELOPE, pack_request("get", 1, "/k0001"))
     for _ in range(2):
         node.step(KV)
-    assert [reply[1:3] for reply in node.replies[OTHER]] == [(1, 0)]
+    assert [reply[1:3] for reply in node.replies[OTHER_ENVELOPE]] == [(1, 0)]
     assert len(node.replies[ENVELOPE]) < 10
     node.settle()
     assert len(node.replies[ENVELOPE]) == 50
 
 
-def test_a_client_that_is_gone_costs_nothing_more():
+def test_queued_reads_of_closed_connection_are_dropped():
     """Otherwise a client that opens and closes connections could use up the budget of every iteration."""
-    node = node_with(100, turn_work_max=500)
+    node = node_with_keys(100, turn_work_max=500)
     requests = [pack_request("range", number, "/") for number in range(50)]
-    body(node, ENVELOPE, *requests)
+    send_body(node, ENVELOPE, *requests)
     node.kv.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]), node.now)
-    assert turns_until_quiet(node) < 5
-    body(node, ENVELOPE, *requests)
+    assert iterations_until_idle(node) < 5
+    send_body(node, ENVELOPE, *requests)
     node.replies.clear()
     node.settle()
     assert len(node.replies[ENVELOPE]) == 50
 
 
-def test_a_page_of_the_past_is_found_over_several_turns():
+def test_historical_page_scan_spans_several_iterations():
     """The read has to skip ten thousand keys that did not exist at that revision."""
-    node = node_with(1, turn_work_max=10_000)
+    node = node_with_keys(1, turn_work_max=10_000)
     revision = node.machine.revision
     for start in range(0, 21_000, 500):
         numbers = range(start, start + 500)
-        body(node, ENVELOPE, *[pack_request("put", number, f"/a{number:05}", b"") for number in numbers])
+        send_body(node, ENVELOPE, *[pack_request("put", number, f"/a{number:05}", b"") for number in numbers])
         node.settle()
     node.replies.clear()
-    body(node, ENVELOPE, pack_request("range", 1, "/", None, None, revision))
-    turns = 0
+    send_body(node, ENVELOPE, pack_request("range", 1, "/", None, None, revision))
+    iterations = 0
     while not node.replies.get(ENVELOPE):
         node.step(KV)
-        turns += 1
-    assert turns == 3
-    ((_, _, status, *_, records, token, at, count),) = node.replies[ENVELOPE]
-    assert (status, [record[0] for record in records], token, at, count) == (0, ["/k0000"], None, revision, 1)
+        iterations += 1
+    assert iterations == 3
+    ((_, _, status, *_, records, token, page_revision, count),) = node.replies[ENVELOPE]
+    assert (status, [record[0] for record in records], token, page_revision, count) == (
+        0,
+        ["/k0000"],
+        None,
+        revision,
+        1,
+    )
 
 
-def test_a_read_whose_deadline_passes_in_the_queue_is_refused():
-    node = node_with(100, turn_work_max=100)
-    body(node, ENVELOPE, *[pack_request("range", number, "/", timeout_ms=100) for number in range(10)])
+def test_queued_read_times_out_at_deadline():
+    node = node_with_keys(100, turn_work_max=100)
+    send_body(node, ENVELOPE, *[pack_request("range", number, "/", timeout_ms=100) for number in range(10)])
     node.step(KV)
     node.now += 200
     node.settle()
@@ -141,29 +147,29 @@ def test_a_read_whose_deadline_passes_in_the_queue_is_refused():
     assert codes[-1] == Timeout.code
 
 
-def test_one_client_gets_a_quarter_of_the_queue():
-    node = node_with(100, turn_work_max=100, waiting_max_commands=40)
-    body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(20)])
-    body(node, OTHER, *[pack_request("range", number, "/") for number in range(5)])
+def test_one_client_is_limited_to_quarter_of_read_queue():
+    node = node_with_keys(100, turn_work_max=100, waiting_max_commands=40)
+    send_body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(20)])
+    send_body(node, OTHER_ENVELOPE, *[pack_request("range", number, "/") for number in range(5)])
     node.settle()
     assert [reply[2] for reply in node.replies[ENVELOPE]].count(Overloaded.code) == 9
-    assert [reply[2] for reply in node.replies[OTHER]] == [0] * 5
+    assert [reply[2] for reply in node.replies[OTHER_ENVELOPE]] == [0] * 5
 
 
-def test_polls_share_the_budget():
-    node = node_with(100, turn_work_max=1_000)
-    body(node, ENVELOPE, *[pack_request("watch_poll", number, "/none", 1) for number in range(50)])
-    assert turns_until_quiet(node) >= 10
+def test_watch_polls_share_read_budget():
+    node = node_with_keys(100, turn_work_max=1_000)
+    send_body(node, ENVELOPE, *[pack_request("watch_poll", number, "/none", 1) for number in range(50)])
+    assert iterations_until_idle(node) >= 10
     assert [reply[2] for reply in node.replies[ENVELOPE]] == [0] * 50
 
 
-def test_a_thousand_requests_for_the_status_are_one_question_to_consensus():
+def test_concurrent_admin_queries_share_one_consensus_request():
     """If each response scanned all pending requests, 10,000 of them would stall the node for seconds."""
-    node = node_with(0)
-    for op, question in (("status", "StatusRequest"), ("members", "LeaderRequest")):
+    node = node_with_keys(0)
+    for op, message_name in (("status", "StatusRequest"), ("members", "LeaderRequest")):
         node.sent.clear()
         node.replies.clear()
-        body(node, ENVELOPE, *[pack_request(op, number) for number in range(1_000)])
+        send_body(node, ENVELOPE, *[pack_request(op, number) for number in range(1_000)])
         node.settle()
         assert [reply[2] for reply in node.replies[ENVELOPE]] == [0] * 1_000
-        assert {kind.__name__: count for kind, count in node.sent.items()}[question] == 1
+        assert {kind.__name__: count for kind, count in node.sent.items()}[message_name] == 1

@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.wire import local
 
-BEFORE = 5
+APPLIED_ENTRIES = 5
 """Entries that are applied before the test begins; each is one revision."""
 
 
@@ -15,130 +15,130 @@ BEFORE = 5
 def node(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
-    node.commit(*puts(1, BEFORE))
+    node.commit(*puts(1, APPLIED_ENTRIES))
     return node
 
 
-def answered(node, *numbers):
+def succeeded_ids(node, *request_ids):
     """Return the requests that completed without an error."""
-    return [number for number in numbers if any(status == 0 for status, *_ in node.replies(number))]
+    return [request_id for request_id in request_ids if any(status == 0 for status, *_ in node.replies(request_id))]
 
 
-def refusal(node, number):
-    ((status, *_),) = node.replies(number)
+def error_code(node, request_id):
+    ((status, *_),) = node.replies(request_id)
     return int(status)
 
 
-def linearizable(node, *numbers, **header):
-    for number in numbers:
-        node.send_and_run("get", number, "/k1", consistency="linearizable", **header)
+def send_linearizable_reads(node, *request_ids, **header):
+    for request_id in request_ids:
+        node.send_and_run("get", request_id, "/k1", consistency="linearizable", **header)
 
 
-def test_a_session_read_is_answered_at_once_when_its_revision_is_here(node):
+def test_session_read_of_applied_revision_is_immediate(node):
     node.send_and_run("get", 1, "/k1")
     node.send_and_run("get", 2, "/k1", min_revision=(CLUSTER_ID, node.machine.revision))
-    assert answered(node, 1, 2) == [1, 2]
+    assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_a_session_read_waits_for_what_its_client_has_seen(node):
+def test_session_read_waits_for_min_revision(node):
     revision = node.machine.revision
     node.send_and_run("get", 1, "/k1", min_revision=(CLUSTER_ID, revision + 2))
     node.send_and_run("get", 2, "/k1", min_revision=(CLUSTER_ID, revision + 1))
-    assert answered(node, 1, 2) == [], "neither is here, not even the next revision"
-    node.commit(put(BEFORE + 1, "/a"))
-    assert answered(node, 1, 2) == [2]
-    node.commit(put(BEFORE + 2, "/a"))
-    assert answered(node, 1, 2) == [1, 2]
+    assert succeeded_ids(node, 1, 2) == [], "neither revision is applied yet"
+    node.commit(put(APPLIED_ENTRIES + 1, "/a"))
+    assert succeeded_ids(node, 1, 2) == [2]
+    node.commit(put(APPLIED_ENTRIES + 2, "/a"))
+    assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_a_session_read_is_a_timeout_at_its_deadline(node):
+def test_session_read_times_out_at_deadline(node):
     node.send_and_run("get", 1, "/k1", min_revision=(CLUSTER_ID, 100), timeout_ms=100)
     node.advance(99)
     assert node.replies(1) == []
     node.advance(1)
-    assert refusal(node, 1) == errors.Timeout.code
+    assert error_code(node, 1) == errors.Timeout.code
 
 
-def test_a_token_of_another_cluster_is_refused(node):
+def test_read_with_other_cluster_id_is_rejected(node):
     node.send_and_run("get", 1, "/k1", min_revision=(CLUSTER_ID + 1, 1))
-    assert refusal(node, 1) == errors.ClusterIdMismatch.code
+    assert error_code(node, 1) == errors.ClusterIdMismatch.code
 
 
-def test_a_stale_read_is_answered_at_once(node):
+def test_stale_read_ignores_min_revision(node):
     node.send_and_run("get", 1, "/k1", consistency="stale", min_revision=(CLUSTER_ID, 100))
-    assert answered(node, 1) == [1]
+    assert succeeded_ids(node, 1) == [1]
 
 
-def test_linearizable_reads_of_a_turn_share_a_round_and_wait_for_its_index(node):
+def test_linearizable_reads_share_round_and_wait_for_index(node):
     node.send("get", 1, "/k1", consistency="linearizable")
     node.send("get", 2, "/k1", consistency="linearizable")
     node.tick()
-    (asked,) = node.pop_sent(local.ReadIndex)
-    node.receive_from_consensus(local.ReadReady(asked.id, BEFORE + 1))
-    assert answered(node, 1, 2) == []
-    node.commit(put(BEFORE + 1, "/a"))
-    assert answered(node, 1, 2) == [1, 2]
+    (read_index,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))
+    assert succeeded_ids(node, 1, 2) == []
+    node.commit(put(APPLIED_ENTRIES + 1, "/a"))
+    assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_a_read_never_joins_a_round_that_was_sent_before_it_came(node):
+def test_read_does_not_join_round_already_sent(node):
     """The round's index may be older than a write that finished before the read began."""
-    linearizable(node, 1, 2)
-    first, second = node.pop_sent(local.ReadIndex)
-    node.receive_from_consensus(local.ReadReady(first.id, BEFORE))
-    assert answered(node, 1, 2) == [1]
-    node.receive_from_consensus(local.ReadReady(second.id, BEFORE))
-    assert answered(node, 1, 2) == [1, 2]
+    send_linearizable_reads(node, 1, 2)
+    first_round, second_round = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1, 2) == [1]
+    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_a_round_without_answer_is_repeated_under_a_new_number_and_its_late_answer_is_ignored(node):
-    linearizable(node, 1)
-    (first,) = node.pop_sent(local.ReadIndex)
+def test_lost_round_is_retried_and_late_reply_ignored(node):
+    send_linearizable_reads(node, 1)
+    (first_round,) = node.pop_sent(local.ReadIndex)
     node.advance(READ_RETRY_MS)
-    (second,) = node.pop_sent(local.ReadIndex)
-    assert second != first
-    node.receive_from_consensus(local.ReadReady(first.id, BEFORE))
-    assert answered(node, 1) == []
-    node.receive_from_consensus(local.ReadReady(second.id, BEFORE))
-    assert answered(node, 1) == [1]
+    (second_round,) = node.pop_sent(local.ReadIndex)
+    assert second_round != first_round
+    node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == []
+    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == [1]
 
 
-def test_reads_that_an_earlier_leader_was_asked_for_join_a_new_round_at_once(node):
-    linearizable(node, 1)
-    (first,) = node.pop_sent(local.ReadIndex)
+def test_term_change_moves_reads_to_new_round(node):
+    send_linearizable_reads(node, 1)
+    (first_round,) = node.pop_sent(local.ReadIndex)
     node.receive_from_consensus(FOLLOWER._replace(term=2))
-    (second,) = node.pop_sent(local.ReadIndex)
-    node.receive_from_consensus(local.ReadReady(first.id, BEFORE))
-    assert answered(node, 1) == []
-    node.receive_from_consensus(local.ReadReady(second.id, BEFORE))
-    assert answered(node, 1) == [1]
+    (second_round,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == []
+    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == [1]
 
 
-def test_a_linearizable_read_without_a_leader_says_so_at_its_deadline(node):
-    linearizable(node, 1, timeout_ms=2 * READ_RETRY_MS + 10)
+def test_unconfirmed_linearizable_read_fails_with_no_leader(node):
+    send_linearizable_reads(node, 1, timeout_ms=2 * READ_RETRY_MS + 10)
     for _ in range(2):
-        (asked,) = node.pop_sent(local.ReadIndex)
-        node.receive_from_consensus(local.ReadReady(asked.id, -1))
+        (read_index,) = node.pop_sent(local.ReadIndex)
+        node.receive_from_consensus(local.ReadReady(read_index.id, -1))
         node.advance(READ_RETRY_MS)
     assert node.replies(1) == []
     node.advance(10)
-    assert refusal(node, 1) == errors.NoLeader.code
+    assert error_code(node, 1) == errors.NoLeader.code
     node.pop_sent(local.ReadIndex)
     node.advance(5 * READ_RETRY_MS)
-    assert node.pop_sent(local.ReadIndex) == [], "nobody waits for another round"
+    assert node.pop_sent(local.ReadIndex) == [], "no read waits for another round"
 
 
-def test_a_confirmed_read_whose_index_never_comes_is_a_timeout(node):
-    linearizable(node, 1, timeout_ms=100)
-    (asked,) = node.pop_sent(local.ReadIndex)
-    node.receive_from_consensus(local.ReadReady(asked.id, BEFORE + 1))
+def test_confirmed_read_times_out_if_index_is_not_applied(node):
+    send_linearizable_reads(node, 1, timeout_ms=100)
+    (read_index,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))
     node.advance(100)
-    assert refusal(node, 1) == errors.Timeout.code
+    assert error_code(node, 1) == errors.Timeout.code
 
 
-def test_no_more_reads_wait_than_commands_may(tmp_path):
+def test_reads_beyond_quota_are_rejected(tmp_path):
     node = SteppedKv(tmp_path, waiting_max_commands=2)
     node.serve()
-    linearizable(node, 1)
+    send_linearizable_reads(node, 1)
     node.send_and_run("get", 2, "/k1", min_revision=(CLUSTER_ID, 100))
-    linearizable(node, 3)
-    assert refusal(node, 3) == errors.Overloaded.code
+    send_linearizable_reads(node, 3)
+    assert error_code(node, 3) == errors.Overloaded.code

@@ -11,7 +11,7 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 
 
-def test_a_load_says_how_far_it_is(tmp_path):
+def test_snapshot_load_reports_progress(tmp_path):
     """Each report also signals to the watchdog that the process is not stuck."""
     machine = machine_after(*(put(index, f"/k{index}", bytes(MIB)) for index in range(1, 4)))
     plant_snapshot(tmp_path, machine)
@@ -19,19 +19,17 @@ def test_a_load_says_how_far_it_is(tmp_path):
     files = SnapshotFiles(SnapshotDir(tmp_path, CLUSTER_ID), Counter(), reports.append)
     files.open()
     assert files.load(3, 1) is not None
-    read = [f"reading the snapshot: {size} of 3 MiB" for size in range(4)]
-    built = [f"building the state from the snapshot: {percent} %" for percent in (0, 25, 50, 75, 100)]
-    assert reports == read + built
+    read_reports = [f"reading the snapshot: {size} of 3 MiB" for size in range(4)]
+    build_reports = [f"building the state from the snapshot: {percent} %" for percent in (0, 25, 50, 75, 100)]
+    assert reports == read_reports + build_reports
 
 
-def test_the_garbage_collector_never_looks_at_a_state_that_is_being_loaded(tmp_path, monkeypatch):
-    """`on_state_loaded` excludes the state from garbage collection. An earlier collection would take seconds with millions of
-    keys.
-    """
+def test_garbage_collector_is_paused_during_snapshot_load(tmp_path, monkeypatch):
+    """`on_state_loaded` freezes the state. An earlier garbage collection would take seconds with millions of keys."""
     kv_with_snapshots(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
-    collects = []
-    monkeypatch.setattr(node.kv.snapshots.files, "on_state_loaded", lambda: collects.append(gc.isenabled()))
+    gc_states = []
+    monkeypatch.setattr(node.kv.snapshots.files, "on_state_loaded", lambda: gc_states.append(gc.isenabled()))
     node.receive_from_consensus(local.LoadSnapshot(10, 1))
-    assert collects == [False]
+    assert gc_states == [False]
     assert gc.isenabled()

@@ -26,26 +26,26 @@ def node(tmp_path):
     return node
 
 
-def account(node):
+def root_account(node):
     return node.machine.users.accounts.by_name["root"]
 
 
-def sender(node, credentials, key=None):
+def resolve_sender(node, credentials, key=None):
     envelope = ENVELOPE[0], pack_caller(credentials.pack()), b""
     return node.kv.access.resolve_sender(envelope, node.kv.replica.identity.key if key is None else key)
 
 
-def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node):
-    token, login = node.kv.access.tokens.issue("root", account(node)), login_key("root", account(node))
-    presented = [
-        Credentials(True), Credentials(True, token, b"app"), Credentials(False), Credentials(False, token), Credentials(False, token, b"app"),
-        Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
+def test_token_overrides_certificate_once_auth_is_enabled(node):
+    token, login = node.kv.access.tokens.issue("root", root_account(node)), login_key("root", root_account(node))
+    credential_cases = [
+        Credentials(True), Credentials(True, token, b"app"), Credentials(False), Credentials(False, token),
+        Credentials(False, token, b"app"), Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
     ]  # fmt: skip
-    assert [sender(node, each) for each in presented] == [
+    assert [resolve_sender(node, each) for each in credential_cases] == [
         ANONYMOUS, ANONYMOUS, NO_SENDER, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
     ]  # fmt: skip
     node.write("auth_enable")
-    assert [sender(node, each) for each in presented] == [
+    assert [resolve_sender(node, each) for each in credential_cases] == [
         NO_SENDER,
         login,
         NO_SENDER,
@@ -56,24 +56,24 @@ def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node)
     ]
 
 
-def test_only_the_node_itself_may_present_credentials_of_others(node):
+def test_forwarded_credentials_are_ignored_from_users(node):
     key = node.add_user("user")
-    assert sender(node, Credentials(True, name=b"root"), key) == key
+    assert resolve_sender(node, Credentials(True, name=b"root"), key) == key
 
 
-def test_a_token_is_bound_to_the_cluster_and_survives_the_rotation_of_its_key(node):
-    token, users = Tokens(1, KEYS).issue("root", account(node)), node.machine.users
-    rotating = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
-    assert Tokens(1, rotating).verify(token, users) == login_key("root", account(node))
+def test_token_is_cluster_bound_and_survives_key_rotation(node):
+    token, users = Tokens(1, KEYS).issue("root", root_account(node)), node.machine.users
+    rotating_keys = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
+    assert Tokens(1, rotating_keys).verify(token, users) == login_key("root", root_account(node))
     for tokens in (Tokens(2, KEYS), Tokens(1, None), Tokens(1, KEYS._replace(cluster=(NEXT_KEY,)))):
         assert tokens.verify(token, users) == LOGIN_KEY_PREFIX
-    for forged in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
-        assert Tokens(1, KEYS).verify(forged, users) == LOGIN_KEY_PREFIX
+    for forged_token in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
+        assert Tokens(1, KEYS).verify(forged_token, users) == LOGIN_KEY_PREFIX
 
 
-def test_no_response_to_a_client_contains_a_hash(node):
-    for number, op in enumerate(("user_list", "role_list", "whoami", "range", "user_login"), 1):
-        node.send_and_run(op, number, key=ADMIN)
+def test_password_hash_is_returned_only_to_etcd_port(node):
+    for request_id, op in enumerate(("user_list", "role_list", "whoami", "range", "user_login"), 1):
+        node.send_and_run(op, request_id, key=ADMIN)
     assert node.replies(5)[0][0] == PermissionDenied.code
     assert node.replies(1)[0][2]["root"]["has_password"]
     assert not any(HASH in body for body in node.bodies())
@@ -87,32 +87,32 @@ def test_no_response_to_a_client_contains_a_hash(node):
     assert any(HASH in body for body in node.bodies())
 
 
-def test_a_user_may_read_itself_and_its_roles_only(node):
+def test_user_may_read_only_itself_and_its_roles(node):
     key = node.add_user("app")
     for role in ("own", "other"):
         node.write("role_add", role)
     node.write("user_grant_role", "app", "own")
-    asked = [
+    queries = [
         ("user_list", "app"),
         ("role_list", "own"),
         ("user_list", "root"),
         ("role_list", "other"),
         ("user_list", "none"),
     ]
-    for number, (op, name) in enumerate(asked, 1):
-        node.send_and_run(op, number, name, key=key)
-    assert [node.replies(number)[0][0] for number in range(1, 6)] == [0, 0, *[PermissionDenied.code] * 3]
+    for request_id, (op, name) in enumerate(queries, 1):
+        node.send_and_run(op, request_id, name, key=key)
+    assert [node.replies(request_id)[0][0] for request_id in range(1, 6)] == [0, 0, *[PermissionDenied.code] * 3]
 
 
-def test_a_range_watch_needs_only_its_range_and_ends_with_the_permission(node):
+def test_range_watch_needs_its_range_and_closes_on_revocation(node):
     key = node.add_user("app")
     node.write("role_add", "role")
     node.write("user_grant_role", "app", "role")
     node.write("role_grant", "role", b"b", b"d", "read")
     node.send_and_run("watch_range", 1, "b", "d", key=key)
     node.send_and_run("watch_range", 2, "b", None, key=key)
-    for each in "abcd":
-        node.write("put", each, b"")
+    for written_key in "abcd":
+        node.write("put", written_key, b"")
     node.write("role_revoke", "role", b"b", b"d")
     node.write("put", "b", b"")
     frames = node.replies(1)

@@ -26,7 +26,7 @@ def node(tmp_path):
     return node
 
 
-def test_a_slow_connection_that_is_gone_leaves_nothing_to_do(node):
+def test_closed_slow_connection_leaves_no_timer(node):
     """A timer that stayed in the past would keep the process busy permanently."""
     node.advance(NOTIFY_RETRY_MS // 2)
     node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
@@ -34,26 +34,26 @@ def test_a_slow_connection_that_is_gone_leaves_nothing_to_do(node):
     assert [status for status, *_ in node.replies(5)] == [0]
 
 
-def test_a_slow_connection_is_told_once_that_its_watch_has_ended(node):
+def test_slow_connection_gets_one_overloaded_error(node):
     node.advance(2 * NOTIFY_RETRY_MS)
     node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]), node.now)
     node.advance(10 * NOTIFY_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0, errors.Overloaded.code]
 
 
-def test_requests_of_one_client_that_wait_are_bounded_in_bytes(tmp_path):
+def test_pending_reads_of_one_client_are_bounded_in_bytes(tmp_path):
     node = SteppedKv(tmp_path, waiting_max_bytes=4 << 20)
     node.serve()
     key = "/" + "x" * 4_000
-    for number in range(300):
-        node.send("get", number, key, consistency="linearizable")
+    for request_id in range(300):
+        node.send("get", request_id, key, consistency="linearizable")
     node.tick()
-    answers = [node.replies(number) for number in range(300)]
-    assert answers[:250] == [[]] * 250
-    assert answers[-1][0][0] == errors.Overloaded.code
+    replies = [node.replies(request_id) for request_id in range(300)]
+    assert replies[:250] == [[]] * 250
+    assert replies[-1][0][0] == errors.Overloaded.code
 
 
-def test_the_watches_of_a_closed_connection_end_with_it(node):
+def test_disconnect_closes_watches_of_connection(node):
     """No client would cancel these watches, so each disconnect would leak memory."""
     node.send_and_run("watch", 1, "/")
     assert node.kv.watches.count == 1
@@ -61,7 +61,7 @@ def test_the_watches_of_a_closed_connection_end_with_it(node):
     assert node.kv.watches.count == 0
 
 
-def test_a_node_without_a_leader_owes_its_progress_marks(tmp_path):
+def test_progress_marks_are_withheld_without_leader(tmp_path):
     """The node may be partitioned, and clients would mistake stale data for current. Silence makes them fail over."""
     node = SteppedKv(tmp_path)
     node.serve()
@@ -75,7 +75,7 @@ def test_a_node_without_a_leader_owes_its_progress_marks(tmp_path):
     assert len(node.replies(1)) == 2
 
 
-def test_the_etcd_port_gets_marks_and_positions_without_a_leader(tmp_path):
+def test_etcd_port_gets_marks_and_positions_without_leader(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))

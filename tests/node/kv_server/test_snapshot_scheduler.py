@@ -30,11 +30,11 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
 
-# ---------------------------------------------------------------- beginning
+# ---------------------------------------------------------------- startup
 
 
-def test_it_says_first_what_is_there_and_nothing_else_before_consensus_has_chosen(tmp_path):
-    """An Applied before that would mean that the state machine is loaded."""
+def test_startup_sends_only_candidates_until_consensus_chooses(tmp_path):
+    """An earlier Applied would mean that the state machine is loaded."""
     node = SteppedKv(tmp_path)
     assert [message for edge, message in node.sent if edge == CONSENSUS] == [local.SnapshotsFound(())]
     node.sent.clear()
@@ -42,29 +42,34 @@ def test_it_says_first_what_is_there_and_nothing_else_before_consensus_has_chose
     assert node.sent == [(CONSENSUS, local.Applied(0))]
 
 
-def test_a_fresh_node_has_no_directory_of_snapshots_yet(tmp_path):
+def test_missing_snapshot_directory_yields_no_candidates(tmp_path):
     node = SteppedKv(tmp_path / "snapshots")
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(())]
 
 
-def test_a_node_begins_with_the_snapshot_that_consensus_chose(tmp_path):
-    """With the next entries, it reaches the same state as a replay of the whole log."""
-    done = [kv_with_snapshots(tmp_path, 10, 20).stored_snapshots(), [(20, 1), (10, 1)]]
-    assert done[0] == done[1]
+def test_node_loads_snapshot_chosen_by_consensus(tmp_path):
+    """With the next entries, the node reaches the same state as a replay of the whole log."""
+    actual_and_expected = [kv_with_snapshots(tmp_path, 10, 20).stored_snapshots(), [(20, 1), (10, 1)]]
+    assert actual_and_expected[0] == actual_and_expected[1]
     node = SteppedKv(tmp_path, boot_epoch=2)
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1), (10, 1)))]
     node.receive_from_consensus(local.LoadSnapshot(20, 1))
     assert [type(message) for _, message in node.sent] == [local.SnapshotDone, local.Applied]
-    (loaded,) = node.pop_sent(local.SnapshotDone)
-    assert (loaded.index, loaded.term, loaded.chain, loaded.stamp_ms) == (20, 1, chain(20), 200)
+    (snapshot_done,) = node.pop_sent(local.SnapshotDone)
+    assert (snapshot_done.index, snapshot_done.term, snapshot_done.chain, snapshot_done.stamp_ms) == (
+        20,
+        1,
+        chain(20),
+        200,
+    )
     assert node.pop_sent(local.Applied) == [local.Applied(20)]
     assert node.settled == 1
     node.commit(*puts(21, 25))
     assert encode_snapshot(node.machine) == encode_snapshot(machine_after(*puts(1, 25)))
 
 
-def test_entries_that_the_snapshot_holds_are_left_out(tmp_path):
-    """Consensus may have sent them before the snapshot was loaded."""
+def test_entries_covered_by_snapshot_are_skipped(tmp_path):
+    """Consensus may have sent these entries before the snapshot was loaded."""
     kv_with_snapshots(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
     node.receive_from_consensus(local.LoadSnapshot(10, 1), local.Committed(tuple(puts(8, 12))))
@@ -72,7 +77,7 @@ def test_entries_that_the_snapshot_holds_are_left_out(tmp_path):
     assert encode_snapshot(node.machine) == encode_snapshot(machine_after(*puts(1, 12)))
 
 
-def test_a_damaged_snapshot_is_named_and_the_one_before_it_loaded(tmp_path, caplog):
+def test_corrupt_snapshot_is_logged_and_predecessor_loaded(tmp_path, caplog):
     """The file is verified only when its end is reached. If it is corrupt, consensus chooses again."""
     kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
@@ -89,12 +94,12 @@ def test_a_damaged_snapshot_is_named_and_the_one_before_it_loaded(tmp_path, capl
     assert encode_snapshot(node.machine) == encode_snapshot(machine_after(*puts(1, 30)))
     node.take_snapshot()
     assert node.store.path(node.store.list_snapshots().candidates[0]).exists()
-    again = SteppedKv(tmp_path, boot_epoch=3)
-    again.receive_from_consensus(local.LoadSnapshot(30, 1))
-    assert again.machine.applied_index == 30
+    restarted_node = SteppedKv(tmp_path, boot_epoch=3)
+    restarted_node.receive_from_consensus(local.LoadSnapshot(30, 1))
+    assert restarted_node.machine.applied_index == 30
 
 
-def test_a_file_that_is_damaged_at_its_end_is_not_offered(tmp_path, caplog):
+def test_truncated_snapshot_is_not_offered(tmp_path, caplog):
     kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     newest.write_bytes(newest.read_bytes()[:-1])
@@ -103,7 +108,7 @@ def test_a_file_that_is_damaged_at_its_end_is_not_offered(tmp_path, caplog):
     assert newest.name in caplog.text
 
 
-def test_one_that_a_later_version_has_written_is_named_as_such(tmp_path):
+def test_newer_format_snapshot_is_not_counted_as_corrupt(tmp_path):
     """A newer file format is detected immediately, and a newer state format when the snapshot is loaded."""
     kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
@@ -123,8 +128,8 @@ def test_one_that_a_later_version_has_written_is_named_as_such(tmp_path):
     assert node.counters["snapshots_damaged"] == 0
 
 
-def test_one_that_the_disk_could_not_read_is_named_as_such():
-    """The next start may be able to read it."""
+def test_unreadable_snapshot_is_not_counted_as_corrupt():
+    """The next start may be able to read the snapshot."""
     folder = MemoryFolder()
     store = MemorySnapshots(folder, CLUSTER_ID)
     for index in (10, 20):
@@ -143,7 +148,7 @@ def test_one_that_the_disk_could_not_read_is_named_as_such():
     assert node.counters["snapshots_damaged"] == 0
 
 
-def test_a_snapshot_of_another_entry_than_its_name_says_is_damaged(tmp_path):
+def test_snapshot_with_wrong_index_in_name_is_rejected(tmp_path):
     """The checksums are valid, so only the decoded state reveals the problem."""
     plant_snapshot(tmp_path, machine_after(*puts(1, 10)), encode_snapshot(machine_after(*puts(1, 9))))
     node = SteppedKv(tmp_path)
@@ -152,7 +157,7 @@ def test_a_snapshot_of_another_entry_than_its_name_says_is_damaged(tmp_path):
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(())]
 
 
-def test_reads_are_refused_until_a_snapshot_is_loaded_and_caught_up_with(tmp_path):
+def test_reads_are_rejected_until_loaded_and_caught_up(tmp_path):
     kv_with_snapshots(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
     node.send_and_run("get", 1, "/k0")
@@ -165,10 +170,10 @@ def test_reads_are_refused_until_a_snapshot_is_loaded_and_caught_up_with(tmp_pat
     assert node.replies(3)[0][2][1] == b"new"
 
 
-# ---------------------------------------------------------------- making
+# ---------------------------------------------------------------- taking snapshots
 
 
-def test_a_snapshot_is_of_the_index_where_it_began_though_the_state_goes_on(tmp_path):
+def test_snapshot_captures_state_at_its_start_index(tmp_path):
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 10))
@@ -176,17 +181,17 @@ def test_a_snapshot_is_of_the_index_where_it_began_though_the_state_goes_on(tmp_
     assert node.pop_sent(local.GetChain) == [local.GetChain(10)]
     node.commit(*puts(11, 12))
     node.advance(300)
-    assert node.pop_sent(local.SnapshotDone) == [], "without its point it cannot be written"
+    assert node.pop_sent(local.SnapshotDone) == [], "the snapshot needs its chain hash"
     node.receive_from_consensus(local.Chain(10, 1, chain(10)))
     node.commit(*puts(13, 14))
     node.advance(20)
-    (done,) = node.pop_sent(local.SnapshotDone)
+    (snapshot_done,) = node.pop_sent(local.SnapshotDone)
     (meta,) = node.store.list_snapshots().candidates
-    assert done == local.SnapshotDone(10, 1, chain(10), meta.size, meta.sha256, 100, b"")
+    assert snapshot_done == local.SnapshotDone(10, 1, chain(10), meta.size, meta.sha256, 100, b"")
     assert b"".join(node.store.read(meta)) == encode_snapshot(machine_after(*puts(1, 10)))
 
 
-def test_one_is_due_by_the_log_since_the_last_and_not_before_its_time(tmp_path):
+def test_snapshot_needs_log_growth_and_elapsed_backoff(tmp_path):
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 20))
@@ -194,18 +199,18 @@ def test_one_is_due_by_the_log_since_the_last_and_not_before_its_time(tmp_path):
     assert node.pop_sent(local.GetChain) == [], "the node has only just started"
     node.advance(1)
     size = node.complete_snapshot().size_bytes
-    assert size > SMALL_LIMITS.snapshot_log_bytes, "or the next line proves nothing"
+    assert size > SMALL_LIMITS.snapshot_log_bytes, "the snapshot size must determine the next threshold"
     node.advance(10 * SMALL_LIMITS.snapshot_backoff_max_ms)
     assert node.pop_sent(local.GetChain) == [], "nothing was written"
     node.commit(*puts(21, 26))
-    assert node.pop_sent(local.GetChain) == [], "that was more than the least, and less than the last snapshot"
+    assert node.pop_sent(local.GetChain) == [], "the log exceeds the minimum, but not the size of the last snapshot"
     node.commit(*puts(27, 50))
     node.complete_snapshot()
     assert node.stored_snapshots() == [(50, 1), (20, 1)]
 
 
 @pytest.mark.parametrize(("node_id", "wait_ms"), [(1, 0), (5, 200), (9, 400)])
-def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
+def test_snapshots_are_staggered_in_member_order(tmp_path, node_id, wait_ms):
     """All nodes apply the same log at the same time, and encoding occupies a core on each machine."""
     node = SteppedKv(tmp_path, node_id=node_id)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
@@ -224,7 +229,7 @@ def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
     assert node.pop_sent(local.GetChain) == [local.GetChain(60)]
 
 
-def test_nothing_is_made_of_a_state_that_is_in_a_snapshot(tmp_path):
+def test_no_snapshot_is_taken_of_unchanged_state(tmp_path):
     node = kv_with_snapshots(tmp_path, 10)
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
@@ -232,11 +237,11 @@ def test_nothing_is_made_of_a_state_that_is_in_a_snapshot(tmp_path):
     assert node.kv.next_timer() > node.now
 
 
-def test_two_are_kept(tmp_path):
+def test_two_newest_snapshots_are_retained(tmp_path):
     assert kv_with_snapshots(tmp_path, 10, 20, 30, 40).stored_snapshots() == [(40, 1), (30, 1)]
 
 
-def test_one_that_does_not_belong_to_the_log_counts_for_nothing_and_goes(tmp_path):
+def test_snapshot_not_matching_log_is_ignored_then_deleted(tmp_path):
     """A crash during an installation may leave such a file. If it counted, it would evict the snapshot that a restart
     needs.
     """
@@ -244,17 +249,17 @@ def test_one_that_does_not_belong_to_the_log_counts_for_nothing_and_goes(tmp_pat
     plant_snapshot(tmp_path, machine_after(*puts(1, 90)), term=5)
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
     node.receive_from_consensus(local.LoadSnapshot(20, 1))
-    assert len(list(tmp_path.iterdir())) == 3, "it may be all that is left of what a log has lost"
+    assert len(list(tmp_path.iterdir())) == 3, "the file may be the only copy of lost entries"
     node.commit(*puts(21, 30))
     node.take_snapshot()
-    assert node.stored_snapshots() == [(90, 5), (30, 1), (20, 1)], "or the leader's, on its way into the log"
+    assert node.stored_snapshots() == [(90, 5), (30, 1), (20, 1)], "the file may be a snapshot that is being installed"
     for index in (31, 32):
         node.commit(put(index, "/k", term=6))
         node.take_snapshot(term=6)
     assert node.stored_snapshots() == [(32, 6), (31, 6)]
 
 
-def test_a_refused_snapshot_that_is_installed_after_all_stays(tmp_path):
+def test_rejected_snapshot_is_retained_once_installed(tmp_path):
     kv_with_snapshots(tmp_path, 10)
     plant_snapshot(tmp_path, machine_after(*puts(1, 90)))
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
@@ -263,7 +268,7 @@ def test_a_refused_snapshot_that_is_installed_after_all_stays(tmp_path):
     assert node.stored_snapshots() == [(90, 1)]
 
 
-# ---------------------------------------------------------------- failing
+# ---------------------------------------------------------------- failures
 
 
 class FullDisk(SnapshotDir):
@@ -277,14 +282,14 @@ class FullDisk(SnapshotDir):
         return super().writer(index, term, chain)
 
 
-def test_a_full_disk_costs_the_snapshot_and_not_the_node(tmp_path, caplog):
+def test_full_disk_fails_snapshot_and_node_retries(tmp_path, caplog):
     store = FullDisk(tmp_path, CLUSTER_ID)
     node = SteppedKv(tmp_path, store=store)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.advance(SMALL_LIMITS.snapshot_backoff_max_ms)
     node.commit(*puts(1, 20))
-    (asked,) = node.pop_sent(local.GetChain)
-    node.receive_from_consensus(local.Chain(asked.index, 1, chain(asked.index)))
+    (chain_request,) = node.pop_sent(local.GetChain)
+    node.receive_from_consensus(local.Chain(chain_request.index, 1, chain(chain_request.index)))
     node.advance(1)
     assert "no space left" in caplog.text
     assert node.kv.report(node.now)["snapshots_failed"] == 1
@@ -296,7 +301,7 @@ def test_a_full_disk_costs_the_snapshot_and_not_the_node(tmp_path, caplog):
     assert [path.suffix for path in tmp_path.iterdir()] == [".snap"]
 
 
-def test_where_the_disk_was_found_full_none_is_made(tmp_path):
+def test_read_only_node_takes_no_snapshots(tmp_path):
     node = SteppedKv(tmp_path, SMALL_LIMITS, read_only=True)
     node.serve()
     node.commit(*puts(1, 30))
@@ -305,7 +310,7 @@ def test_where_the_disk_was_found_full_none_is_made(tmp_path):
     assert list(tmp_path.glob("*")) == []
 
 
-def test_one_that_takes_too_long_is_given_up_and_tried_again(tmp_path):
+def test_timed_out_snapshot_is_aborted_and_retried(tmp_path):
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.advance(SMALL_LIMITS.snapshot_backoff_max_ms)
@@ -321,7 +326,7 @@ def test_one_that_takes_too_long_is_given_up_and_tried_again(tmp_path):
     assert node.stored_snapshots() == [(22, 1)]
 
 
-def test_old_ones_that_cannot_be_deleted_do_no_harm(tmp_path, caplog, monkeypatch):
+def test_failure_to_delete_old_snapshots_is_only_logged(tmp_path, caplog, monkeypatch):
     node = kv_with_snapshots(tmp_path, 10, 20)
 
     def fail(*_, **__):
@@ -333,7 +338,7 @@ def test_old_ones_that_cannot_be_deleted_do_no_harm(tmp_path, caplog, monkeypatc
     assert "input/output error" in caplog.text
 
 
-def test_a_node_starts_again_without_a_snapshot_of_the_leaders_that_is_not_there(tmp_path):
+def test_missing_leader_snapshot_raises_state_lost(tmp_path):
     """The log starts after the snapshot, so a restart requests another."""
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
@@ -341,7 +346,7 @@ def test_a_node_starts_again_without_a_snapshot_of_the_leaders_that_is_not_there
         node.receive_from_consensus(local.SnapshotInstalled(5, 2))
 
 
-def test_closing_gives_up_what_is_being_made(tmp_path):
+def test_close_aborts_snapshot_in_progress(tmp_path):
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 2))

@@ -30,7 +30,7 @@ def node(tmp_path):
 
 
 @pytest.mark.parametrize("level", [None, "session"])
-def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node, level):
+def test_restarted_node_serves_after_applying_read_index(node, level):
     """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
     node.receive_from_consensus(FOLLOWER)
     node.send_and_run("get", 1, "/k", consistency=level)
@@ -46,7 +46,7 @@ def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node,
     assert node.replies(2)[0][2][1] == b"v"
 
 
-def test_a_stale_read_needs_no_leader_after_a_restart(node):
+def test_stale_read_needs_no_leader_after_restart(node):
     """A stale read waits only for the entries that the node itself had recorded as committed."""
     node.receive_from_consensus(FOLLOWER._replace(leader_id=0, commit_index=2))
     node.commit(NOOP)
@@ -59,7 +59,7 @@ def test_a_stale_read_needs_no_leader_after_a_restart(node):
     assert node.replies(3)[0][0] == NoLeader.code
 
 
-def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node):
+def test_startup_read_index_is_retried_only_with_leader(node):
     node.now += 500
     node.tick()
     assert node.pop_sent(local.ReadIndex) == []
@@ -80,7 +80,7 @@ def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node)
     assert node.kv.ready
 
 
-def test_without_a_leader_the_port_opens_and_says_so(node):
+def test_port_opens_without_leader_and_returns_no_leader(node):
     assert node.peek(OpenPort) == []
     node.now += Config().election_max_ms
     node.tick()
@@ -88,11 +88,11 @@ def test_without_a_leader_the_port_opens_and_says_so(node):
     node.send_and_run("get", 1, "/k")
     node.send_and_run("watch_poll", 2, "/", 0, 0)
     node.send_and_run("put", 3, "/k", b"v")
-    assert [node.replies(number)[0][0] for number in (1, 2, 3)] == [NoLeader.code] * 3
+    assert [node.replies(request_id)[0][0] for request_id in (1, 2, 3)] == [NoLeader.code] * 3
     assert not node.kv.ready
 
 
-def test_a_long_replay_reports_its_progress(node, monkeypatch):
+def test_long_replay_reports_progress(node, monkeypatch):
     """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
     reports = []
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
@@ -102,7 +102,7 @@ def test_a_long_replay_reports_its_progress(node, monkeypatch):
     assert reports == [4, 8, 12]
 
 
-def test_one_long_entry_reports_its_progress(node, monkeypatch):
+def test_large_entry_reports_progress(node, monkeypatch):
     """This also holds for the first entry after a start, and for a state loaded from a snapshot."""
     monkeypatch.setattr(history, "PROGRESS_INTERVAL_KEYS", 2)
     reports = []
@@ -116,43 +116,43 @@ def test_one_long_entry_reports_its_progress(node, monkeypatch):
     assert reports == [16, 8, 0]
 
 
-def test_clients_are_heard_while_a_long_entry_is_applied(node):
-    """They are served in order in the next iteration, which follows immediately.
+def test_client_messages_are_buffered_during_long_apply(node):
+    """Buffered requests are served in order in the next iteration, which follows immediately.
 
     Excess messages stay with the sender.
     """
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
-    arrived = [FromClient(ENVELOPE, pack_request("get", number, "/k")) for number in (1, 2)]
-    node.kv.postpone(lambda: (arrived.pop(0),) if arrived else None)
-    assert not arrived
+    unread_messages = [FromClient(ENVELOPE, pack_request("get", request_id, "/k")) for request_id in (1, 2)]
+    node.kv.postpone(lambda: (unread_messages.pop(0),) if unread_messages else None)
+    assert not unread_messages
     assert node.kv.next_timer() <= node.now
     node.send("put", 3, "/k", b"v")
     node.tick()
     assert node.pop_sent(local.Propose)
-    assert [reply[0] for number in (1, 2) for reply in node.replies(number)] == [0, 0]
-    large = FromClient(ENVELOPE, b"x" * (node.kv.replica.config.waiting_max_bytes // 2))
+    assert [reply[0] for request_id in (1, 2) for reply in node.replies(request_id)] == [0, 0]
+    large_message = FromClient(ENVELOPE, b"x" * (node.kv.replica.config.waiting_max_bytes // 2))
     received = []
-    node.kv.postpone(lambda: received.append(1) or (large,))
+    node.kv.postpone(lambda: received.append(1) or (large_message,))
     assert len(received) == 2
 
 
-def test_few_writes_that_read_much_share_an_entry(node):
+def test_read_heavy_writes_are_split_across_entries(node):
     """An entry is applied without interruption on every replica."""
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
-    room = node.kv.replica.config.batch_max_bytes
-    for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
-        for number in range(2 * room // (RECORD_BYTES * RECORDS_MIN)):
-            node.send("txn", number + 1, (), steps)
+    batch_bytes = node.kv.replica.config.batch_max_bytes
+    for steps, fits_one_entry in (((("get", "/a"),), True), ((("range", "/"),), False)):
+        for request_id in range(2 * batch_bytes // (RECORD_BYTES * RECORDS_MIN)):
+            node.send("txn", request_id + 1, (), steps)
         node.tick()
-        assert (len(node.pop_sent(local.Propose)) == 1) is fit
+        assert (len(node.pop_sent(local.Propose)) == 1) is fits_one_entry
 
 
-def test_what_serves_requests_leaves_no_reference_cycles():
-    """Only the garbage collector could free them, and it skips objects that have survived two collections."""
+def test_serving_requests_creates_no_reference_cycles():
+    """Only the garbage collector could free cycles, and it skips objects that have survived two collections."""
     node = SteppedNode()
 
-    def serve(turn):
-        key, lease = f"/k{turn}", node.call("lease_grant", 60_000)[2]
+    def serve(iteration):
+        key, lease = f"/k{iteration}", node.call("lease_grant", 60_000)[2]
         steps = ("put", key, b"2"), ("get", key), ("range", "/", None, False), ("allocate_id", "n", 1)
         node.call("put", key, b"1", True, lease)
         assert node.call("txn", (("value", key, b"1"),), steps, (("delete", key),))[2]
@@ -165,8 +165,8 @@ def test_what_serves_requests_leaves_no_reference_cycles():
     gc.collect()
     gc.disable()
     try:
-        for turn in range(1, 10):
-            serve(turn)
+        for iteration in range(1, 10):
+            serve(iteration)
         assert gc.collect() == 0
     finally:
         gc.enable()

@@ -17,14 +17,14 @@ from danube_raft.wire import local
 from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
 
 
-def leader(directory, *entries):
+def plant_leader_snapshot(directory, *entries):
     """The leader's state after these entries, whose snapshot has arrived in the directory."""
     machine = machine_after(*entries)
     plant_snapshot(directory, machine)
     return machine
 
 
-def follower(directory):
+def serving_follower(directory):
     """A node that has applied five entries, and serves."""
     node = SteppedKv(directory)
     node.serve()
@@ -37,10 +37,10 @@ def install(node, machine):
     node.receive_from_consensus(local.SnapshotInstalled(machine.applied_index, machine.applied_term))
 
 
-def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):
+def test_install_replaces_state_and_later_entries_apply(tmp_path):
     """The snapshot contains the entries that were in flight."""
-    node = follower(tmp_path)
-    machine = leader(tmp_path, *puts(1, 20))
+    node = serving_follower(tmp_path)
+    machine = plant_leader_snapshot(tmp_path, *puts(1, 20))
     install(node, machine)
     assert [type(message) for _, message in node.sent[:2]] == [local.SnapshotDone, local.Applied]
     assert node.pop_sent(local.SnapshotDone)[0].index == 20
@@ -49,63 +49,63 @@ def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):
     for entry in puts(21, 22):
         machine.apply(entry)
     assert encode_snapshot(node.machine) == encode_snapshot(machine)
-    assert node.settled == 2, "once at its start"
+    assert node.settled == 2, "called at startup and after the install"
 
 
-def test_the_old_state_is_freed_without_a_garbage_collection(tmp_path):
+def test_install_frees_old_state_without_garbage_collection(tmp_path):
     """A garbage collection would scan the whole new state too, which takes seconds with millions of keys."""
-    node = follower(tmp_path)
-    machine = leader(tmp_path, *puts(1, 20))
-    before = weakref.ref(node.machine.users)
+    node = serving_follower(tmp_path)
+    machine = plant_leader_snapshot(tmp_path, *puts(1, 20))
+    old_users_ref = weakref.ref(node.machine.users)
     with gc_paused():
         install(node, machine)
-        assert before() is None
+        assert old_users_ref() is None
 
 
-def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_start():
+def test_read_error_during_install_is_not_treated_as_corruption():
     """If the snapshot counted as corrupt, the node would request it from the leader again."""
     folder, machine = MemoryFolder(), machine_after(*puts(1, 20))
     store = MemorySnapshots(folder, 77)
     writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN)
     writer.write(encode_snapshot(machine))
     meta = writer.commit()
-    saved = SnapshotFiles(store, Counter())
-    for before in range(3):
-        folder.fail_next(READ, successes_first=before)
+    files = SnapshotFiles(store, Counter())
+    for successful_reads in range(3):
+        folder.fail_next(READ, successes_first=successful_reads)
         with pytest.raises(DiskFailed):
-            saved.install(meta.index, meta.term)
+            files.install(meta.index, meta.term)
     assert not folder.armed_operations
-    assert encode_snapshot(saved.install(meta.index, meta.term)) == encode_snapshot(machine)
+    assert encode_snapshot(files.install(meta.index, meta.term)) == encode_snapshot(machine)
     with pytest.raises(StateLost, match="is missing"):
-        saved.install(meta.index + 1, meta.term)
+        files.install(meta.index + 1, meta.term)
     folder.flip_bit(meta.name, 0)
     with pytest.raises(StateLost, match="header"):
-        saved.install(meta.index, meta.term)
+        files.install(meta.index, meta.term)
 
 
-def test_a_state_never_goes_back(tmp_path):
+def test_install_of_older_snapshot_keeps_newer_state(tmp_path):
     """More entries may be applied by the time that the snapshot is installed. A restart may still load it."""
-    node = follower(tmp_path)
+    node = serving_follower(tmp_path)
     node.commit(*puts(6, 30))
     node.sent.clear()
-    install(node, leader(tmp_path, *puts(1, 20)))
-    (done,) = node.pop_sent(local.SnapshotDone)
-    assert (done.index, done.stamp_ms) == (20, 200)
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
+    (snapshot_done,) = node.pop_sent(local.SnapshotDone)
+    assert (snapshot_done.index, snapshot_done.stamp_ms) == (20, 200)
     assert set(node.pop_sent(local.Applied)) == {local.Applied(30)}
     node.commit(*puts(31, 31))
-    assert encode_snapshot(node.machine) == encode_snapshot(leader(tmp_path / "other", *puts(1, 31)))
+    assert encode_snapshot(node.machine) == encode_snapshot(plant_leader_snapshot(tmp_path / "other", *puts(1, 31)))
 
 
-def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
+def test_install_completes_pending_writes_from_session_results(tmp_path):
     """A batch that the snapshot covers was applied, or never can be. The next batch may be lost."""
-    node = follower(tmp_path)
+    node = serving_follower(tmp_path)
     node.send_and_run("put", 1, "/a", b"a", client_id=8, serial=3)
     node.send_and_run("put", 2, "/b", b"b")
     node.send_and_run("put", 3, "/c", b"c", client_id=8, serial=5, low_water=3)
     first, second, third = node.pop_sent(local.Propose)
     install(
         node,
-        leader(
+        plant_leader_snapshot(
             tmp_path,
             *puts(1, 6),
             batch(7, first.payload, (1, 1, first.seq)),
@@ -123,32 +123,32 @@ def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
     assert [len(node.replies(number)) for number in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_a_batch_that_the_snapshot_skipped_is_not_called_applied(tmp_path):
-    """The batch's seq is below the highest and its session has no result: it was skipped, or the result was discarded."""
-    node = follower(tmp_path)
+def test_batch_skipped_by_snapshot_fails_as_uncertain(tmp_path):
+    """The batch's seq is below the highest, and its session has no result: it was skipped, or the result expired."""
+    node = serving_follower(tmp_path)
     node.send_and_run("put", 1, "/a", b"a", client_id=8, serial=3)
     node.send_and_run("put", 2, "/b", b"b", client_id=9, serial=1)
     _, second = node.pop_sent(local.Propose)
-    install(node, leader(tmp_path, *puts(1, 6), batch(7, second.payload, (1, 1, second.seq))))
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 6), batch(7, second.payload, (1, 1, second.seq))))
     assert node.replies(1)[0][0] == Uncertain.code
     assert node.replies(2)[0][0] == 0
 
 
-def test_batches_of_an_earlier_boot_say_nothing_about_these(tmp_path):
+def test_install_ignores_batches_of_earlier_boot_epoch(tmp_path):
     """Seqs restart with each boot epoch."""
     node = SteppedKv(tmp_path, boot_epoch=3)
     node.serve()
     node.send_and_run("put", 1, "/a", b"a")
-    (proposed,) = node.pop_sent(local.Propose)
-    install(node, leader(tmp_path, put(1, "/x", origin=(1, 2, 50))))
+    (proposal,) = node.pop_sent(local.Propose)
+    install(node, plant_leader_snapshot(tmp_path, put(1, "/x", origin=(1, 2, 50))))
     assert node.replies(1) == []
-    node.commit(batch(2, proposed.payload, (1, 3, proposed.seq)))
+    node.commit(batch(2, proposal.payload, (1, 3, proposal.seq)))
     assert node.replies(1)[0][0] == 0
 
 
-def test_housekeeping_that_the_snapshot_covers_is_proposed_again_when_due(tmp_path):
+def test_expiry_covered_by_snapshot_is_proposed_again_when_due(tmp_path):
     """No client waits for the command, but the leader's kv-server keeps only one of each kind in flight."""
-    node = follower(tmp_path)
+    node = serving_follower(tmp_path)
     node.receive_from_consensus(local.Role("leader", 2, 1, 0, node.now, 0))
     node.send_and_run("put_with_ttl", 1, "/t", b"v", 100)
     node.commit(batch(6, node.pop_sent(local.Propose)[0].payload, (1, 1, 1)))
@@ -156,81 +156,81 @@ def test_housekeeping_that_the_snapshot_covers_is_proposed_again_when_due(tmp_pa
     (expire,) = node.pop_sent(local.Propose)[:1]
     node.receive_from_consensus(local.Role("follower", 3, 9, 0, node.now, 0))
     node.sent.clear()
-    machine = leader(tmp_path, *puts(1, 5), batch(6, payload("put_with_ttl", "/t", b"v", 100)),
+    machine = plant_leader_snapshot(tmp_path, *puts(1, 5), batch(6, payload("put_with_ttl", "/t", b"v", 100)),
                      batch(7, expire.payload, (1, 1, expire.seq)))  # fmt: skip
     install(node, machine)
     assert len(node.machine.leases) == len(machine.leases)
     node.receive_from_consensus(local.Role("leader", 4, 1, machine.cluster_ms, node.now, 0))
     node.advance(3_000)
-    assert any(b"expire" in proposed.payload for proposed in node.pop_sent(local.Propose))
+    assert any(b"expire" in proposal.payload for proposal in node.pop_sent(local.Propose))
 
 
 # ---------------------------------------------------------------- watches and reads
 
 
-def events(node, number):
+def event_revisions(node, number):
     frames = [reply for reply in node.replies(number) if reply[0] == 0 and reply[2] == 0]
     return [record[3] for frame in frames for _, record, _ in frame[3]]
 
 
-def test_watches_go_on_from_where_they_are(tmp_path):
-    """They get every event once, as if the entries had been applied one by one."""
-    node = follower(tmp_path)
+def test_watches_resume_without_gap_after_install(tmp_path):
+    """The watches get every event once, as if the entries had been applied one by one."""
+    node = serving_follower(tmp_path)
     node.send_and_run("watch", 1, "/", 2, 1 << 20, False, False, True, True)
     node.send_and_run("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
-    assert events(node, 1) == [2, 3, 4, 5, 6]
-    install(node, leader(tmp_path, *puts(1, 20)))
-    assert events(node, 1) == list(range(2, 22))
+    assert event_revisions(node, 1) == [2, 3, 4, 5, 6]
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
+    assert event_revisions(node, 1) == list(range(2, 22))
     assert [record[3] for _, record, _ in node.replies(2)[0][2]] == list(range(7, 22))
     node.commit(*puts(21, 22))
-    assert events(node, 1) == list(range(2, 24))
+    assert event_revisions(node, 1) == list(range(2, 24))
 
 
-def test_watches_that_lost_events_hear_it(tmp_path):
+def test_watches_fail_as_compacted_if_install_skips_events(tmp_path):
     """The watches fail with an error, and never have a gap."""
-    node = follower(tmp_path)
+    node = serving_follower(tmp_path)
     node.send_and_run("watch", 1, "/", 2, 1 << 20, False, False, True, True)
     node.send_and_run("watch_poll", 2, "/", 6, 60_000, False, False, True, True)
-    compacted = batch(20, payload("compact", 15))
-    install(node, leader(tmp_path, *puts(1, 19), compacted))
+    compact_entry = batch(20, payload("compact", 15))
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 19), compact_entry))
     assert node.replies(1)[-1][0] == Compacted.code
     assert node.replies(2)[-1][0] == Compacted.code
 
 
 @pytest.mark.parametrize("level", ["linearizable", "session"])
-def test_reads_that_wait_for_the_state_are_answered_from_the_new_one(tmp_path, level):
-    node = follower(tmp_path)
-    minimum = {"min_revision": (7, 18)} if level == "session" else {}
-    node.send_and_run("get", 1, "/k0", consistency=level, **minimum)
-    for asked in node.pop_sent(local.ReadIndex):
-        node.receive_from_consensus(local.ReadReady(asked.id, 20))
+def test_pending_reads_are_served_from_installed_state(tmp_path, level):
+    node = serving_follower(tmp_path)
+    session_header = {"min_revision": (7, 18)} if level == "session" else {}
+    node.send_and_run("get", 1, "/k0", consistency=level, **session_header)
+    for consensus_request in node.pop_sent(local.ReadIndex):
+        node.receive_from_consensus(local.ReadReady(consensus_request.id, 20))
     assert node.replies(1) == []
-    install(node, leader(tmp_path, *puts(1, 20)))
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
     assert node.replies(1)[0][2][3] == 21
 
 
-def test_a_node_catches_up_by_a_snapshot(tmp_path):
-    """It may cover everything that the leader had committed."""
+def test_node_becomes_ready_through_installed_snapshot(tmp_path):
+    """The snapshot may cover everything that the leader had committed."""
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), local.Role("follower", 1, 9, 0, 0, 0))
     node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 20))
     assert not node.kv.ready
-    install(node, leader(tmp_path, *puts(1, 20)))
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
     assert node.kv.ready
 
 
-# ---------------------------------------------------------------- own snapshots
+# ---------------------------------------------------------------- local snapshots
 
 
-def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
-    """The log no longer reaches back to its state."""
-    node = follower(tmp_path)
+def test_install_aborts_local_snapshot_in_progress(tmp_path):
+    """The log no longer reaches back to the local snapshot's state."""
+    node = serving_follower(tmp_path)
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    (asked,) = node.pop_sent(local.GetChain)
-    install(node, leader(tmp_path, *puts(1, 20)))
+    (consensus_request,) = node.pop_sent(local.GetChain)
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
     node.pop_sent(local.SnapshotDone)
-    node.receive_from_consensus(local.Chain(asked.index, 1, bytes(16)))
+    node.receive_from_consensus(local.Chain(consensus_request.index, 1, bytes(16)))
     node.advance(100)
     assert node.pop_sent(local.SnapshotDone) == []
     assert node.stored_snapshots() == [(20, 1)]
@@ -239,11 +239,11 @@ def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
     assert node.stored_snapshots() == [(40, 1), (20, 1)]
 
 
-def test_a_given_up_snapshot_takes_nothing_of_the_leaders_with_it(tmp_path):
-    """Both may be of the same entry, and have the same name."""
-    node = follower(tmp_path)
+def test_aborted_snapshot_keeps_installed_file_of_same_index(tmp_path):
+    """Both snapshots may cover the same entry, and so have the same name."""
+    node = serving_follower(tmp_path)
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    install(node, leader(tmp_path, *puts(1, 5)))
+    install(node, plant_leader_snapshot(tmp_path, *puts(1, 5)))
     node.advance(100)
     assert node.stored_snapshots() == [(5, 1)]
