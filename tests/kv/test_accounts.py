@@ -18,21 +18,21 @@ from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.permissions import READ, for_range
 
 HASH, SECRET = b"$2a$10$the-hash", b"s" * 32
-DENIED, UNKNOWN = errors.PermissionDenied.code, errors.Unauthenticated.code
-APP = key_of_user("app")
+DENIED, UNAUTHENTICATED = errors.PermissionDenied.code, errors.Unauthenticated.code
+APP_KEY = key_of_user("app")
 
 
-def add(store, name, *granted):
+def add_user(store, name, *role_permissions):
     """Create a user with a password, and a role of the same name with these (key, range end, access) permissions."""
     store.execute("user_create", name, HASH, SECRET)
     store.execute("role_add", name)
     store.execute("user_grant_role", name, name)
-    for permission in granted:
+    for permission in role_permissions:
         store.execute("role_grant", name, *permission)
 
 
-def enable(store):
-    add(store, "root")
+def enable_auth(store):
+    add_user(store, "root")
     store.execute("auth_enable")
 
 
@@ -50,18 +50,18 @@ def store():
     assert restored.users.by_key.keys() == driver.machine.users.by_key.keys()
 
 
-def test_accounts_are_no_keys_and_take_no_revision(store):
-    add(store, "app", (b"/a", b"", "read"))
-    enable(store)
+def test_accounts_create_no_keys_and_no_revision(store):
+    add_user(store, "app", (b"/a", b"", "read"))
+    enable_auth(store)
     assert (store.machine.revision, store.machine.history.records) == (1, {})
 
 
-def test_one_user_has_access_keys_paths_a_password_and_roles(store):
-    add(store, "app", (b"/role", b"", "write"))
+def test_all_credentials_of_a_user_share_its_permissions(store):
+    add_user(store, "app", (b"/role", b"", "write"))
     store.execute("user_key_add", "app", "host", "k" * 40)
     store.execute("user_set", "app", (), ("/path",))
     login = login_key("app", store.machine.users.accounts.by_name["app"])
-    for key in ("k" * 40, APP, login):
+    for key in ("k" * 40, APP_KEY, login):
         assert [status(store, key, "put", each, b"") for each in ("/role", "/path", "/other")] == [
             0,
             0,
@@ -75,24 +75,30 @@ def test_one_user_has_access_keys_paths_a_password_and_roles(store):
 @pytest.mark.parametrize(
     ("command", "details"),
     [
-        (("user_create", "recorded", None, SECRET), accounts.USER_EXISTS), (("user_create", "root", None, SECRET), accounts.USER_EXISTS),
-        (("user_password", "none", HASH, SECRET), accounts.NO_USER), (("user_grant_role", "root", "none"), accounts.NO_ROLE),
-        (("user_revoke_role", "recorded", "root"), accounts.ROLE_NOT_GRANTED), (("user_revoke_role", "root", "root"), accounts.ROOT_REQUIRED),
-        (("user_remove", "root"), accounts.ROOT_REQUIRED), (("role_remove", "root"), accounts.ROOT_REQUIRED),
-        (("role_remove", "none"), accounts.NO_ROLE), (("role_add", "root"), accounts.ROLE_EXISTS),
-        (("role_grant", "root", b"", b"", "read"), accounts.EMPTY_RANGE), (("role_grant", "root", b"b", b"a", "read"), accounts.EMPTY_RANGE),
+        (("user_create", "recorded", None, SECRET), accounts.USER_EXISTS),
+        (("user_create", "root", None, SECRET), accounts.USER_EXISTS),
+        (("user_password", "none", HASH, SECRET), accounts.NO_USER),
+        (("user_grant_role", "root", "none"), accounts.NO_ROLE),
+        (("user_revoke_role", "recorded", "root"), accounts.ROLE_NOT_GRANTED),
+        (("user_revoke_role", "root", "root"), accounts.ROOT_REQUIRED),
+        (("user_remove", "root"), accounts.ROOT_REQUIRED),
+        (("role_remove", "root"), accounts.ROOT_REQUIRED),
+        (("role_remove", "none"), accounts.NO_ROLE),
+        (("role_add", "root"), accounts.ROLE_EXISTS),
+        (("role_grant", "root", b"", b"", "read"), accounts.EMPTY_RANGE),
+        (("role_grant", "root", b"b", b"a", "read"), accounts.EMPTY_RANGE),
         (("role_revoke", "root", b"a", b""), accounts.PERMISSION_NOT_GRANTED),
     ],
-)  # fmt: skip
-def test_a_rejected_command_changes_nothing(store, command, details):
+)
+def test_rejected_account_command_changes_nothing(store, command, details):
     store.execute("user_set", "recorded", (), ())
-    enable(store)
+    enable_auth(store)
     before = repr(dump(store.machine)["accounts"])
     assert store.result(*command)[::2] == (errors.InvalidArgument.code, (details,))
     assert repr(dump(store.machine)["accounts"]) == before
 
 
-def test_enabling_needs_root_with_its_role_and_no_exposed_node(store):
+def test_auth_enable_needs_root_role_and_no_exposed_node(store):
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_USER,)
     store.execute("user_create", "root", HASH, SECRET)
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_ROLE,)
@@ -105,116 +111,136 @@ def test_enabling_needs_root_with_its_role_and_no_exposed_node(store):
     assert status(store, key_of_user("root"), "compact", 1) == 0
 
 
-def test_an_anonymous_write_is_rejected_from_the_entry_that_enables_authentication(store):
+def test_anonymous_write_is_rejected_while_auth_is_enabled(store):
     assert status(store, ANONYMOUS, "put", "/a", b"") == 0
-    enable(store)
-    assert store.result_for(ANONYMOUS, "put", "/a", b"")[::2] == (UNKNOWN, (NO_CREDENTIALS,))
+    enable_auth(store)
+    assert store.result_for(ANONYMOUS, "put", "/a", b"")[::2] == (UNAUTHENTICATED, (NO_CREDENTIALS,))
     store.execute("auth_disable")
     assert status(store, ANONYMOUS, "put", "/a", b"") == 0
 
 
-def test_a_login_ends_with_its_password_and_with_nothing_else(store):
-    add(store, "app", (b"/a", b"", "write"))
+def test_login_is_invalidated_only_by_password_change(store):
+    add_user(store, "app", (b"/a", b"", "write"))
     login = login_key("app", store.machine.users.accounts.by_name["app"])
-    enable(store)
+    enable_auth(store)
     store.execute("role_grant", "app", b"/b", b"", "write")
     assert status(store, login, "put", "/b", b"") == 0
     store.execute("user_password", "app", HASH, b"t" * 32)
-    assert store.result_for(login, "put", "/a", b"")[::2] == (UNKNOWN, (INVALID_TOKEN,))
+    assert store.result_for(login, "put", "/a", b"")[::2] == (UNAUTHENTICATED, (INVALID_TOKEN,))
 
 
 @pytest.mark.parametrize(
     "change",
-    [("role_revoke", "app", b"/a", b""), ("role_grant", "app", b"/a", b"", "read"), ("role_remove", "app"), ("user_revoke_role", "app", "app")],
-)  # fmt: skip
-def test_a_permission_ends_at_its_place_in_the_log(store, change):
-    add(store, "app", (b"/a", b"", "write"))
-    assert status(store, APP, "put", "/a", b"") == 0
+    [
+        ("role_revoke", "app", b"/a", b""),
+        ("role_grant", "app", b"/a", b"", "read"),
+        ("role_remove", "app"),
+        ("user_revoke_role", "app", "app"),
+    ],
+)
+def test_revoked_permission_applies_to_next_entry(store, change):
+    add_user(store, "app", (b"/a", b"", "write"))
+    assert status(store, APP_KEY, "put", "/a", b"") == 0
     store.execute(*change)
-    assert status(store, APP, "put", "/a", b"") == DENIED
+    assert status(store, APP_KEY, "put", "/a", b"") == DENIED
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        ("put", "/w/a", b"", True), ("delete", "/w/a", True), ("compare_and_swap", "/w/a", None, b""), ("put_with_ttl", "/w/a", b"", 500),
-        ("lock", "/w/l", 1), ("txn", (("value", "/w/a", b""),), ()), ("txn", (), (("delete_range", "/w/", "/w0", True),)),
-        ("txn", (), (), (("txn", (), (("put", "/w/a", b"", True),)),)), ("txn", (), (("txn", (), (), (("get", "/w/a"),)),)),
+        ("put", "/w/a", b"", True),
+        ("delete", "/w/a", True),
+        ("compare_and_swap", "/w/a", None, b""),
+        ("put_with_ttl", "/w/a", b"", 500),
+        ("lock", "/w/l", 1),
+        ("txn", (("value", "/w/a", b""),), ()),
+        ("txn", (), (("delete_range", "/w/", "/w0", True),)),
+        ("txn", (), (), (("txn", (), (("put", "/w/a", b"", True),)),)),
+        ("txn", (), (("txn", (), (), (("get", "/w/a"),)),)),
     ],
-)  # fmt: skip
-def test_a_user_who_may_only_write_learns_no_value(store, command):
-    add(store, "app", (b"/w/", b"/w0", "write"))
-    assert status(store, APP, "txn", (), (("put", "/w/a", b""), ("delete_range", "/w/b", "/w0"))) == 0
-    assert status(store, APP, *command) == DENIED
+)
+def test_write_only_user_cannot_read_values(store, command):
+    add_user(store, "app", (b"/w/", b"/w0", "write"))
+    assert status(store, APP_KEY, "txn", (), (("put", "/w/a", b""), ("delete_range", "/w/b", "/w0"))) == 0
+    assert status(store, APP_KEY, *command) == DENIED
 
 
-def test_a_range_may_span_adjacent_paths_only_from_level_3_on():
+def test_range_spans_adjacent_paths_only_from_level_3():
     store = Driver(level=2)
     store.execute("user_set", "app", (), ("a*", "b*"))
     command = "txn", (), (("delete_range", "a", "c"),)
-    assert status(store, APP, *command) == DENIED
+    assert status(store, APP_KEY, *command) == DENIED
     store.execute("raise_feature_level", 3)
-    assert status(store, APP, *command) == 0
+    assert status(store, APP_KEY, *command) == 0
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
+def test_range_is_permitted_only_if_all_its_keys_are(seed):
     rng = random.Random(seed)
     bounds = [bytes(each) for each in ([0], [97], [97, 0], [97, 98], [98], [99], [99, 255], [100], [255])]
     keys = sorted({*bounds, *[bound + b"\0" for bound in bounds], *[bound + b"\1" for bound in bounds]})
-    granted = [Permission(rng.choice(bounds), rng.choice([b"", b"\0", *bounds[1:]]), "read") for _ in range(4)]
-    granted = [each for each in granted if each.range_end in (b"", b"\0") or each.key < each.range_end]
-    rights = EffectivePermissions(roles={"role": granted})
+    role_permissions = [Permission(rng.choice(bounds), rng.choice([b"", b"\0", *bounds[1:]]), "read") for _ in range(4)]
+    role_permissions = [
+        each for each in role_permissions if each.range_end in (b"", b"\0") or each.key < each.range_end
+    ]
+    effective_permissions = EffectivePermissions(roles={"role": role_permissions})
 
     def is_permitted(key):
         return any(
-            key == first if not end else first <= key and (end == b"\0" or key < end) for first, end, _ in granted
+            key == first if not end else first <= key and (end == b"\0" or key < end)
+            for first, end, _ in role_permissions
         )
 
     for start in bounds:
         for end in (None, *bounds):
-            wanted = for_range(READ, start=to_key(start), end=end and to_key(end))
-            inside = [key for key in keys if start <= key and (end is None or key < end)]
-            assert (rights.find_missing(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
+            requirements = for_range(READ, start=to_key(start), end=end and to_key(end))
+            keys_in_range = [key for key in keys if start <= key and (end is None or key < end)]
+            assert (effective_permissions.find_missing(requirements) is None) == all(
+                map(is_permitted, keys_in_range)
+            ), (role_permissions, start, end)
 
 
-def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
-    add(store, "app", (b"/a/", b"/a0", "readwrite"))
-    add(store, "reader", (b"/a/", b"/a0", "read"))
+def test_certificate_user_needs_permission_on_lease_keys(store):
+    add_user(store, "app", (b"/a/", b"/a0", "readwrite"))
+    add_user(store, "reader", (b"/a/", b"/a0", "read"))
     reader = key_of_user("reader")
     store.execute("lease_grant", 10_000, 7)
-    assert status(store, APP, "put", "/a/1", b"", False, 7) == status(store, reader, "lease_grant", 10_000) == 0
+    assert status(store, APP_KEY, "put", "/a/1", b"", False, 7) == status(store, reader, "lease_grant", 10_000) == 0
     assert status(store, reader, "lease_time_to_live", 7, True) == status(store, reader, "lease_list") == 0
     assert status(store, reader, "lease_keep_alive", (7,)) == status(store, reader, "lease_revoke", 7) == DENIED
-    assert status(store, APP, "lease_keep_alive", (7,)) == 0
+    assert status(store, APP_KEY, "lease_keep_alive", (7,)) == 0
     store.execute("put", "/secret", b"", False, 7)
     for command in (
-        ("put", "/a/2", b"", False, 7), ("txn", (), (("put", "/a/2", b"", False, 7),)), ("lease_keep_alive", (1, 7)), ("lease_revoke", 7),
-        ("lease_time_to_live", 7, True), ("lease_list",),
-    ):  # fmt: skip
-        assert status(store, APP, *command) == DENIED, command
-    assert status(store, APP, "lease_time_to_live", 7) == 0
+        ("put", "/a/2", b"", False, 7),
+        ("txn", (), (("put", "/a/2", b"", False, 7),)),
+        ("lease_keep_alive", (1, 7)),
+        ("lease_revoke", 7),
+        ("lease_time_to_live", 7, True),
+        ("lease_list",),
+    ):
+        assert status(store, APP_KEY, *command) == DENIED, command
+    assert status(store, APP_KEY, "lease_time_to_live", 7) == 0
     assert store.machine.leases.get(1).generation == 0, "a rejected command renews nothing"
 
 
-def test_filling_a_lease_checks_each_key_once(store, monkeypatch):
-    add(store, "app", (b"/a/", b"/a0", "write"))
+def test_attaching_keys_to_lease_checks_each_key_once(store, monkeypatch):
+    add_user(store, "app", (b"/a/", b"/a0", "write"))
     store.execute("lease_grant", 10_000, 7)
-    checked, covers = [], permissions._spans_cover
-    monkeypatch.setattr(permissions, "_spans_cover", lambda *given: checked.append(1) or covers(*given))
+    checks, covers = [], permissions._spans_cover
+    monkeypatch.setattr(permissions, "_spans_cover", lambda *args: checks.append(1) or covers(*args))
     for number in range(100):
-        assert status(store, APP, "put", f"/a/{number}", b"", False, 7) == 0
-    assert len(checked) == 2 * 100, "once on each replica"
+        assert status(store, APP_KEY, "put", f"/a/{number}", b"", False, 7) == 0
+    assert len(checks) == 2 * 100, "once on each replica"
 
 
 def test_user_with_write_paths_keeps_own_leases_at_level_3():
     store = Driver(level=3)
     store.execute("user_set", "app", (), ("/a",))
-    (lease,) = store.result_for(APP, "lease_grant", 10_000)[2]
+    (lease,) = store.result_for(APP_KEY, "lease_grant", 10_000)[2]
     store.execute("put", "/other", b"", False, lease)
     store.execute("put", "/other2", b"", False, store.execute("lease_grant", 10_000)[0])
-    assert [row[0] for row in store.result_for(APP, "lease_list")[2][0]] == [lease]
-    assert status(store, APP, "lease_revoke", lease) == 0
+    assert [row[0] for row in store.result_for(APP_KEY, "lease_list")[2][0]] == [lease]
+    assert status(store, APP_KEY, "lease_revoke", lease) == 0
 
 
 @pytest.mark.parametrize("command", [("user_create", "a", None, SECRET), ("auth_disable",), ("user_remove", "a b")])
@@ -224,11 +250,11 @@ def test_accounts_need_feature_level_3(command):
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])
-def test_a_retry_returns_the_record_of_a_binary_key_from_a_copied_session(store, copy):
-    add(store, "app", (b"/a", b"/b", "readwrite"))
-    enable(store)
+def test_retry_from_copied_session_returns_binary_key_record(store, copy):
+    add_user(store, "app", (b"/a", b"/b", "readwrite"))
+    enable_auth(store)
     store.execute("put", b"/a\xff", b"old")
-    retry = APP, "put", b"/a\xff", b"new", True
+    retry = APP_KEY, "put", b"/a\xff", b"new", True
     first = store.result_for(*retry, client_id=5, serial=1)
     assert first[2][2][:2] == (b"/a\xff", b"old")
     if copy == "snapshot":

@@ -32,27 +32,27 @@ def store():
     return Driver()
 
 
-def test_an_empty_store_is_at_revision_1_and_the_first_change_takes_2(store):
+def test_empty_store_starts_at_revision_1(store):
     assert store.machine.revision == 1
     assert store.result("put", "/a", b"1") == (0, 2, (2, 1, None))
 
 
-def test_version_grows_with_each_put_and_starts_again_after_a_delete(store):
+def test_version_increments_on_put_and_resets_after_delete(store):
     assert [store.execute("put", "/a", b"x")[1] for _ in range(3)] == [1, 2, 3]
     store.execute("delete", "/a")
     assert store.execute("put", "/a", b"x") == (6, 1, None)
     assert store.read("get", "/a")[0][2] == 6
 
 
-def test_a_record_keeps_when_it_was_created(store):
+def test_overwrite_preserves_creation_time(store):
     store.execute("put", "/a", b"1")
-    created = WALL_MS + store.now
+    created_at_ms = WALL_MS + store.now
     store.now += 500
     store.execute("put", "/a", b"2")
-    assert store.read("get", "/a") == (("/a", b"2", 2, 3, 2, 0, created),)
+    assert store.read("get", "/a") == (("/a", b"2", 2, 3, 2, 0, created_at_ms),)
 
 
-def test_previous_records_are_returned_when_asked_for(store):
+def test_previous_record_is_returned_on_request(store):
     store.execute("put", "/a", b"1")
     old = store.read("get", "/a")[0]
     assert store.execute("put", "/a", b"2", True) == (3, 2, old)
@@ -60,7 +60,7 @@ def test_previous_records_are_returned_when_asked_for(store):
     assert store.execute("delete", "/a", True) == (1, old)
 
 
-def test_delete_of_a_missing_key_is_no_error_no_revision_and_no_event(store):
+def test_delete_of_missing_key_is_a_no_op(store):
     store.watch("w", "")
     assert store.result("delete", "/a", True) == (0, 1, (0, None))
     assert store.result("delete_prefix", "/a") == (0, 1, (0,))
@@ -76,10 +76,10 @@ def test_delete_prefix_removes_all_matches_in_one_revision(store):
         (1, "/a/1", None, 6),
         (1, "/a/2", None, 6),
     ]
-    assert [r[0] for r in store.read("range", "")[0]] == ["/a", "/b"]
+    assert [record[0] for record in store.read("range", "")[0]] == ["/a", "/b"]
 
 
-def test_compare_and_swap_takes_a_value_a_revision_or_absence(store):
+def test_compare_and_swap_matches_value_revision_or_absence(store):
     assert store.execute("compare_and_swap", "/a", None, b"1") == (True, 2, 1, None)
     current = store.read("get", "/a")[0]
     assert store.execute("compare_and_swap", "/a", None, b"2") == (False, 2, 1, current)
@@ -89,12 +89,12 @@ def test_compare_and_swap_takes_a_value_a_revision_or_absence(store):
     assert store.execute("compare_and_swap", "/a", b"1", b"2") == (True, 3, 2, None)
     assert store.execute("compare_and_swap", "/a", 3, b"3") == (True, 4, 3, None)
     current = store.read("get", "/a")[0]
-    assert store.execute("compare_and_swap", "/a", 3, b"4") == (False, 4, 3, current), "what is there is newer"
+    assert store.execute("compare_and_swap", "/a", 3, b"4") == (False, 4, 3, current), "the stored record is newer"
     assert store.execute("compare_and_swap", "/none", b"", b"1") == (False, 0, 0, None)
     assert store.execute("compare_and_swap", "/none", 4, b"1") == (False, 0, 0, None)
 
 
-def test_ids_are_unique_and_increasing_and_begin_at_1(store):
+def test_allocated_ids_start_at_1_and_increase(store):
     """IDs are reserved through the log. A new leader would reissue IDs that its predecessor had reserved in memory."""
     assert store.execute("allocate_id", "topics") == (1,)
     assert store.execute("allocate_id", "topics", 10) == (2,)
@@ -103,7 +103,7 @@ def test_ids_are_unique_and_increasing_and_begin_at_1(store):
     assert store.value("/counters/topics") == b"12"
 
 
-def test_the_longest_name_of_a_counter_makes_a_key_that_can_be_read(store):
+def test_counter_name_limit_includes_prefix(store):
     """The limit includes the prefix below which counters are stored."""
     name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS_PREFIX)) // 2)
     assert store.execute("allocate_id", name) == (1,)
@@ -114,15 +114,15 @@ def test_the_longest_name_of_a_counter_makes_a_key_that_can_be_read(store):
         store.execute("allocate_id", "")
 
 
-def test_a_counter_is_watched_and_listed_like_a_key(store):
+def test_counter_is_watched_and_listed_like_a_key(store):
     store.watch("w", "/counters/")
     store.execute("allocate_id", "c", 5)
-    assert [(k, r[0], r[1]) for k, r, _ in store.events()["w"]] == [(0, "/counters/c", b"5")]
+    assert [(kind, record[0], record[1]) for kind, record, _ in store.events()["w"]] == [(0, "/counters/c", b"5")]
     assert store.read("get_children", "/counters")[0] == ["/counters/c"]
 
 
 @pytest.mark.parametrize("prefix", ["/", "/c", "/counters", "/counter"])
-def test_nothing_but_allocate_id_touches_a_counter(store, prefix):
+def test_only_allocate_id_can_write_a_counter(store, prefix):
     store.execute("allocate_id", "c")
     store.execute("put", "/counter", b"x")
     store.execute("delete_prefix", prefix)
@@ -139,7 +139,7 @@ def test_nothing_but_allocate_id_touches_a_counter(store, prefix):
     assert store.execute("allocate_id", "c") == (2,)
 
 
-def test_a_counter_ends_before_its_ids_are_too_large_for_json(store):
+def test_counter_stops_at_max_json_integer(store):
     store.execute("allocate_id", "c")
     for machine in (store.machine, store.twin):
         old = machine.history.records["/counters/c"]
@@ -148,7 +148,7 @@ def test_a_counter_ends_before_its_ids_are_too_large_for_json(store):
     assert store.execute("allocate_id", "c") == (MAX_INTEGER,)
 
 
-def test_compact_refuses_what_is_gone_and_what_is_to_come(store):
+def test_compact_rejects_compacted_and_future_revisions(store):
     for _ in range(5):
         store.execute("put", "/a", b"x")
     assert store.result("compact", 7) == (
@@ -161,15 +161,23 @@ def test_compact_refuses_what_is_gone_and_what_is_to_come(store):
     assert store.result("compact", 4) == (0, 6, (4,))
 
 
-def test_a_bad_command_is_an_error_of_its_own_and_the_others_apply(store):
+def test_invalid_command_does_not_affect_rest_of_batch(store):
     """Apply never raises an exception, and every replica gets the same result."""
-    good = command("put", "/a", b"1")
-    bad = (
-        good[:-1], (*good, 1), (*good[:4], 7, *good[5:]), ("get", *good[1:]), ("put", None, *good[2:]), (), 5, "put", b"a",
+    valid = command("put", "/a", b"1")
+    invalid = (
+        valid[:-1],
+        (*valid, 1),
+        (*valid[:4], 7, *valid[5:]),
+        ("get", *valid[1:]),
+        ("put", None, *valid[2:]),
+        (),
+        5,
+        "put",
+        b"a",
         (*command("expire", ())[:-1], (3,)),
-    )  # fmt: skip
-    results = store.apply_payload(codec.pack((good, *bad, good)))
-    assert [status for status, _, _ in results] == [0, *[code(InvalidArgument)] * len(bad), 0]
+    )
+    results = store.apply_payload(codec.pack((valid, *invalid, valid)))
+    assert [status for status, _, _ in results] == [0, *[code(InvalidArgument)] * len(invalid), 0]
     assert store.read("get", "/a")[0][4] == 2
 
 
@@ -177,15 +185,15 @@ def test_a_bad_command_is_an_error_of_its_own_and_the_others_apply(store):
     "garbage",
     [b"", b"\xc1", b"\x93\x01", b"\xa5ab", b"\xdd\xff\xff\xff\xff", b"\x91" * 5000, b"\x05", b"\x90\x90"],
 )
-def test_garbage_is_one_error(store, garbage):
+def test_malformed_batch_yields_one_error(store, garbage):
     assert store.apply_payload(garbage) == [(code(InvalidArgument), 1, (None,))]
 
 
-def test_a_deeply_nested_command_is_refused_and_not_a_recursion_error(store):
+def test_deeply_nested_command_is_rejected(store):
     assert store.apply_payload(b"\x91" * 1015 + b"\x01")[0][0] == code(InvalidArgument)
 
 
-def test_a_copy_of_a_batch_changes_nothing(store):
+def test_duplicate_or_stale_batch_is_skipped(store):
     """The kv-server retries an unacknowledged batch, and both proposals may be committed."""
     put = [request("put", "/a", b"1")]
     assert store.batch(put, (3, 1, 5)) is not None
@@ -199,27 +207,27 @@ def test_a_copy_of_a_batch_changes_nothing(store):
     store.check_equal()
 
 
-def test_an_entry_that_is_not_the_next_one_stops_the_node(store):
+def test_out_of_order_entry_raises_assertion(store):
     entry = Entry(5, 1, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, b"")
     with pytest.raises(AssertionError):
         store.machine.apply(entry)
 
 
-def test_a_bug_in_apply_is_never_swallowed(store, monkeypatch):
+def test_unexpected_exception_in_apply_propagates(store, monkeypatch):
     """A replica that skips an exception diverges from the others."""
     monkeypatch.setattr(store.machine.history, "records", None)
     with pytest.raises(AttributeError):
         store.execute("put", "/a", b"1")
 
 
-def test_a_configuration_is_remembered_for_the_snapshot(store):
+def test_configuration_entry_is_stored_in_state(store):
     packed = pack_configuration(Configuration((Member(3, VOTER, "a:1", "a:2"),)))
     assert store.machine.apply(Entry(1, 3, KIND_CONFIGURATION, 9, 0, NO_ORIGIN, packed)) == []
     assert store.machine.configuration == packed
     assert (store.machine.applied_term, store.machine.cluster_ms) == (3, 9)
 
 
-def test_the_batches_of_a_node_that_has_left_are_forgotten(store):
+def test_origins_of_removed_nodes_are_dropped(store):
     """Each lost disk introduces a new node ID, and the state must not grow with them."""
     put = [request("put", "/a", b"1")]
     for node in (3, 4, 5):
@@ -230,14 +238,14 @@ def test_the_batches_of_a_node_that_has_left_are_forgotten(store):
     assert store.machine.origins == {3: (1, 1), 5: (1, 1)}
 
 
-def test_cluster_time_never_goes_back(store):
+def test_cluster_time_never_decreases(store):
     store.tick(100)
     store.now -= 500
     store.tick(0)
     assert store.machine.cluster_ms == 1_100
 
 
-def test_a_full_store_takes_what_makes_room_and_nothing_else(store, monkeypatch):
+def test_full_store_accepts_only_writes_that_free_space(store, monkeypatch):
     store.execute("put", "/a", b"1")
     store.execute("put_with_ttl", "/t", b"1", 50)
     store.execute("put", "/x", b"1")

@@ -12,64 +12,64 @@ from danube_raft.wire.limits import MAX_STEPS
 ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 
 
-def left(store, prefix):
+def remaining_keys(store, prefix):
     """The keys that `delete_prefix` would delete."""
     return store.machine.reserved.unreserved_keys(store.machine.history, *prefix_range(prefix))
 
 
-def piece(store, prefix, max_keys):
+def next_chunk(store, prefix, max_keys):
     """Return the next chunk of the delete."""
     return next_delete_chunk(store.machine.history, store.machine.reserved, prefix, max_keys)
 
 
-def fill(store, source, count):
+def fill(store, rng, count):
     """Put keys, some of which are prefixes of others. Returns the keys under /p."""
     keys = {"/p", "/pp", "/o", "/q"}
-    alphabet = source.choice(ALPHABETS)
+    alphabet = rng.choice(ALPHABETS)
     while len(keys) < count:
-        keys.add("/p" + "".join(source.choices(alphabet, k=source.randrange(1, 12))))
-    for key in source.sample(sorted(keys), len(keys)):
+        keys.add("/p" + "".join(rng.choices(alphabet, k=rng.randrange(1, 12))))
+    for key in rng.sample(sorted(keys), len(keys)):
         store.execute("put", key, b"")
     return sorted(key for key in keys if key.startswith("/p"))
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_pieces_delete_everything_below_the_prefix_and_nothing_else(seed):
-    source, store = random.Random(seed), Driver()
-    keys = fill(store, source, 120)
-    max_keys, removed = source.choice((1, 2, 7, 30)), 0
-    while len(left(store, "/p")) > max_keys:
-        condition, steps = piece(store, "/p", max_keys)
-        held, results = store.execute("txn", (condition,), steps, ())
-        taken = sum(count for count, *_ in results)
-        assert held
-        assert 0 < taken <= max_keys
-        removed += taken
+def test_chunks_delete_exactly_the_keys_under_prefix(seed):
+    rng, store = random.Random(seed), Driver()
+    keys = fill(store, rng, 120)
+    max_keys, deleted_total = rng.choice((1, 2, 7, 30)), 0
+    while len(remaining_keys(store, "/p")) > max_keys:
+        condition, steps = next_chunk(store, "/p", max_keys)
+        succeeded, results = store.execute("txn", (condition,), steps, ())
+        deleted_count = sum(count for count, *_ in results)
+        assert succeeded
+        assert 0 < deleted_count <= max_keys
+        deleted_total += deleted_count
         # Chunks are in key order, so the first remaining key shows the progress.
-        assert left(store, "/p") == keys[removed:]
+        assert remaining_keys(store, "/p") == keys[deleted_total:]
     assert store.value("/o") == store.value("/q") == b""
     store.check_equal()
 
 
-def test_a_piece_is_as_large_as_it_may_be():
+def test_chunk_uses_shortest_prefix_within_limit():
     """Each chunk costs a round trip."""
     store = Driver()
     for number in range(1_000):
         store.execute("put", f"/many/{number:08}", b"")
-    _, steps = piece(store, "/many/", 100)
+    _, steps = next_chunk(store, "/many/", 100)
     assert steps == (("delete_prefix", "/many/000000"),)
 
 
-def test_a_piece_has_no_more_steps_than_a_transaction_may_have():
+def test_chunk_respects_transaction_step_limit():
     store = Driver()
     for number in range(2 * MAX_STEPS):
         store.execute("put", "/p" + chr(0x4E00 + number), b"")
         store.execute("put", "/p" + chr(0x4E00 + number) + "x", b"")
-    _, steps = piece(store, "/p", 3 * MAX_STEPS)
+    _, steps = next_chunk(store, "/p", 3 * MAX_STEPS)
     assert len(steps) == MAX_STEPS
 
 
-def test_counters_and_users_are_no_part_of_any_piece():
+def test_chunks_skip_reserved_keys():
     """A prefix delete skips reserved keys, and its chunks must skip them too."""
     store = Driver()
     store.execute("allocate_id", "shop")
@@ -77,11 +77,11 @@ def test_counters_and_users_are_no_part_of_any_piece():
     for number in range(20):
         store.execute("put", f"/c{number}", b"")
         store.execute("put", f"/v{number}", b"")
-    removed = 0
-    while left(store, "/"):
-        condition, steps = piece(store, "/", 3)
-        removed += sum(count for count, *_ in store.execute("txn", (condition,), steps, ())[1])
-    assert removed == 41, "with the copy of the user's record"
+    deleted_total = 0
+    while remaining_keys(store, "/"):
+        condition, steps = next_chunk(store, "/", 3)
+        deleted_total += sum(count for count, *_ in store.execute("txn", (condition,), steps, ())[1])
+    assert deleted_total == 41, "with the copy of the user's record"
     assert sorted(store.machine.history.records) == [
         "/counters/shop",
         "/danube-raft/counters/shop",
@@ -89,12 +89,12 @@ def test_counters_and_users_are_no_part_of_any_piece():
     ]
 
 
-def test_a_piece_that_comes_too_late_deletes_nothing():
+def test_stale_chunk_deletes_nothing():
     """Another node has completed the delete and responded. The current keys were written after that."""
     store = Driver()
     for number in range(9):
         store.execute("put", f"/p{number}", b"old")
-    condition, steps = piece(store, "/p", 3)
+    condition, steps = next_chunk(store, "/p", 3)
     store.execute("delete_prefix", "/p")
     for number in range(9):
         store.execute("put", f"/p{number}", b"new")
@@ -102,12 +102,12 @@ def test_a_piece_that_comes_too_late_deletes_nothing():
     assert store.value("/p0") == b"new"
 
 
-def test_a_piece_still_counts_if_its_keys_change_meanwhile():
-    """Otherwise a constantly rewritten key, or a consumer that deletes the first key, would block the delete forever."""
+def test_chunk_succeeds_despite_concurrent_changes():
+    """Otherwise a constantly rewritten key, or a queue consumer, would block the delete forever."""
     store = Driver()
     for number in range(9):
         store.execute("put", f"/p{number}", b"")
-    condition, steps = piece(store, "/p", 3)
+    condition, steps = next_chunk(store, "/p", 3)
     store.execute("delete", "/p0")
     store.execute("put", "/p2", b"again")
     assert store.execute("txn", (condition,), steps, ())[0]

@@ -12,7 +12,7 @@ from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import KIND_BATCH, Entry
 
-A, B, C = (Report(1, bytes([number]) * 32) for number in range(3))
+REPORT_A, REPORT_B, REPORT_C = (Report(1, bytes([number]) * 32) for number in range(3))
 OTHER_FORMAT = Report(2, bytes(32))
 
 
@@ -24,7 +24,7 @@ def apply(machine, data, origin):
     return list(results)
 
 
-def report(index, *reports):
+def report_batch(index, *reports):
     return pack_batch([command("digest_report", index, *report, 1) for report in reports])
 
 
@@ -32,54 +32,56 @@ def report(index, *reports):
 
 
 @pytest.mark.parametrize(
-    ("reports", "voters", "settled", "hopeful", "differ", "diverged"),
+    ("reports", "voters", "has_majority", "is_majority_possible", "has_mismatch", "diverged"),
     [
         ({}, (1, 2, 3), False, True, False, ()),
-        ({1: A}, (1,), True, False, False, ()),
-        ({1: A, 2: A, 3: A}, (1, 2, 3), True, False, False, ()),
-        ({1: A, 2: A, 3: B}, (1, 2, 3), True, False, True, (3,)),
-        ({1: A, 2: A}, (1, 2, 3), True, False, False, ()),
-        ({1: A, 2: B}, (1, 2, 3), False, True, True, ()),
-        ({1: A, 2: B}, (1, 2), False, False, True, ()),
-        ({1: A, 2: B, 3: C}, (1, 2, 3), False, False, True, ()),
+        ({1: REPORT_A}, (1,), True, False, False, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_A}, (1, 2, 3), True, False, False, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B}, (1, 2, 3), True, False, True, (3,)),
+        ({1: REPORT_A, 2: REPORT_A}, (1, 2, 3), True, False, False, ()),
+        ({1: REPORT_A, 2: REPORT_B}, (1, 2, 3), False, True, True, ()),
+        ({1: REPORT_A, 2: REPORT_B}, (1, 2), False, False, True, ()),
+        ({1: REPORT_A, 2: REPORT_B, 3: REPORT_C}, (1, 2, 3), False, False, True, ()),
         # A plurality is not a majority: neither half of the voters nor most of the reporters is enough.
-        ({1: A, 2: A, 3: B, 4: C}, (1, 2, 3, 4), False, False, True, ()),
-        ({1: A, 2: A, 3: B}, (1, 2, 3, 4, 5), False, True, True, ()),
-        ({1: A, 2: A, 3: B, 4: B, 5: C}, (1, 2, 3, 4, 5), False, False, True, ()),
-        ({1: A, 2: A, 3: A, 4: B, 5: C}, (1, 2, 3, 4, 5), True, False, True, (4, 5)),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B, 4: REPORT_C}, (1, 2, 3, 4), False, False, True, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B}, (1, 2, 3, 4, 5), False, True, True, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B, 4: REPORT_B, 5: REPORT_C}, (1, 2, 3, 4, 5), False, False, True, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_A, 4: REPORT_B, 5: REPORT_C}, (1, 2, 3, 4, 5), True, False, True, (4, 5)),
         # A learner is compared and does not count.
-        ({1: A, 2: A, 9: B}, (1, 2, 3), True, False, True, (9,)),
-        ({1: A, 8: A, 9: A, 2: B}, (1, 2, 3), False, True, True, ()),
+        ({1: REPORT_A, 2: REPORT_A, 9: REPORT_B}, (1, 2, 3), True, False, True, (9,)),
+        ({1: REPORT_A, 8: REPORT_A, 9: REPORT_A, 2: REPORT_B}, (1, 2, 3), False, True, True, ()),
         # A hash of another format counts neither as divergence nor as a mismatch.
-        ({1: A, 2: A, 3: OTHER_FORMAT}, (1, 2, 3), True, False, False, ()),
-        ({1: A, 2: A, 3: B, 4: OTHER_FORMAT}, (1, 2, 3), True, False, True, (3,)),
+        ({1: REPORT_A, 2: REPORT_A, 3: OTHER_FORMAT}, (1, 2, 3), True, False, False, ()),
+        ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B, 4: OTHER_FORMAT}, (1, 2, 3), True, False, True, (3,)),
     ],
 )
-def test_diverged_is_who_differs_from_more_than_half_of_the_voters(reports, voters, settled, hopeful, differ, diverged):
-    assert compare_reports(reports, voters) == (settled, hopeful, differ, diverged)
+def test_node_diverges_only_from_majority_of_voters(
+    reports, voters, has_majority, is_majority_possible, has_mismatch, diverged
+):
+    assert compare_reports(reports, voters) == (has_majority, is_majority_possible, has_mismatch, diverged)
 
 
-# ---------------------------------------------------------------- what is heard
+# ---------------------------------------------------------------- reports
 
 
-def test_what_a_node_reported_first_stays_and_is_news_once():
+def test_first_report_is_final_and_announced_once():
     digests = Digests()
-    digests.record_report(7, 1, A, 1)
-    assert digests.reports_at(7) == {}, "nobody asked"
+    digests.record_report(7, 1, REPORT_A, 1)
+    assert digests.reports_at(7) == {}, "no digest was requested"
     digests.record_request(7)
-    digests.record_report(7, 1, A, 1)
-    digests.record_report(7, 1, B, 1)
-    digests.record_report(7, 2, B, 1)
-    assert digests.reports_at(7) == {1: A, 2: B}
+    digests.record_report(7, 1, REPORT_A, 1)
+    digests.record_report(7, 1, REPORT_B, 1)
+    digests.record_report(7, 2, REPORT_B, 1)
+    assert digests.reports_at(7) == {1: REPORT_A, 2: REPORT_B}
     assert digests.pop_updated_indexes() == [7]
     assert digests.pop_updated_indexes() == []
 
 
-def test_only_the_newest_are_kept():
+def test_only_newest_digests_are_retained():
     digests = Digests()
     for index in range(1, MAX_RETAINED_DIGESTS + 3):
         digests.record_request(index)
-        digests.record_report(index, 1, A, 1)
+        digests.record_report(index, 1, REPORT_A, 1)
     assert [index for index in range(1, MAX_RETAINED_DIGESTS + 3) if digests.reports_at(index)] == list(
         range(3, MAX_RETAINED_DIGESTS + 3)
     )
@@ -88,31 +90,31 @@ def test_only_the_newest_are_kept():
 # ---------------------------------------------------------------- commands
 
 
-def test_a_digest_says_where_it_is_and_changes_nothing():
-    machine, plain = populated_machine(), populated_machine()
+def test_digest_returns_its_index_and_changes_no_state():
+    machine, reference = populated_machine(), populated_machine()
     revision = machine.revision
     (result,) = apply(machine, payload("digest"), (7, 1, 1))
     assert result == (STATUS_OK, revision, (143,))
     assert machine.digests.requested_index == 143
-    (result,) = apply(machine, report(143, A), (7, 1, 2))
+    (result,) = apply(machine, report_batch(143, REPORT_A), (7, 1, 2))
     assert result == (STATUS_OK, revision, ())
     for seq in (1, 2):
-        apply(plain, b"", (7, 1, seq))
-    assert encode_snapshot(machine) == encode_snapshot(plain)
+        apply(reference, b"", (7, 1, seq))
+    assert encode_snapshot(machine) == encode_snapshot(reference)
 
 
-def test_a_report_is_of_the_node_that_made_the_batch():
+def test_report_is_attributed_to_batch_origin():
     machine = populated_machine()
     apply(machine, payload("digest"), (7, 1, 1))
-    apply(machine, report(143, A), (8, 1, 1))
-    apply(machine, report(143, B, C), (9, 4, 1))
-    assert machine.digests.reports_at(143) == {8: A, 9: B}
+    apply(machine, report_batch(143, REPORT_A), (8, 1, 1))
+    apply(machine, report_batch(143, REPORT_B, REPORT_C), (9, 4, 1))
+    assert machine.digests.reports_at(143) == {8: REPORT_A, 9: REPORT_B}
 
 
-def test_a_state_that_was_loaded_has_heard_nothing():
+def test_restored_state_has_no_digest_reports():
     machine = populated_machine()
     apply(machine, payload("digest"), (7, 1, 1))
-    apply(machine, report(143, A), (8, 1, 1))
+    apply(machine, report_batch(143, REPORT_A), (8, 1, 1))
     restored = restore(iter([encode_snapshot(machine)]))
     assert restored.digests.requested_index == 0
     assert restored.digests.reports_at(143) == {}

@@ -23,7 +23,7 @@ def later_version(monkeypatch):
     monkeypatch.setattr(limits, "FEATURE_LEVEL", NEXT_LEVEL)
 
 
-def raised(level):
+def store_at_level(level):
     """Return a store that was raised to this level."""
     driver = Driver(level=1)
     driver.execute("put", "/a", b"1")
@@ -32,7 +32,7 @@ def raised(level):
 
 
 @pytest.mark.usefixtures("later_version")
-def test_the_level_is_part_of_the_state_and_never_falls():
+def test_feature_level_is_persisted_and_never_decreases():
     driver = Driver(level=2)
     before = encode_snapshot(driver.machine)
     assert driver.machine.feature_level == 2
@@ -46,13 +46,13 @@ def test_the_level_is_part_of_the_state_and_never_falls():
     assert driver.machine.feature_level == NEXT_LEVEL
 
 
-def test_a_version_that_does_not_know_the_level_stops_before_it_applies_anything_of_it():
+def test_unsupported_level_raises_newer_format():
     with pytest.raises(NewerFormat, match=f"level {NEXT_LEVEL}, but .* supports up to {NEXT_LEVEL - 1}"):
-        raised(NEXT_LEVEL)
+        store_at_level(NEXT_LEVEL)
 
 
-def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypatch, later_version):
-    snapshot = encode_snapshot(raised(2).machine)
+def test_snapshot_of_unsupported_level_is_rejected(monkeypatch, later_version):
+    snapshot = encode_snapshot(store_at_level(2).machine)
     assert restore([snapshot]).feature_level == 2
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 1)
     with pytest.raises(NewerFormat, match="feature level 2, but this version supports up to 1"):
@@ -69,12 +69,12 @@ def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypa
         ({1: 2, 2: 2, 3: 2, 4: 1}, 2),
     ],
 )
-def test_all_members_support_what_the_oldest_of_them_does(levels, supported):
+def test_supported_level_is_minimum_of_all_members(levels, supported):
     """A node that has not reported yet may have changed its release since the previous digest."""
     digests = Digests()
-    for index, found in ((5, {1: 9, 2: 9, 3: 9}), (7, levels)):
+    for index, level_by_node in ((5, {1: 9, 2: 9, 3: 9}), (7, levels)):
         digests.record_request(index)
-        for node_id, level in found.items():
+        for node_id, level in level_by_node.items():
             digests.record_report(index, node_id, Report(1, bytes(32)), level)
     assert digests.supported_level(7, (1, 2, 3)) == supported
 
@@ -84,7 +84,7 @@ def test_all_members_support_what_the_oldest_of_them_does(levels, supported):
 KEY = "k" * 40
 
 
-def test_users_and_counters_get_their_new_records_in_one_revision():
+def test_level_2_migrates_users_and_counters_in_one_revision():
     store = Driver(level=1)
     store.execute("user_set", "broker", ("/a",), ())
     store.execute("user_key_add", "broker", "h", KEY)
@@ -107,9 +107,9 @@ def test_users_and_counters_get_their_new_records_in_one_revision():
     store.check_equal()
 
 
-def test_programs_of_0_1_0_find_the_users_where_they_were():
+def test_user_copies_stay_readable_for_0_1_0_clients():
     """Old clients list `/users/`. No permissions depend on the copies there."""
-    store = raised(2)
+    store = store_at_level(2)
     store.execute("user_set", "broker", ("/a",), ())
     assert store.value("/users/broker") == store.value("/danube-raft/users/broker")
     store.execute("user_set", "broker", ("/b",), ())
@@ -118,7 +118,7 @@ def test_programs_of_0_1_0_find_the_users_where_they_were():
     store.execute("put", "/users/1", b"a customer")
     assert not restore([encode_snapshot(store.machine)]).users.by_name["broker"].admin
     assert store.execute("user_remove", "broker") == (1,)
-    assert store.value("/users/broker") is not None, "it is somebody else's now"
+    assert store.value("/users/broker") is not None, "the key now belongs to the application"
     store.execute("user_set", "1", (), ())
     assert store.value("/users/1") == b"a customer"
     store.execute("user_set", "other", (), ())
@@ -127,7 +127,7 @@ def test_programs_of_0_1_0_find_the_users_where_they_were():
     store.check_equal()
 
 
-def test_the_level_stays_while_other_keys_are_in_the_way():
+def test_keys_in_reserved_prefixes_block_level_2():
     """Release 0.1.0 lets clients write there, and such a record must not become a user."""
     store = Driver(level=1)
     store.execute("put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}')
@@ -139,7 +139,7 @@ def test_the_level_stays_while_other_keys_are_in_the_way():
     assert store.machine.feature_level == 2
 
 
-def test_danubes_brokers_keep_their_election():
+def test_danube_broker_keys_do_not_block_level_2():
     """Its keys are next to the store's internal records."""
     store = Driver(level=1)
     store.execute("put", "/danube-raft/brokers/leader/1", b"7")
@@ -148,8 +148,8 @@ def test_danubes_brokers_keep_their_election():
     assert (store.machine.feature_level, store.value("/danube-raft/brokers/leader/2")) == (2, b"8")
 
 
-def test_any_key_below_counters_is_free_except_for_counters():
-    store = raised(2)
+def test_unmarked_keys_under_counters_are_ordinary():
+    store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/visits", b"7")
     store.execute("put", "/counters/shop/x", b"")
@@ -160,8 +160,8 @@ def test_any_key_below_counters_is_free_except_for_counters():
         store.execute("allocate_id", "visits")
 
 
-def test_a_recovered_cluster_moves_on_counters_only():
-    store = raised(2)
+def test_recovery_bumps_only_marked_counters():
+    store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/name", b"not a number")
     relocate(store.machine, b"")
@@ -178,7 +178,7 @@ def test_a_recovered_cluster_moves_on_counters_only():
         (("allocate_id", "new"), ("txn", (), (("put", "/counters/new", b"abc"),), ())),
     ],
 )
-def test_a_counter_that_a_transaction_begins_is_reserved_within_it(steps):
+def test_counter_is_reserved_within_creating_transaction(steps):
     """Otherwise the counter would not hold a number, and the next ID could not be allocated."""
     driver = Driver()
     driver.execute("put", "/a", b"1")
@@ -187,7 +187,7 @@ def test_a_counter_that_a_transaction_begins_is_reserved_within_it(steps):
     assert driver.execute("allocate_id", "new") == (1,)
 
 
-def test_what_a_transaction_begins_to_count_outlives_its_own_delete():
+def test_new_counter_survives_delete_in_same_transaction():
     driver = Driver()
     driver.execute("txn", (), (("allocate_id", "new"), ("delete_prefix", "/"), ("delete_range", "/counters/", "/d")))
     assert driver.execute("allocate_id", "new") == (2,)

@@ -12,15 +12,15 @@ from danube_raft.kv.record import next_version
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_bulk_changes_match_a_set_and_keep_the_invariants_of_the_library(seed, monkeypatch):
+def test_bulk_changes_match_set_and_keep_invariants(seed, monkeypatch):
     monkeypatch.setattr(key_index, "BULK_THRESHOLD", 2)
-    source, index, model = random.Random(seed), KeyIndex(), set()
+    rng, index, model = random.Random(seed), KeyIndex(), set()
     index._reset(8)
     for _ in range(300):
-        start, density = source.randrange(-100, 300), source.choice((0.1, 0.5, 1, 1))
-        numbers = range(max(0, start), min(300, start + source.choice((3, 30, 400))))
-        keys = {f"{number:03}" for number in numbers if source.random() < density}
-        if source.random() < 0.5:
+        start, density = rng.randrange(-100, 300), rng.choice((0.1, 0.5, 1, 1))
+        numbers = range(max(0, start), min(300, start + rng.choice((3, 30, 400))))
+        keys = {f"{number:03}" for number in numbers if rng.random() < density}
+        if rng.random() < 0.5:
             index.add_sorted(sorted(keys - model))
             model |= keys
         else:
@@ -32,15 +32,15 @@ def test_bulk_changes_match_a_set_and_keep_the_invariants_of_the_library(seed, m
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_past_keys_are_the_keys_with_a_record_or_a_chain(seed):
-    source, store = random.Random(seed), Driver()
+def test_retained_keys_have_a_record_or_a_chain(seed):
+    rng, store = random.Random(seed), Driver()
     history = store.machine.history
     for _ in range(40):
-        for number in source.sample(range(300), source.choice((1, 100))):
+        for number in rng.sample(range(300), rng.choice((1, 100))):
             store.execute("put", f"/{number:03}", b"")
-        store.execute("delete_prefix", source.choice(("/", "/0", "/1", "/15", "/2")))
-        if source.random() < 0.4:
-            store.execute("compact", source.randint(history.compaction_revision, history.revision))
+        store.execute("delete_prefix", rng.choice(("/", "/0", "/1", "/15", "/2")))
+        if rng.random() < 0.4:
+            store.execute("compact", rng.randint(history.compaction_revision, history.revision))
         assert list(history.retained_keys("", None)) == sorted({*history.records, *history.chains})
 
 
@@ -59,7 +59,7 @@ class CountedKey(str):
         return str.__hash__(self)
 
 
-def work_of_a_delete(size):
+def measure_delete_work(size):
     """Key operations to delete, read in the past and compact 200 keys, beside `size` live and `size` deleted keys."""
     history, keys = History(), [CountedKey(f"/{number:06}") for number in range(2 * size + 400)]
     for key in keys:
@@ -75,5 +75,5 @@ def work_of_a_delete(size):
     return CountedKey.uses
 
 
-def test_the_work_of_a_delete_and_of_the_next_past_read_does_not_grow_with_the_history():
-    assert work_of_a_delete(10_000) < 1.2 * work_of_a_delete(1_000)
+def test_delete_cost_does_not_grow_with_history():
+    assert measure_delete_work(10_000) < 1.2 * measure_delete_work(1_000)

@@ -41,15 +41,15 @@ credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=[
 def test_levels_1_to_3_apply_a_log_as_release_0_3_0_does(tmp_path):
     try:
         release = extract_release("0.3.0", tmp_path)
-    except ReleaseUnavailableError as why:
-        pytest.skip(str(why))
-    printed = subprocess.check_output(
+    except ReleaseUnavailableError as error:
+        pytest.skip(str(error))
+    output = subprocess.check_output(
         [sys.executable, seeded_log.__file__, "1", "2", "3"],
         env=os.environ | release.variables,
         text=True,
         timeout=60,
     )
-    assert printed.split() == [seeded_log.hash_log(level) for level in (1, 2, 3)]
+    assert output.split() == [seeded_log.hash_log(level) for level in (1, 2, 3)]
 
 
 # ---------------------------------------------------------------- leases
@@ -85,7 +85,7 @@ def test_lock_expires_after_its_path_is_revoked(sender):
 @pytest.mark.parametrize(
     ("access", "may_list", "may_write"), [("read", 0, DENIED), ("write", DENIED, 0), ("readwrite", 0, 0)]
 )
-def test_role_decides_about_lease_keys(sender, access, may_list, may_write):
+def test_role_permissions_govern_lease_access(sender, access, may_list, may_write):
     store = lock_holder(sender)
     store.execute("user_set", "app", (), ("/b",))
     store.execute("role_add", "role")
@@ -137,7 +137,7 @@ def test_members_stay_unconfirmed_until_they_confirm_or_leave():
 
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_every_rise_to_level_4_needs_confirmation(level):
-    rises = (batch(index, payload("raise_feature_level", each)) for index, each in ((2, level), (3, 4)))
+    rises = (batch(index, payload("raise_feature_level", new_level)) for index, new_level in ((2, level), (3, 4)))
     assert machine_after(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
 
 
@@ -168,11 +168,11 @@ class CopiesModel:
         self.is_enabled = True
         self.users = set()
         self.copies = set()
-        self.own = {}
+        self.application_keys = {}
         """The application's (value, lease), by name."""
 
     def set_user(self, name):
-        if self.is_enabled and name not in self.users | self.own.keys():
+        if self.is_enabled and name not in self.users | self.application_keys.keys():
             self.copies.add(name)
         self.users.add(name)
 
@@ -182,26 +182,26 @@ class CopiesModel:
 
     def write(self, name, content):
         self.copies.discard(name)
-        self.own.pop(name, None)
+        self.application_keys.pop(name, None)
         if content is not None:
-            self.own[name] = content
+            self.application_keys[name] = content
 
     def switch(self, is_enabled):
         before, self.is_enabled = self.copies, is_enabled
-        self.copies = self.users - self.own.keys() if is_enabled else set()
+        self.copies = self.users - self.application_keys.keys() if is_enabled else set()
         return len(before ^ self.copies)
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_user_copies_never_change_application_keys(seed):
-    source, store, model = random.Random(seed), Driver(level=1), CopiesModel()
+    rng, store, model = random.Random(seed), Driver(level=1), CopiesModel()
     store.execute("user_set", "ann", (), ())
     model.set_user("ann")
     store.execute("raise_feature_level", 4)
     (lease,) = store.execute("lease_grant", 1_000)
     for step in range(300):
-        name = source.choice(("ann", "bob", "eve"))
-        action = source.choice(("set", "set", "remove", "put", "imitate", "delete", "switch"))
+        name = rng.choice(("ann", "bob", "eve"))
+        action = rng.choice(("set", "set", "remove", "put", "imitate", "delete", "switch"))
         if action == "set":
             store.execute("user_set", name, (f"/{step}",), ())
             model.set_user(name)
@@ -209,18 +209,20 @@ def test_user_copies_never_change_application_keys(seed):
             store.execute("user_remove", name)
             model.remove_user(name)
         elif action == "switch":
-            is_enabled = source.random() < 0.5
+            is_enabled = rng.random() < 0.5
             assert store.execute("user_copies", is_enabled) == (model.switch(is_enabled),)
         elif action == "delete":
             store.execute("delete", f"/users/{name}")
             model.write(name, None)
         else:
             record = store.value(f"/danube-raft/users/{name}") if action == "imitate" else None
-            content = record or b"own", source.choice((0, 0, lease))
-            name += source.choice(("", "", "", "/profile"))
+            content = record or b"own", rng.choice((0, 0, lease))
+            name += rng.choice(("", "", "", "/profile"))
             store.execute("put", f"/users/{name}", content[0], False, content[1])
             model.write(name, content)
-        expected = model.own | {each: (store.value(f"/danube-raft/users/{each}"), 0) for each in model.copies}
+        expected = model.application_keys | {
+            user: (store.value(f"/danube-raft/users/{user}"), 0) for user in model.copies
+        }
         records = store.machine.history.records
         assert expected == {
             key[7:]: (records[key][VALUE], records[key][LEASE]) for key in records if key.startswith("/users/")

@@ -20,7 +20,7 @@ def store():
     return driver
 
 
-def test_all_keys_of_a_lease_go_at_one_revision(store):
+def test_lease_keys_expire_in_one_revision(store):
     for name in ("/a", "/b", "/c"):
         store.execute("put", name, b"", False, 1)
     store.execute("put", "/b", b"")  # a put without a lease takes the key out of it
@@ -35,7 +35,7 @@ def test_all_keys_of_a_lease_go_at_one_revision(store):
     store.check_equal()
 
 
-def test_a_lease_that_is_kept_alive_lasts(store):
+def test_keep_alive_extends_lease(store):
     store.tick(6_000)
     assert store.execute("lease_keep_alive", (1, 77, 3)) == ((10_000, 0, 10_000),)
     assert store.execute("lease_time_to_live", 2) == (10_000, 4_000, 0)
@@ -46,7 +46,7 @@ def test_a_lease_that_is_kept_alive_lasts(store):
         store.execute("lease_time_to_live", 2)
 
 
-def test_only_a_granted_lease_takes_keys(store):
+def test_keys_attach_only_to_granted_leases(store):
     store.execute("put_with_ttl", "/ttl", b"", 1_000)
     for lease in (4, 5):
         with pytest.raises(errors.LeaseNotFound):
@@ -63,7 +63,7 @@ def test_leases_are_listed_in_pages(store, monkeypatch):
     assert store.execute("lease_list", 4) == ((),)
 
 
-def test_leases_count_towards_the_size_of_the_state(store, monkeypatch):
+def test_leases_count_towards_state_size(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", store.machine.state_bytes + 1)
     store.execute("lease_grant", 1_000)
     with pytest.raises(errors.NoSpace):
@@ -73,17 +73,17 @@ def test_leases_count_towards_the_size_of_the_state(store, monkeypatch):
 def lock(store, name, lease, value=b""):
     """Request a lock. Returns the fencing token and the number of entries ahead in the queue."""
     (token,) = store.execute("lock", name, lease, 0, value)
-    places = [record[KEY] for record in read_queue(store.machine.history, name)]
-    return token, places.index(f"{name}/{lease}")
+    waiters = [record[KEY] for record in read_queue(store.machine.history, name)]
+    return token, waiters.index(f"{name}/{lease}")
 
 
-def test_a_lock_goes_to_the_one_who_asked_first(store):
-    token, ahead = lock(store, "/locks/a", 2)
-    assert ahead == 0
+def test_lock_is_granted_in_request_order(store):
+    token, queue_position = lock(store, "/locks/a", 2)
+    assert queue_position == 0
     assert lock(store, "/locks/a", 1) == (token + 1, 1)
     assert lock(store, "/locks/a", 3, b"x") == (token + 2, 2)
     assert lock(store, "/locks/a", 2) == (token, 0)
-    assert store.machine.revision == token + 2  # who asks again changes nothing
+    assert store.machine.revision == token + 2  # a repeated request changes nothing
     store.execute("delete", "/locks/a/2")
     assert lock(store, "/locks/a", 1) == (token + 1, 0)
     # A returning waiter joins the back of the queue.
@@ -92,19 +92,19 @@ def test_a_lock_goes_to_the_one_who_asked_first(store):
     store.check_equal()
 
 
-def test_another_value_keeps_the_place(store):
+def test_new_value_keeps_queue_position(store):
     token, _ = lock(store, "/leader", 1, b"old")
     assert lock(store, "/leader", 1, b"new") == (token, 0)
     assert store.value("/leader/1") == b"new"
 
 
-def test_keys_that_are_no_places_do_not_count(store):
+def test_other_keys_under_lock_name_are_not_waiters(store):
     store.execute("put", "/a/x", b"")
     store.execute("put", "/a/x/2", b"", False, 2)
     assert lock(store, "/a", 3)[1] == 0
 
 
-def test_a_write_to_a_place_passes_nothing_on(store):
+def test_put_to_holder_key_does_not_release_lock(store):
     """If the lock passed on when the key lost its lease, the first holder could regain it with its old token."""
     token, _ = lock(store, "/a", 1)
     store.execute("put", "/a/1", b"detached")
@@ -114,13 +114,13 @@ def test_a_write_to_a_place_passes_nothing_on(store):
 
 
 @pytest.mark.parametrize("name", ["/danube-raft/users", "/danube-raft/counters"])
-def test_nobody_makes_a_user_or_a_counter_by_a_lock(store, name):
+def test_lock_cannot_create_reserved_key(store, name):
     """The key of a queue entry is under the lock's name."""
     with pytest.raises(errors.InvalidArgument, match="the key is reserved"):
         store.execute("lock", name, 1, 0, b'{"admin": true}')
 
 
-def test_a_queue_has_a_longest_length(store, monkeypatch):
+def test_full_lock_queue_rejects_new_waiters(store, monkeypatch):
     """Clients that are already in the queue stay in it."""
     monkeypatch.setattr(limits, "MAX_LOCK_KEYS", 2)
     lock(store, "/a", 1)
@@ -133,46 +133,46 @@ def test_a_queue_has_a_longest_length(store, monkeypatch):
         read_queue(store.machine.history, "/a")
 
 
-def test_a_late_copy_never_brings_a_deleted_place_back(store):
+def test_late_lock_request_does_not_restore_deleted_waiter(store):
     """The lease may stay alive for other keys, and its client would then hold the lock unknowingly."""
-    first = store.machine.revision
+    start_revision = store.machine.revision
     token, _ = lock(store, "/a", 1)
     store.execute("delete", "/a/1")
-    for seen in (first, token):
+    for seen_revision in (start_revision, token):
         with pytest.raises(errors.Timeout, match="retry the request"):
-            store.execute("lock", "/a", 1, 0, b"", seen)
+            store.execute("lock", "/a", 1, 0, b"", seen_revision)
     assert store.value("/a/1") is None
-    assert store.execute("lock", "/a", 2, 0, b"", first) == (token + 2,)
+    assert store.execute("lock", "/a", 2, 0, b"", start_revision) == (token + 2,)
     assert store.execute("lock", "/a", 1, 0, b"", token + 1) == (token + 3,), "it has seen the delete"
 
 
-def test_a_copy_from_before_a_compaction_takes_no_place(store):
+def test_lock_request_from_before_compaction_times_out(store):
     """The history no longer shows whether the queue entry was deleted since the request was sent."""
-    first = store.machine.revision
+    start_revision = store.machine.revision
     lock(store, "/a", 1)
     store.execute("delete", "/a/1")
     store.execute("compact", store.machine.revision)
     with pytest.raises(errors.Timeout):
-        store.execute("lock", "/a", 1, 0, b"", first)
+        store.execute("lock", "/a", 1, 0, b"", start_revision)
     assert store.execute("lock", "/a", 1, 0, b"", store.machine.revision) == (store.machine.revision,)
 
 
-def test_a_user_looks_through_its_own_leases_only():
+def test_leases_are_indexed_by_owner():
     """Scanning a million leases of other users takes 160 ms on every replica."""
     leases = Leases()
     for owner in ("a", "b", ""):
         leases.grant(1_000, 0, owner)
-    for each in (leases, Leases.restore(leases.next_id, leases.all())):
-        assert [lease.id for lease in each.iter_from(0, "b")] == [2]
-        assert [lease.id for lease in each.iter_from(3, "b")] == []
-        own = each.get(2)
-        assert own is not None
-        each.drop(own)
-        assert [lease.id for lease in each.iter_from(0, "b")] == []
-        assert [lease.id for lease in each.iter_from(0, "")] == [1, 3]
+    for table in (leases, Leases.restore(leases.next_id, leases.all())):
+        assert [lease.id for lease in table.iter_from(0, "b")] == [2]
+        assert [lease.id for lease in table.iter_from(3, "b")] == []
+        owned_lease = table.get(2)
+        assert owned_lease is not None
+        table.drop(owned_lease)
+        assert [lease.id for lease in table.iter_from(0, "b")] == []
+        assert [lease.id for lease in table.iter_from(0, "")] == [1, 3]
 
 
-def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
+def test_waiter_key_must_fit_key_size_limit(store):
     """No command could name such a key, so other replicas would reject a delete chunk that its proposer applies."""
     name = "n" * (MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
     store.execute("lease_grant", 10_000, MAX_LEASE)
@@ -181,11 +181,11 @@ def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
     store.execute("lock", name[4:], MAX_LEASE)
 
 
-def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monkeypatch):
+def test_lease_key_listing_stops_at_read_limit(store, monkeypatch):
     store.batch([request("put", f"/{number:03}", b"", False, 1) for number in range(100)])
-    measured = []
+    measured_keys = []
     monkeypatch.setattr(transaction, "MAX_READ_BYTES", 10)
-    monkeypatch.setattr(machine, "key_size", lambda key: measured.append(key) or len(key))
+    monkeypatch.setattr(machine, "key_size", lambda key: measured_keys.append(key) or len(key))
     with pytest.raises(errors.RequestTooLarge):
         store.execute("lease_time_to_live", 1, True)
-    assert len(set(measured)) == 3
+    assert len(set(measured_keys)) == 3

@@ -38,44 +38,44 @@ TTLS = st.sampled_from([10, 50, 200])
 LEASES = st.integers(1, 6)
 """The first two are granted at the start."""
 COUNTERS = st.sampled_from(["n", "m"])
-BELOW = st.sampled_from(["/", "/a", "/a/", "/b", "c"])
+DELETE_PREFIXES = st.sampled_from(["/", "/a", "/a/", "/b", "c"])
 
 
 BOUNDS = st.sampled_from(["", "/a", "/a/2", b"/b/\x80", "/c", "c", "d"])
 
 
-def raw(key):
+def key_bytes(key):
     """The bytes of a key."""
     return key.encode() if isinstance(key, str) else key
 
 
 def is_in(key, start, end=None):
     """Whether a key is in this span."""
-    return raw(start) <= raw(key) and (end is None or raw(key) < raw(end))
+    return key_bytes(start) <= key_bytes(key) and (end is None or key_bytes(key) < key_bytes(end))
 
 
-def put_by(step):
+def keys_put_by(step):
     """The keys that a step may put."""
     if step[0] == "txn":
-        return set().union(*[put_by(each) for branch in step[2:] for each in branch])
+        return set().union(*[keys_put_by(each) for branch in step[2:] for each in branch])
     return {step[1]} if step[0] in ("put", "allocate_id") else set()
 
 
-def deleted_by(step):
+def keys_deleted_by(step):
     """The keys that a step may delete."""
     if step[0] == "txn":
-        return set().union(*[deleted_by(each) for branch in step[2:] for each in branch])
+        return set().union(*[keys_deleted_by(each) for branch in step[2:] for each in branch])
     if step[0] == "delete":
         return {step[1]}
     if step[0] == "delete_range":
         return {key for key in NAMES if is_in(key, *step[1:3])}
-    return {key for key in NAMES if step[0] == "delete_prefix" and raw(key).startswith(raw(step[1]))}
+    return {key for key in NAMES if step[0] == "delete_prefix" and key_bytes(key).startswith(key_bytes(step[1]))}
 
 
 def writes_no_key_twice(steps):
     """Every transaction must comply with this: no key is put twice, or put and deleted."""
-    put = list(chain.from_iterable(map(put_by, steps)))
-    deleted = set().union(*map(deleted_by, steps))
+    put = list(chain.from_iterable(map(keys_put_by, steps)))
+    deleted = set().union(*map(keys_deleted_by, steps))
     # One branch of a transaction may put a key that only the other branch deletes.
     return len(set(put)) == len(put) and not deleted & set(put)
 
@@ -83,13 +83,14 @@ def writes_no_key_twice(steps):
 WRITES = st.one_of(
     st.tuples(st.just("put"), KEYS, VALUES, st.just(False), st.just(0) | LEASES),
     st.tuples(st.just("delete"), KEYS),
-    st.tuples(st.just("delete_prefix"), BELOW),
+    st.tuples(st.just("delete_prefix"), DELETE_PREFIXES),
     st.tuples(st.just("allocate_id"), COUNTERS, st.integers(1, 5)),
 )
 RANGE = st.tuples(
     st.just("range"), PREFIXES, st.none() | st.integers(1, 3), st.booleans(), st.none() | BOUNDS, st.none() | BOUNDS,
     st.just(None), st.sampled_from(["key", "value", "version", "create_revision", "mod_revision"]), st.booleans(),
-    st.integers(0, 12), st.none() | st.integers(1, 12), st.integers(0, 12), st.none() | st.integers(1, 12), st.just(True),
+    st.integers(0, 12), st.none() | st.integers(1, 12), st.integers(0, 12), st.none() | st.integers(1, 12),
+    st.just(True),
 )  # fmt: skip
 PLAIN_STEPS = st.one_of(
     WRITES,
@@ -108,21 +109,21 @@ CONDITIONS = st.lists(
         st.tuples(st.just("empty"), PREFIXES, st.booleans()),
         st.tuples(st.just("value"), st.sampled_from([*RELATIONS]), KEYS, st.none() | BOUNDS, VALUES),
         st.tuples(
-            st.sampled_from(["version", "create_revision", "mod_revision", "lease"]), st.sampled_from([*RELATIONS]), KEYS,
-            st.none() | BOUNDS, st.integers(0, 12),
+            st.sampled_from(["version", "create_revision", "mod_revision", "lease"]), st.sampled_from([*RELATIONS]),
+            KEYS, st.none() | BOUNDS, st.integers(0, 12),
         ),
     ),
     max_size=2,
 ).map(tuple)  # fmt: skip
 
 
-def branch_of(steps):
+def branches(steps):
     """The steps of a branch."""
     return st.lists(steps, max_size=5).filter(writes_no_key_twice).map(tuple)
 
 
-NESTED = st.tuples(st.just("txn"), CONDITIONS, branch_of(PLAIN_STEPS), branch_of(PLAIN_STEPS))
-STEPS = branch_of(PLAIN_STEPS | NESTED)
+NESTED = st.tuples(st.just("txn"), CONDITIONS, branches(PLAIN_STEPS), branches(PLAIN_STEPS))
+STEPS = branches(PLAIN_STEPS | NESTED)
 
 COMMANDS = st.one_of(
     WRITES,
@@ -140,12 +141,15 @@ COMMANDS = st.one_of(
 
 def matches(key, prefixes):
     """Whether a key starts with the prefix, or with one of several prefixes."""
-    return any(raw(key).startswith(raw(each)) for each in (prefixes if isinstance(prefixes, tuple) else (prefixes,)))
+    return any(
+        key_bytes(key).startswith(key_bytes(each))
+        for each in (prefixes if isinstance(prefixes, tuple) else (prefixes,))
+    )
 
 
-def is_own(key):
+def is_reserved(key):
     """Whether this key is reserved."""
-    return raw(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
+    return key_bytes(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
 
 
 def as_stored(field_value):
@@ -179,15 +183,15 @@ class Model:
             del self.events[before[1] :]
             return error.code, (error.details,)
         if len(self.events) > before[1]:
-            self.changed()
+            self.commit_revision()
         return 0, result
 
-    def changed(self):
+    def commit_revision(self):
         """Assign the next revision to all changes since the last revision."""
         self.revision += 1
         self.past[self.revision] = {key: list(record) for key, record in self.live.items()}
-        held = {record[4] for record in self.live.values()}
-        self.leases = {n: lease for n, lease in self.leases.items() if n in held or not lease[2]}
+        attached_ids = {record[4] for record in self.live.values()}
+        self.leases = {n: lease for n, lease in self.leases.items() if n in attached_ids or not lease[2]}
 
     def write(self, key, value, lease=0):
         """A put of any kind."""
@@ -200,16 +204,16 @@ class Model:
 
     def remove(self, keys):
         """Delete those of `keys` that exist."""
-        found = sorted([key for key in keys if key in self.live], key=raw)
-        for key in found:
+        existing_keys = sorted([key for key in keys if key in self.live], key=key_bytes)
+        for key in existing_keys:
             self.events.append((1, key, None, self.revision + 1, self.live.pop(key)[0]))
-        return len(found)
+        return len(existing_keys)
 
     def keys_of(self, lease):
         """All keys under a lease."""
         return [key for key, record in self.live.items() if record[4] == lease]
 
-    def granted(self, lease):
+    def attachable_lease(self, lease):
         """Return the lease, provided that keys may be attached to it."""
         if lease not in self.leases or self.leases[lease][2]:
             raise LeaseNotFound(details=lease)
@@ -233,7 +237,7 @@ class Model:
 
     def put(self, key, value, _prev, lease):
         if lease:
-            self.granted(lease)
+            self.attachable_lease(lease)
         return (*self.write(key, value, lease), None)
 
     def put_with_ttl(self, key, value, ttl):
@@ -247,12 +251,14 @@ class Model:
         return self.remove([key]), None
 
     def delete_prefix(self, prefix):
-        return (self.remove([k for k in self.live if raw(k).startswith(raw(prefix)) and not is_own(k)]),)
+        return (
+            self.remove([k for k in self.live if key_bytes(k).startswith(key_bytes(prefix)) and not is_reserved(k)]),
+        )
 
     def delete_range(self, start, end, prev):
-        found = sorted([key for key in self.live if is_in(key, start, end) and not is_own(key)], key=raw)
-        records = tuple([self.record(key) for key in found])
-        return self.remove(found), records if prev else None
+        keys = sorted([key for key in self.live if is_in(key, start, end) and not is_reserved(key)], key=key_bytes)
+        records = tuple([self.record(key) for key in keys])
+        return self.remove(keys), records if prev else None
 
     def allocate_id(self, name, count):
         counter = self.live.get("/counters/" + name)
@@ -264,24 +270,26 @@ class Model:
 
     def compare_and_swap(self, key, expected, new, ttl):
         old = self.live.get(key)
-        present = None if old is None else old[0] if isinstance(expected, bytes) else old[2]
-        if present == expected:
+        actual = None if old is None else old[0] if isinstance(expected, bytes) else old[2]
+        if actual == expected:
             return (True, *self.write(key, new, 0 if ttl is None else self.private(key, ttl)), None)
         return (False, 0, 0, None) if old is None else (False, old[2], old[3], self.record(key))
 
     def txn(self, compare, then, otherwise):
         self.before = {key: list(record) for key, record in self.live.items()}
-        self.joined = []
+        self.attached_leases = []
         result = self.branch(compare, then, otherwise)
-        for lease in self.joined:
-            self.granted(lease)
+        for lease in self.attached_leases:
+            self.attachable_lease(lease)
         return result
 
     def branch(self, compare, then, otherwise):
         """Execute one of the two branches."""
-        held = all(self.holds(*condition) for condition in compare)
+        succeeded = all(self.satisfies(*condition) for condition in compare)
         steps = {"txn": self.branch, "put": self.put_step}
-        return held, tuple([steps.get(op, getattr(self, op))(*args) for op, *args in (then if held else otherwise)])
+        return succeeded, tuple(
+            [steps.get(op, getattr(self, op))(*args) for op, *args in (then if succeeded else otherwise)]
+        )
 
     def put_step(self, key, value, _prev, lease, keep_value=False, keep_lease=False):
         """A put in a transaction."""
@@ -292,24 +300,26 @@ class Model:
         if keep_lease:
             lease = self.live[key][4]
         elif lease:
-            self.joined.append(lease)
+            self.attached_leases.append(lease)
         return (*self.write(key, value, lease), None)
 
-    def holds(self, field, *rest):
+    def satisfies(self, field, *operands):
         """Whether the state before the transaction satisfies a condition."""
-        relation, key, end, expected = ("=", rest[0], None, rest[1]) if len(rest) == 2 else rest
+        relation, key, end, expected = ("=", operands[0], None, operands[1]) if len(operands) == 2 else operands
         if field == "empty":
-            return (not any(raw(name).startswith(raw(key)) for name in self.before)) is expected
+            return (not any(key_bytes(name).startswith(key_bytes(key)) for name in self.before)) is expected
         if field == "exists":
             return (key in self.before) is expected
-        place = ("value", "create_revision", "mod_revision", "version", "lease").index(field)
-        chosen = [name for name in self.before if (name == key if end is None else is_in(name, key, end or None))]
-        found = [as_stored(self.before[name][place]) for name in chosen]
+        field_index = ("value", "create_revision", "mod_revision", "version", "lease").index(field)
+        selected_keys = [
+            name for name in self.before if (name == key if end is None else is_in(name, key, end or None))
+        ]
+        values = [as_stored(self.before[name][field_index]) for name in selected_keys]
         return all(
             RELATIONS[relation](each, expected)
-            for each in found or [None if field == "value" else 0]
+            for each in values or [None if field == "value" else 0]
             if each is not None
-        ) and (bool(found) or field != "value")
+        ) and (bool(values) or field != "value")
 
     def record(self, key, keys_only=False):
         """Return a record in the form that reads return."""
@@ -323,26 +333,30 @@ class Model:
         self, prefix, limit, keys_only, start=None, end=None, _revision=None, order="key", descending=False,
         min_mod=0, max_mod=None, min_create=0, max_create=None, total=False,
     ):  # fmt: skip
-        keys = [key for key in self.live if raw(key).startswith(raw(prefix)) and is_in(key, start or "", end)]
-        places = {"key": 0, "value": 1, "create_revision": 2, "mod_revision": 3, "version": 4}
-        found = [self.record(key) for key in sorted(keys, key=raw)]
-        found = [
+        keys = [
+            key for key in self.live if key_bytes(key).startswith(key_bytes(prefix)) and is_in(key, start or "", end)
+        ]
+        field_indexes = {"key": 0, "value": 1, "create_revision": 2, "mod_revision": 3, "version": 4}
+        records = [self.record(key) for key in sorted(keys, key=key_bytes)]
+        records = [
             each
-            for each in found
+            for each in records
             if min_mod <= each[3] <= (max_mod or 99) and min_create <= each[2] <= (max_create or 99)
         ]
-        place = places[order]
-        found.sort(key=lambda record: raw(record[0]) if place == 0 else as_stored(record[place]), reverse=descending)
-        first = tuple([self.record(record[0], keys_only) for record in found[:limit]])
-        more = len(first) < len(found)
+        field_index = field_indexes[order]
+        records.sort(
+            key=lambda record: key_bytes(record[0]) if field_index == 0 else as_stored(record[field_index]), reverse=descending
+        )
+        first = tuple([self.record(record[0], keys_only) for record in records[:limit]])
+        more = len(first) < len(records)
         return (first, more, len(keys)) if total else (first, more)
 
     def lease_grant(self, ttl):
         return (self.new_lease(ttl, private=False),)
 
     def lease_keep_alive(self, leases):
-        found = [self.leases[lease] for lease in leases if lease in self.leases]
-        for lease in found:
+        live_leases = [self.leases[lease] for lease in leases if lease in self.leases]
+        for lease in live_leases:
             lease[1] = self.now + lease[0]
         return (tuple([self.leases[lease][0] if lease in self.leases else 0 for lease in leases]),)
 
@@ -359,31 +373,31 @@ class Model:
         return ttl, max(0, deadline - self.now), len(self.keys_of(lease))
 
     def lock(self, name, lease, _wait, value):
-        self.granted(lease)
-        own = f"{name}/{lease}"
-        if own not in self.live or (self.live[own][0], self.live[own][4]) != (value, lease):
-            self.write(own, value, lease)
-        return (self.live[own][1],)
+        self.attachable_lease(lease)
+        waiter_key = f"{name}/{lease}"
+        if waiter_key not in self.live or (self.live[waiter_key][0], self.live[waiter_key][4]) != (value, lease):
+            self.write(waiter_key, value, lease)
+        return (self.live[waiter_key][1],)
 
-    def places(self, name):
+    def lock_queue(self, name):
         """The keys in the queue for a lock, the oldest first."""
-        found = [key for key in self.live if isinstance(key, str) and key.removeprefix(f"{name}/").isdigit()]
-        return sorted(found, key=lambda key: (self.live[key][1], key))
+        waiters = [key for key in self.live if isinstance(key, str) and key.removeprefix(f"{name}/").isdigit()]
+        return sorted(waiters, key=lambda key: (self.live[key][1], key))
 
 
-class Comparison(RuleBasedStateMachine):
+class MachineVersusModel(RuleBasedStateMachine):
     """Rules apply the same commands to store and model; invariants compare them."""
 
     @initialize()
-    def begin(self):
+    def set_up(self):
         self.driver = Driver()
         self.model = Model()
         self.serial = 0
-        self.done = {}
-        self.proposed = ()
-        self.watching = {}
-        self.got = {}
-        self.watch_ids = 0
+        self.sent_by_serial = {}
+        self.proposed_expiry = ()
+        self.open_watches = {}
+        self.received = {}
+        self.last_watch_id = 0
         self.model.now = self.driver.now
         for ttl in (200, 1_000):
             assert (0, self.driver.execute("lease_grant", ttl)) == self.model.run("lease_grant", ttl)
@@ -405,61 +419,61 @@ class Comparison(RuleBasedStateMachine):
             assert (status, fields) == self.model.run(*command)
             assert revision == self.model.revision
             if sent[7] is not None:
-                self.done[sent[7]] = (sent, (status, revision, fields))
+                self.sent_by_serial[sent[7]] = (sent, (status, revision, fields))
 
-    @precondition(lambda self: self.done)
+    @precondition(lambda self: self.sent_by_serial)
     @rule(data=st.data())
     def retry(self, data):
-        """A retry of any kept serial, on any node, gets the first result and changes nothing."""
-        ((_, _, floor, _),) = self.driver.machine.sessions.export()
-        serial = data.draw(st.sampled_from(sorted(self.done)))
-        sent, result = self.done[serial]
+        """A retry of any cached serial, on any node, gets the first result and changes nothing."""
+        ((_, _, low_water, _),) = self.driver.machine.sessions.export()
+        serial = data.draw(st.sampled_from(sorted(self.sent_by_serial)))
+        sent, result = self.sent_by_serial[serial]
         results = self.driver.batch([sent])
         assert results is not None
-        (again,) = results
-        if serial >= floor:
-            assert again == result
+        (retry_result,) = results
+        if serial >= low_water:
+            assert retry_result == result
         else:
-            assert again[0] == StaleSerial.code
+            assert retry_result[0] == StaleSerial.code
 
     @precondition(lambda self: self.driver.seq)
     @rule()
-    def copy_of_a_batch(self):
+    def duplicate_batch(self):
         assert self.driver.batch([request("put", "/a", b"copy")], (NODE, 1, self.driver.seq)) is None
 
     @rule(ms=st.sampled_from([1, 10, 40, 150]))
-    def time_goes_on(self, ms):
+    def advance_time(self, ms):
         self.driver.tick(ms)
         self.model.now = self.driver.now
 
     @rule()
     def leader_proposes_expiry(self):
-        self.proposed = tuple(self.driver.machine.leases.find_expired(self.driver.now, 3))
+        self.proposed_expiry = tuple(self.driver.machine.leases.find_expired(self.driver.now, 3))
 
     @rule()
     def expiry_is_applied(self):
         """The expiry may have been proposed long ago. Renewed keys survive, and no key expires early."""
-        for lease, generation in self.proposed:
+        for lease, generation in self.proposed_expiry:
             live = self.driver.machine.leases.get(lease)
             if live is not None and live.generation == generation:
                 assert self.model.leases[lease][1] <= self.model.now
                 self.model.run("lease_revoke", lease)
-        self.driver.execute("expire", self.proposed)
+        self.driver.execute("expire", self.proposed_expiry)
 
     @rule(both=st.booleans())
-    def a_snapshot_takes_their_place(self, both):
+    def restore_from_snapshot(self, on_both_replicas):
         """A restart or a snapshot installation changes nothing that clients and watches can observe."""
         driver = self.driver
         data = b"".join(encode(driver.machine))
         assert b"".join(encode(driver.twin)) == data
         driver.twin = restore([data])
-        if both:
+        if on_both_replicas:
             driver.machine = restore([data])
             driver.watches.attach(driver.machine.history)
 
     @rule(back=st.integers(0, 12))
-    def compact(self, back):
-        revision = max(1, self.model.revision - back)
+    def compact(self, revisions_back):
+        revision = max(1, self.model.revision - revisions_back)
         if revision >= self.model.compaction:
             self.driver.execute("compact", revision)
             self.model.compaction = revision
@@ -483,48 +497,51 @@ class Comparison(RuleBasedStateMachine):
             span=st.none(),
         ),
     )
-    def watch(self, prefixes, back, credit, options):
-        start = None if back is None else max(1, self.model.revision - back)
-        self.watch_ids += 1
+    def watch(self, prefixes, revisions_back, credit, options):
+        start = None if revisions_back is None else max(1, self.model.revision - revisions_back)
+        self.last_watch_id += 1
         if start is not None and start <= self.model.compaction:
             with pytest.raises(Compacted):
-                self.driver.watches.add(self.watch_ids, normalize_keys(prefixes), start, credit, options)
+                self.driver.watches.add(self.last_watch_id, normalize_keys(prefixes), start, credit, options)
             return
-        first = self.driver.watches.add(self.watch_ids, normalize_keys(prefixes), start, credit, options)
+        first = self.driver.watches.add(self.last_watch_id, normalize_keys(prefixes), start, credit, options)
         assert first == (start or self.model.revision + 1)
-        self.watching[self.watch_ids] = (prefixes, options, first)
-        self.got[self.watch_ids] = []
+        self.open_watches[self.last_watch_id] = (prefixes, options, first)
+        self.received[self.last_watch_id] = []
 
-    def must_see(self, prefixes, options, first, got=()):
-        """Return the model's events for a watch that has received `got`. With `latest`, superseded events may be
+    def expected_events(self, prefixes, options, first, received=()):
+        """Return the model's events for a watch that has received `received`. With `latest`, superseded events may be
         missing.
         """
-        wanted = (options.puts, options.deletes)
-        shows_before = options.prev and not options.keys_only
+        is_kind_included = (options.puts, options.deletes)
+        has_previous = options.prev and not options.keys_only
         events = [
-            (kind, key, None if options.keys_only else value, revision, before if shows_before else None)
+            (kind, key, None if options.keys_only else value, revision, before if has_previous else None)
             for kind, key, value, revision, before in self.model.events
-            if revision >= first and matches(key, prefixes) and wanted[kind]
+            if revision >= first and matches(key, prefixes) and is_kind_included[kind]
         ]
         if not options.latest:
             return events
         newest = {key: revision for _, key, _, revision, _ in self.model.events}
-        return [event for event in events if event in got or newest[event[1]] == event[3]]
+        return [event for event in events if event in received or newest[event[1]] == event[3]]
 
     def receive(self, *limits):
         """Take the frames, and check them against the list of all events."""
         for key, events in self.driver.events(*limits).items():
             assert isinstance(key, int)
-            lost = events[-1] == "compacted"
-            for kind, record, previous in events[: len(events) - lost]:
+            is_compacted = events[-1] == "compacted"
+            for kind, record, previous in events[: len(events) - is_compacted]:
                 before = None if previous is None else previous[1]
-                self.got[key].append((kind, record[0], record[1], record[3], before))
-            prefixes, options, first = self.watching[key]
-            assert self.got[key] == self.must_see(prefixes, options, first, self.got[key])[: len(self.got[key])]
-            if lost:
-                reached = self.got[key][-1][3] if self.got[key] else first - 1
-                assert reached <= self.model.compaction
-                del self.watching[key]
+                self.received[key].append((kind, record[0], record[1], record[3], before))
+            prefixes, options, first = self.open_watches[key]
+            assert (
+                self.received[key]
+                == self.expected_events(prefixes, options, first, self.received[key])[: len(self.received[key])]
+            )
+            if is_compacted:
+                last_revision = self.received[key][-1][3] if self.received[key] else first - 1
+                assert last_revision <= self.model.compaction
+                del self.open_watches[key]
 
     @rule(
         max_bytes=st.sampled_from([1, 150, 1 << 20]),
@@ -533,62 +550,64 @@ class Comparison(RuleBasedStateMachine):
     )
     def send(self, max_bytes, max_events, calls):
         self.receive(max_bytes, max_events, calls)
-        for key, (prefixes, options, first) in self.watching.items():
+        for key, (prefixes, options, first) in self.open_watches.items():
             progress = self.driver.watches.progress_revision(key)
-            events = self.must_see(prefixes, options, first, self.got[key])
-            must = [event for event in events if event[3] <= progress]
-            assert self.got[key][: len(must)] == must
+            events = self.expected_events(prefixes, options, first, self.received[key])
+            required = [event for event in events if event[3] <= progress]
+            assert self.received[key][: len(required)] == required
 
-    @precondition(lambda self: self.watching)
+    @precondition(lambda self: self.open_watches)
     @rule(data=st.data(), credit=st.sampled_from([1, 300, CREDIT]))
     def give_credit(self, data, credit):
-        self.driver.watches.add_credit(data.draw(st.sampled_from(sorted(self.watching))), credit, CREDIT)
+        self.driver.watches.add_credit(data.draw(st.sampled_from(sorted(self.open_watches))), credit, CREDIT)
 
-    @precondition(lambda self: self.watching)
+    @precondition(lambda self: self.open_watches)
     @rule(data=st.data())
     def cancel(self, data):
-        key = data.draw(st.sampled_from(sorted(self.watching)))
-        del self.watching[key]
+        key = data.draw(st.sampled_from(sorted(self.open_watches)))
+        del self.open_watches[key]
         assert self.driver.watches.remove(key)
 
     @rule(prefixes=PREFIXES, back=st.integers(0, 12), max_bytes=st.sampled_from([1, 300, 1 << 20]))
-    def poll(self, prefixes, back, max_bytes):
-        after = first = max(self.model.compaction, self.model.revision - back)
-        seen = []
+    def poll(self, prefixes, revisions_back, max_bytes):
+        after = first = max(self.model.compaction, self.model.revision - revisions_back)
+        polled = []
         more = True
         while more:
             events, after, more = self.driver.poll(prefixes, after, EventOptions(prev=True), max_bytes)
-            seen += [(e[0], e[1][0], e[1][1], e[1][3], e[2] and e[2][1]) for e in events]
+            polled += [(event[0], event[1][0], event[1][1], event[1][3], event[2] and event[2][1]) for event in events]
         assert after == self.model.revision
-        assert seen == self.must_see(prefixes, EventOptions(prev=True), first + 1)
+        assert polled == self.expected_events(prefixes, EventOptions(prev=True), first + 1)
 
     @rule(
         prefix=PREFIXES, back=st.none() | st.integers(0, 12), size=st.integers(1, 4), reverse=st.booleans(),
         by_bytes=st.booleans(),
     )  # fmt: skip
-    def read_pages(self, prefix, back, size, reverse, by_bytes):
-        revision = None if back is None else max(1, self.model.compaction, self.model.revision - back)
+    def read_pages(self, prefix, revisions_back, size, reverse, by_bytes):
+        revision = (
+            None if revisions_back is None else max(1, self.model.compaction, self.model.revision - revisions_back)
+        )
         bounds = reads.PageLimits(100, 1) if by_bytes else reads.PageLimits(size, 1 << 20)
 
         def pages(count_only):
             token = None
             while True:
-                answer = self.driver.read(
+                page = self.driver.read(
                     "range", prefix, None, token, revision, False, count_only, reverse, bounds=bounds
                 )
-                yield answer
-                token = answer[1]
+                yield page
+                token = page[1]
                 if token is None:
                     return
 
-        found = [record for answer in pages(count_only=False) for record in answer[0]]
-        counted = sum(answer[3] for answer in pages(count_only=True))
-        then = self.model.past[revision or self.model.revision]
-        keys = sorted((key for key in then if matches(key, prefix)), key=raw, reverse=reverse)
-        assert [(r[0], r[1], r[2], r[3], r[4], r[6]) for r in found] == [
-            (key, *then[key][:4], then[key][5]) for key in keys
+        records = [record for page in pages(count_only=False) for record in page[0]]
+        key_count = sum(page[3] for page in pages(count_only=True))
+        past_state = self.model.past[revision or self.model.revision]
+        keys = sorted((key for key in past_state if matches(key, prefix)), key=key_bytes, reverse=reverse)
+        assert [(record[0], record[1], record[2], record[3], record[4], record[6]) for record in records] == [
+            (key, *past_state[key][:4], past_state[key][5]) for key in keys
         ]
-        assert counted == len(keys)
+        assert key_count == len(keys)
 
     @rule(key=KEYS)
     def read_keys_at_all_revisions(self, key):
@@ -598,21 +617,24 @@ class Comparison(RuleBasedStateMachine):
 
     @rule(path=st.sampled_from(["/", "/a", "/a/", "/b", "none"]))
     def read_children(self, path):
-        below = path.rstrip("/") + "/"
-        found = [key for key in self.model.live if matches(key, below)]
-        assert self.driver.read("get_children", path)[0] == sorted(found, key=raw)
+        prefix = path.rstrip("/") + "/"
+        children = [key for key in self.model.live if matches(key, prefix)]
+        assert self.driver.read("get_children", path)[0] == sorted(children, key=key_bytes)
 
     @invariant()
-    def the_present_is_the_models(self):
+    def current_state_matches_model(self):
         if not hasattr(self, "model"):
             return
         machine, model = self.driver.machine, self.model
         assert machine.revision == model.revision
-        assert {key: [*client_view(machine.history, r)[1:]] for key, r in machine.history.records.items()} == model.live
-        assert {x.id: ([x.ttl_ms, x.deadline_ms, x.private], set(x.keys)) for x in machine.leases.all()} == {
-            lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()
-        }
-        assert [record[0] for record in read_queue(machine.history, "/a")] == model.places("/a")
+        assert {
+            key: [*client_view(machine.history, record)[1:]] for key, record in machine.history.records.items()
+        } == model.live
+        assert {
+            lease_state.id: ([lease_state.ttl_ms, lease_state.deadline_ms, lease_state.private], set(lease_state.keys))
+            for lease_state in machine.leases.all()
+        } == {lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()}
+        assert [record[0] for record in read_queue(machine.history, "/a")] == model.lock_queue("/a")
         deadlines = [deadline for _, deadline, _ in model.leases.values()]
         assert machine.leases.next_deadline() == min(deadlines, default=None)
 
@@ -620,24 +642,24 @@ class Comparison(RuleBasedStateMachine):
         """Every watch eventually receives all of its events."""
         if not hasattr(self, "model"):
             return
-        for key in self.watching:
+        for key in self.open_watches:
             self.driver.watches.add_credit(key, CREDIT, CREDIT)
         self.receive(1 << 20)
-        for key, (prefixes, options, first) in self.watching.items():
-            assert self.got[key] == self.must_see(prefixes, options, first, self.got[key])
+        for key, (prefixes, options, first) in self.open_watches.items():
+            assert self.received[key] == self.expected_events(prefixes, options, first, self.received[key])
         assert dump(self.driver.machine) == dump(self.driver.twin)
 
 
-Comparison.TestCase.settings = settings(
+MachineVersusModel.TestCase.settings = settings(
     max_examples=150,
     stateful_step_count=50,
     derandomize=True,
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )
-TestAgainstTheModel = Comparison.TestCase
+TestMachineMatchesModel = MachineVersusModel.TestCase
 
 
-def test_the_model_runs_within_the_limits_it_does_not_know():
+def test_model_stays_within_session_serial_limit():
     """The model uses 20 serials of one session and little data, so that it does not have to implement the limits."""
     assert SESSION_SERIALS > 30

@@ -25,7 +25,7 @@ def put(history, *keys):
         history.put(old, next_version(old, key, b"v", revision, 0, 0))
 
 
-def change(history, rng):
+def apply_random_change(history, rng):
     keys = rng.sample(KEYS, rng.choice((1, 1, 6)))
     if rng.random() < 0.6:
         put(history, *keys)
@@ -33,7 +33,7 @@ def change(history, rng):
         history.delete(sorted(key for key in keys if key in history.records), history.revision + 1)
 
 
-def filled(size, rounds=1):
+def history_with_keys(size, rounds=1):
     history = History()
     for number in range(size * rounds):
         put(history, f"/k/{number % size:06d}")
@@ -43,17 +43,17 @@ def filled(size, rounds=1):
 def drain(watches):
     frames, more = [], True
     while more:
-        found, _, more = watches.collect(1 << 20)
-        frames += found
+        received, _, more = watches.collect(1 << 20)
+        frames += received
     return frames
 
 
 @pytest.mark.parametrize("events_per_key", [1, 10, 1_000])
-def test_a_count_of_the_past_equals_the_number_of_records(monkeypatch, events_per_key):
+def test_count_at_past_revision_matches_naive_count(monkeypatch, events_per_key):
     monkeypatch.setattr(counts, "EVENTS_PER_KEY", events_per_key)
     rng, history = random.Random(events_per_key), History()
     for _ in range(1_000):
-        change(history, rng)
+        apply_random_change(history, rng)
         if rng.random() < 0.02:
             history.compact(rng.randint(history.compaction_revision, history.revision))
         revision = rng.randint(max(history.compaction_revision, 1), history.revision)
@@ -71,36 +71,40 @@ def random_selection(rng):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_watches_that_use_the_index_get_the_events_of_a_full_scan(monkeypatch, seed):
+def test_indexed_watch_gets_same_events_as_full_scan(monkeypatch, seed):
     monkeypatch.setattr(event_index, "RUN_EVENTS", 16)
     monkeypatch.setattr(events, "UNINDEXED_EVENTS", seed)
     rng, history = random.Random(seed), History()
     watches = Watches(history)
     for number in range(150):
         for _ in range(rng.randrange(8)):
-            change(history, rng)
+            apply_random_change(history, rng)
         if rng.random() < 0.15:
             history.compact(rng.randint(history.compaction_revision, history.revision))
         prefixes, options = random_selection(rng)
         start = rng.randint(history.compaction_revision + 1, history.revision + 1)
         selection = Selection(prefixes, options)
-        expected = [each for each in history.events if each[3] >= start and selection.matches(history, each)]
+        expected = [
+            history_event
+            for history_event in history.events
+            if history_event[3] >= start and selection.matches(history, history_event)
+        ]
         watches.add(number, prefixes, start, CREDIT, options)
-        found, more = [], True
+        received, more = [], True
         while more:
             frames, _, more = watches.collect(rng.choice((150, 5_000)), max_events=rng.choice((1, 20, 500)))
             for _, frame in frames:
                 _, sent, last, is_split = codec.unpack_stream(frame)
-                found += [(normalize_keys(record[0]), *record[1:]) for _, record, _ in sent]
-                assert is_split == any(each[3] == last for each in expected[len(found) :])
-        assert found == expected
+                received += [(normalize_keys(record[0]), *record[1:]) for _, record, _ in sent]
+                assert is_split == any(history_event[3] == last for history_event in expected[len(received) :])
+        assert received == expected
         assert watches.progress_revision(number) == history.revision
         watches.remove(number)
     assert len(watches.index._runs) <= len(history.events) // 16 + 2
 
 
 @pytest.mark.parametrize(
-    "read",
+    "build_request",
     [
         lambda revision: request("range", "/k/", None, None, revision, False, True),
         lambda revision: request("range", "/k/", 10, None, revision, False, False, False, None, None, True),
@@ -110,28 +114,28 @@ def test_watches_that_use_the_index_get_the_events_of_a_full_scan(monkeypatch, s
     ],
     ids=["count", "page with total", "transaction with total"],
 )  # fmt: skip
-def test_counting_the_past_does_not_visit_the_keys(read):
-    def work(size):
-        history = filled(size)
-        asked = read(history.revision)
+def test_past_count_cost_does_not_grow_with_keys(build_request):
+    def measure(size):
+        history = history_with_keys(size)
+        read_request = build_request(history.revision)
         put(history, "/k/new", "/k/newer")
-        fields = reads.execute_read(history, asked, BOUNDS)[0]
+        fields = reads.execute_read(history, read_request, BOUNDS)[0]
         assert (fields[1][0] if fields[0] is True else fields)[-1] == size
-        return count_executed_lines(lambda: reads.execute_read(history, asked, BOUNDS))
+        return count_executed_lines(lambda: reads.execute_read(history, read_request, BOUNDS))
 
-    assert work(3_000) < 1.5 * work(300)
+    assert measure(3_000) < 1.5 * measure(300)
 
 
-def test_counting_few_keys_does_not_visit_a_long_history():
-    def work(rounds):
-        history = filled(100, rounds)
+def test_narrow_count_cost_does_not_grow_with_history():
+    def measure(rounds):
+        history = history_with_keys(100, rounds)
         return count_executed_lines(lambda: counts.count_keys_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
 
-    assert work(50) < 1.5 * work(5)
+    assert measure(50) < 1.5 * measure(5)
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_a_write_transaction_still_pays_for_each_key_that_it_counts_in_the_past(monkeypatch, level):
+def test_write_txn_is_charged_per_key_for_past_count(monkeypatch, level):
     """Replicas of earlier releases reject such a transaction, so every replica must."""
     monkeypatch.setattr("danube_raft.kv.transaction.read_limits", lambda _: (20, 1 << 20))
     store = Driver(level)
@@ -141,11 +145,11 @@ def test_a_write_transaction_still_pays_for_each_key_that_it_counts_in_the_past(
     assert store.read("read_txn", (), (step,))[1][0][2] == 30
 
 
-def test_opening_resuming_and_closing_watches_is_linear():
+def test_watch_open_resume_and_close_cost_is_linear():
     """There are ten times as many watches, and each resumes ten times as many events back."""
 
-    def work(size):
-        watches = Watches(filled(size, rounds=4))
+    def measure(size):
+        watches = Watches(history_with_keys(size, rounds=4))
 
         def run():
             for number in range(size):
@@ -156,25 +160,25 @@ def test_opening_resuming_and_closing_watches_is_linear():
 
         return count_executed_lines(run)
 
-    assert work(1_000) < 12 * work(100)
+    assert measure(1_000) < 12 * measure(100)
 
 
-def test_one_call_resumes_a_limited_number_of_watches():
-    def work(size):
-        watches = Watches(filled(100))
+def test_collect_resumes_limited_number_of_watches():
+    def measure(size):
+        watches = Watches(history_with_keys(100))
         for number in range(size):
             watches.add(number, f"/other/{number}", 1, CREDIT)
         return count_executed_lines(lambda: watches.collect(1 << 20, max_events=2_000))
 
-    assert work(1_000) < 1.5 * work(100)
+    assert measure(1_000) < 1.5 * measure(100)
 
 
 @pytest.mark.parametrize(
     ("start", "credit"), [(None, CREDIT), (1, 0), (1_000, CREDIT)], ids=["idle", "no credit", "future"]
 )
-def test_a_write_costs_nothing_for_the_watches_of_other_keys(start, credit):
-    def work(size):
-        history = filled(5)
+def test_write_cost_does_not_grow_with_unrelated_watches(start, credit):
+    def measure(size):
+        history = history_with_keys(5)
         watches = Watches(history)
         for number in range(size):
             watches.add(number, f"/other/{number:06d}", start, credit)
@@ -182,4 +186,4 @@ def test_a_write_costs_nothing_for_the_watches_of_other_keys(start, credit):
         put(history, "/other/unwatched")
         return count_executed_lines(lambda: drain(watches))
 
-    assert work(200) == work(20)
+    assert measure(200) == measure(20)

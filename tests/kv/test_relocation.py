@@ -18,172 +18,172 @@ from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE, VERSION
 
-NEW = b"the new configuration"
+NEW_CONFIGURATION = b"the new configuration"
 
 
-def copied(machine):
+def clone(machine):
     return restore(encode(machine))
 
 
-def moved(driver):
+def relocated_store(driver):
     """The same state in a new cluster, on two replicas."""
-    there = Driver()
-    there.machine = copied(driver.machine)
-    relocate(there.machine, NEW)
-    there.twin = copied(there.machine)
-    there.watches.attach(there.machine.history)
-    there.now = driver.now
-    return there
+    new_store = Driver()
+    new_store.machine = clone(driver.machine)
+    relocate(new_store.machine, NEW_CONFIGURATION)
+    new_store.twin = clone(new_store.machine)
+    new_store.watches.attach(new_store.machine.history)
+    new_store.now = driver.now
+    return new_store
 
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 10_000), count=st.integers(0, 200))
-def test_any_state_moves_and_is_a_state_again(seed, count):
+def test_relocation_preserves_records_leases_and_sessions(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""
     machine = Machine()
     machine.set_feature_level(2)
     for entry in random_entries(seed, count):
         machine.apply(entry)
-    before = copied(machine)
+    before = clone(machine)
     after = machine
-    relocate(after, NEW)
-    assert dump(copied(after)) == dump(after)
+    relocate(after, NEW_CONFIGURATION)
+    assert dump(clone(after)) == dump(after)
     assert after.revision == after.history.compaction_revision == before.revision + RECOVERY_BUMP
     assert (after.applied_index, after.applied_term) == (before.applied_index, before.applied_term)
-    assert after.configuration == NEW
+    assert after.configuration == NEW_CONFIGURATION
     assert after.origins == {}
     assert list(after.history.records) == sorted(before.history.records)
     for key, record in before.history.records.items():
-        there = after.history.records[key]
+        new_record = after.history.records[key]
         if not key.startswith(COUNTERS_PREFIX):
-            assert there == record
+            assert new_record == record
             continue
-        assert there[VALUE] is not None
+        assert new_record[VALUE] is not None
         assert record[VALUE] is not None
-        assert int(there[VALUE]) == int(record[VALUE]) + RECOVERY_BUMP
-        assert (there[MOD_REVISION], there[VERSION]) == (after.revision, record[VERSION] + 1)
+        assert int(new_record[VALUE]) == int(record[VALUE]) + RECOVERY_BUMP
+        assert (new_record[MOD_REVISION], new_record[VERSION]) == (after.revision, record[VERSION] + 1)
     assert dump(after)["leases"] == dump(before)["leases"]
     assert dump(after)["sessions"] == dump(before)["sessions"]
     assert after.leases.next_id == before.leases.next_id + RECOVERY_BUMP
 
 
 @pytest.mark.parametrize("seed", range(20, 26))
-def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
+def test_relocation_never_reuses_revisions_or_ids(seed):
     """The old cluster continues after the backup, and its clients remember its responses."""
     old = Machine()
     stream = list(random_entries(seed, 300))
     for entry in stream[:150]:
         old.apply(entry)
-    there = Driver()
-    there.machine = copied(old)
-    relocate(there.machine, NEW)
-    there.twin = copied(there.machine)
+    new_store = Driver()
+    new_store.machine = clone(old)
+    relocate(new_store.machine, NEW_CONFIGURATION)
+    new_store.twin = clone(new_store.machine)
     for entry in stream[150:]:
         old.apply(entry)
-    first_id = there.execute("allocate_id", "ids")[0]
+    first_id = new_store.execute("allocate_id", "ids")[0]
     counter = old.history.records[COUNTERS_PREFIX + "ids"][VALUE]
     assert counter is not None
     assert first_id > int(counter)
-    revision, _ = there.execute("put", "/a/1", b"")[:2]
+    revision, _ = new_store.execute("put", "/a/1", b"")[:2]
     assert revision > old.revision
-    there.execute("put_with_ttl", "/new", b"", 10)
-    assert there.machine.history.records["/new"][LEASE] >= old.leases.next_id
-    there.check_equal()
+    new_store.execute("put_with_ttl", "/new", b"", 10)
+    assert new_store.machine.history.records["/new"][LEASE] >= old.leases.next_id
+    new_store.check_equal()
 
 
-def test_whoever_goes_on_from_the_old_cluster_is_told_that_its_past_is_gone():
+def test_old_cluster_revisions_raise_compacted():
     driver = Driver()
     for number in range(5):
         driver.execute("put", "/a", b"%d" % number)
-    there = moved(driver)
+    new_store = relocated_store(driver)
     last = driver.machine.revision
     for revision in (1, last, last + 1, last + RECOVERY_BUMP - 1):
         with pytest.raises(Compacted):
-            there.read("get", "/a", revision)
+            new_store.read("get", "/a", revision)
     for start in (2, last, last + 1, last + RECOVERY_BUMP):
         with pytest.raises(Compacted):
-            there.watch(start, "/a", start)
-    there.watch("new", "/a", last + RECOVERY_BUMP + 1)
-    there.execute("put", "/a", b"new")
-    assert [event[1][MOD_REVISION] for event in there.events()["new"]] == [last + RECOVERY_BUMP + 1]
+            new_store.watch(start, "/a", start)
+    new_store.watch("new", "/a", last + RECOVERY_BUMP + 1)
+    new_store.execute("put", "/a", b"new")
+    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + RECOVERY_BUMP + 1]
 
 
-def test_what_was_read_before_the_backup_still_compares_equal_and_what_came_later_does_not():
+def test_compare_and_swap_matches_only_backed_up_revision():
     driver = Driver()
-    known = driver.execute("put", "/a", b"1")[0]
-    there = moved(driver)
-    lost = driver.execute("put", "/a", b"2")[0]
-    assert there.execute("compare_and_swap", "/a", lost, b"3")[0] is False
-    assert there.execute("compare_and_swap", "/a", known, b"3")[0] is True
+    backed_up_revision = driver.execute("put", "/a", b"1")[0]
+    new_store = relocated_store(driver)
+    lost_revision = driver.execute("put", "/a", b"2")[0]
+    assert new_store.execute("compare_and_swap", "/a", lost_revision, b"3")[0] is False
+    assert new_store.execute("compare_and_swap", "/a", backed_up_revision, b"3")[0] is True
 
 
-def test_a_write_that_is_repeated_happens_once_in_the_restored_store():
+def test_retried_write_is_applied_once_after_relocation():
     driver = Driver()
     header = {"client_id": 5, "low_water": 1}
-    counted = request("allocate_id", "n", 3, serial=1, **header)
-    first = driver.batch([counted])
-    there = moved(driver)
-    later = request("put", "/late", b"", serial=2, **header)
-    driver.batch([later])
-    assert there.batch([counted]) == first
-    assert there.value("/late") is None
-    again = there.batch([later])
-    assert again is not None
-    assert again[0][0] == 0
-    assert there.value("/late") == b""
-    assert there.execute("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
-    there.check_equal()
+    allocation = request("allocate_id", "n", 3, serial=1, **header)
+    first = driver.batch([allocation])
+    new_store = relocated_store(driver)
+    later_put = request("put", "/late", b"", serial=2, **header)
+    driver.batch([later_put])
+    assert new_store.batch([allocation]) == first
+    assert new_store.value("/late") is None
+    results = new_store.batch([later_put])
+    assert results is not None
+    assert results[0][0] == 0
+    assert new_store.value("/late") == b""
+    assert new_store.execute("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
+    new_store.check_equal()
 
 
-def test_a_lease_has_the_time_that_it_had_left():
+def test_relocation_preserves_remaining_ttl():
     driver = Driver()
     driver.execute("put_with_ttl", "/a", b"", 1_000)
     driver.tick(600)
-    there = moved(driver)
-    there.now += 399
-    assert there.expire() == 0
-    there.now += 1
-    assert there.expire() == 1
-    assert there.value("/a") is None
-    there.check_equal()
+    new_store = relocated_store(driver)
+    new_store.now += 399
+    assert new_store.expire() == 0
+    new_store.now += 1
+    assert new_store.expire() == 1
+    assert new_store.value("/a") is None
+    new_store.check_equal()
 
 
-def test_batches_of_the_old_nodes_mean_nothing_any_more():
+def test_relocation_drops_batch_origins():
     """The new cluster may allocate the same node ids, however unlikely."""
     driver = Driver()
     driver.execute("put", "/a", b"1")
-    there = moved(driver)
+    new_store = relocated_store(driver)
     origin = (7, 1, 1)
-    assert there.batch([request("put", "/b", b"")], origin) is not None
+    assert new_store.batch([request("put", "/b", b"")], origin) is not None
 
 
-def test_a_counter_that_has_no_ids_left_hands_out_none():
+def test_nearly_full_counter_is_exhausted_by_relocation():
     driver = Driver()
     for _ in range(2):
         driver.execute("allocate_id", "n", 1_000_000)
     key = COUNTERS_PREFIX + "n"
     for machine in (driver.machine, driver.twin):
         record = machine.history.records[key]
-        full = b"%d" % (MAX_INTEGER - 5)
-        machine.history.put(record, (key, full, *record[2:3], machine.revision + 1, 3, *record[5:]))
-    there = moved(driver)
-    assert there.value(key) == b"%d" % MAX_INTEGER
+        nearly_exhausted = b"%d" % (MAX_INTEGER - 5)
+        machine.history.put(record, (key, nearly_exhausted, *record[2:3], machine.revision + 1, 3, *record[5:]))
+    new_store = relocated_store(driver)
+    assert new_store.value(key) == b"%d" % MAX_INTEGER
     with pytest.raises(InvalidArgument, match="has 0 IDs left"):
-        there.execute("allocate_id", "n")
+        new_store.execute("allocate_id", "n")
 
 
-def test_a_store_whose_revisions_are_used_up_does_not_move():
+def test_relocation_rejects_exhausted_lease_ids():
     machine = Machine()
     machine.leases = Leases.restore(MAX_INTEGER - RECOVERY_BUMP - 1, [])
     with pytest.raises(InvalidArgument, match="too often"):
-        relocate(machine, NEW)
+        relocate(machine, NEW_CONFIGURATION)
 
 
-def test_the_new_cluster_goes_on_behind_the_last_entry():
+def test_relocated_log_continues_after_last_entry():
     machine = Machine()
     for entry in random_entries(20, 10):
         machine.apply(entry)
-    after = copied(machine)
-    relocate(after, NEW)
+    after = clone(machine)
+    relocate(after, NEW_CONFIGURATION)
     assert after.apply(Entry(11, 2, KIND_BATCH, machine.cluster_ms, 1, (1, 1, 1), pack_batch(()))) == []
     assert all(record[KEY] == key for key, record in after.history.records.items())

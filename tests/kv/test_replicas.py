@@ -6,20 +6,20 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent.parent
-PROGRAM = ROOT / "tests" / "support" / "kv_replica.py"
+REPLICA_SCRIPT = ROOT / "tests" / "support" / "kv_replica.py"
 
 
-def test_replicas_agree_whatever_their_hash_seed_and_whoever_made_the_batch():
+def test_replicas_agree_regardless_of_hash_seed_and_origin():
     """Depending on set order, or a result that differs between the origin and other nodes, would cause divergence."""
-    programs = [
+    processes = [
         subprocess.Popen(
-            [sys.executable, str(PROGRAM), role],
+            [sys.executable, str(REPLICA_SCRIPT), role],
             env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
         )
         for role, seed in (("origin", "0"), ("other", "1"), ("other", "4711"))
     ]
-    digests = {program.communicate(timeout=60)[0] for program in programs}
-    assert all(program.returncode == 0 for program in programs)
+    digests = {process.communicate(timeout=60)[0] for process in processes}
+    assert all(process.returncode == 0 for process in processes)
     assert len(digests) == 1
     assert len(digests.pop()) == 64

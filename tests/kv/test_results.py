@@ -19,36 +19,34 @@ from danube_raft.wire.limits import MAX_INTEGER
 CLIENT = 5
 
 
-def _full(store, monkeypatch):
+def _fill_store(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 0)
 
 
-def _compacted(store, _):
+def _compact(store, _):
     store.execute("put", "/a", b"1")
     store.execute("compact", 2)
 
 
-def _used_up(store, _):
+def _exhaust_counter(store, _):
     store.execute("allocate_id", "c")
     for machine in (store.machine, store.twin):
         old = machine.history.records["/counters/c"]
         machine.history.put(old, (old[0], b"%d" % (MAX_INTEGER - 3), 2, 3, 2, 0, 0))
 
 
-REFUSALS = [
-    (_full, ("put", "/a", b""), NoSpace, None, "the store is full: delete keys"),
-    (_compacted, ("compact", 1), Compacted, 2, "already compacted to revision 2"),
-    (_compacted, ("compact", 3), FutureRevision, 2, "the store is at revision 2"),
-    (_used_up, ("allocate_id", "c", 4), InvalidArgument, 3, "the counter has 3 IDs left"),
+REJECTIONS = [
+    (_fill_store, ("put", "/a", b""), NoSpace, None, "the store is full: delete keys"),
+    (_compact, ("compact", 1), Compacted, 2, "already compacted to revision 2"),
+    (_compact, ("compact", 3), FutureRevision, 2, "the store is at revision 2"),
+    (_exhaust_counter, ("allocate_id", "c", 4), InvalidArgument, 3, "the counter has 3 IDs left"),
 ]
 
 
 @pytest.mark.parametrize(
-    ("prepare", "command", "error", "details", "said"), REFUSALS, ids=[r[2].__name__ for r in REFUSALS]
+    ("prepare", "command", "error", "details", "message"), REJECTIONS, ids=[record[2].__name__ for record in REJECTIONS]
 )
-def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
-    monkeypatch, prepare, command, error, details, said
-):
+def test_cached_rejection_has_no_message_but_client_gets_one(monkeypatch, prepare, command, error, details, message):
     """Digests cover cached results.
 
     If those held messages, a release with different wording would count as diverged.
@@ -56,14 +54,14 @@ def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
     store = Driver()
     prepare(store, monkeypatch)
     for _ in range(2):
-        with pytest.raises(error, match=said) as caught:
+        with pytest.raises(error, match=message) as caught:
             store.execute(*command, client_id=CLIENT, serial=1)
         assert caught.value.details == details
-    kept = store.machine.sessions.cached_result(CLIENT, 1)
-    assert kept == (error.code, store.machine.revision, (details,))
+    cached_result = store.machine.sessions.cached_result(CLIENT, 1)
+    assert cached_result == (error.code, store.machine.revision, (details,))
 
 
-def test_refusals_of_a_session_are_explained(monkeypatch):
+def test_session_rejections_have_messages(monkeypatch):
     store = Driver()
     store.execute("put", "/a", b"", client_id=CLIENT, serial=7)
     with pytest.raises(StaleSerial, match="discarded the results below serial 7"):
@@ -78,7 +76,7 @@ def test_refusals_of_a_session_are_explained(monkeypatch):
         store.execute("put", "/a", b"", client_id=CLIENT + 1, serial=1)
 
 
-def test_a_record_in_a_result_counts_for_as_much_as_in_the_history():
+def test_record_costs_the_same_in_result_and_history():
     record = ("/é", b"value", 2, 3, 2, 0, 1_700_000_000_000)
     assert nested_bytes((3, 2, record)) == record_cost(record)
     assert nested_bytes((3, 2, None)) == 0

@@ -33,7 +33,7 @@ def _put(store, serial, low_water=None, client_id=1):
         ("compact", (99,)),
     ],
 )  # fmt: skip
-def test_a_retry_gets_the_first_result_and_changes_nothing(store, op, args):
+def test_retry_returns_first_result_and_changes_nothing(store, op, args):
     """The response was lost, and the client retried the write on another node."""
     store.execute("put", "/a", b"0")
     first = store.result(op, *args, client_id=5, serial=9, low_water=9)
@@ -44,19 +44,19 @@ def test_a_retry_gets_the_first_result_and_changes_nothing(store, op, args):
     store.check_equal()
 
 
-def test_a_retry_in_the_same_batch_is_found_too(store):
+def test_retry_in_same_batch_is_deduplicated(store):
     put = request("put", "/a", b"x", client_id=1, serial=1, low_water=1)
     assert store.batch([put, put]) == [(0, 2, (2, 1, None))] * 2
 
 
-def test_serials_may_come_in_any_order(store):
+def test_serials_may_arrive_in_any_order(store):
     assert _put(store, 3, 1)[1] == 2
     assert _put(store, 1, 1)[1] == 3
     assert _put(store, 3, 1)[1] == 2
     assert _put(store, 2, 1)[1] == 4
 
 
-def test_what_is_below_the_low_water_is_forgotten_and_refused(store):
+def test_serial_below_low_water_is_stale(store):
     for serial in range(1, 6):
         _put(store, serial, 1)
     _put(store, 6, 5)
@@ -65,7 +65,7 @@ def test_what_is_below_the_low_water_is_forgotten_and_refused(store):
     assert store.read("get", "/a")[0][4] == 6
 
 
-def test_without_a_low_water_each_serial_gives_up_the_ones_before(store):
+def test_missing_low_water_discards_all_earlier_results(store):
     for serial in range(1, 1_000):
         assert _put(store, serial)[0] == 0
     assert cached_serials(store.machine) == {1: [999]}
@@ -73,7 +73,7 @@ def test_without_a_low_water_each_serial_gives_up_the_ones_before(store):
     assert _put(store, 998)[0] == code(StaleSerial)
 
 
-def test_the_lowest_outstanding_write_always_has_room(store):
+def test_oldest_outstanding_write_is_always_accepted(store):
     """The write was lost, and all later writes of its client were applied. Only its completion raises the low-water
     mark, so a session that rejects it is stuck.
     """
@@ -87,14 +87,14 @@ def test_the_lowest_outstanding_write_always_has_room(store):
     store.check_equal()
 
 
-def test_no_result_is_dropped_that_may_still_be_asked_for(store):
+def test_results_above_low_water_are_never_dropped(store):
     for serial in range(1, 1 + SESSION_SERIALS):
         assert _put(store, serial, 1)[0] == 0
     for serial in (1, 2, SESSION_SERIALS):
         assert _put(store, serial, 1)[:2] == (0, 1 + serial)
 
 
-def test_an_idle_session_is_dropped_by_cluster_time(store):
+def test_idle_session_expires_by_cluster_time(store):
     _put(store, 1, client_id=1)
     store.now += 1_000
     _put(store, 1, client_id=2)
@@ -110,7 +110,7 @@ def test_an_idle_session_is_dropped_by_cluster_time(store):
     store.check_equal()
 
 
-def test_a_new_client_takes_the_place_of_the_one_that_wrote_longest_ago(store, monkeypatch):
+def test_new_client_evicts_least_recently_used_session(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_SESSIONS", 3)
     for client_id in (1, 2, 3):
         store.now += 1
@@ -122,11 +122,11 @@ def test_a_new_client_takes_the_place_of_the_one_that_wrote_longest_ago(store, m
     store.check_equal()
 
 
-def test_a_session_outlives_every_copy_of_its_last_write():
+def test_session_outlives_retry_window():
     assert WRITE_RETRY_MS + REQUEST_MS < WRITE_SETTLED_MS < limits.SESSION_IDLE_MS
 
 
-def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypatch):
+def test_session_within_retry_window_is_not_evicted(store, monkeypatch):
     """A shell loop creates a session per call. Evicting a session whose write is being retried would apply it twice."""
     monkeypatch.setattr(limits, "MAX_SESSIONS", 3)
     for client_id in (1, 2, 3):
@@ -134,7 +134,7 @@ def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypa
     store.now += WRITE_SETTLED_MS - 1
     revision = store.machine.revision
     assert _put(store, 1, client_id=4)[0] == code(Overloaded)
-    assert _put(store, 1, client_id=1)[:2] == (0, 2), "the first answer again"
+    assert _put(store, 1, client_id=1)[:2] == (0, 2), "a retry gets the cached result"
     assert store.machine.revision == revision
     store.now += 1
     assert _put(store, 1, client_id=4)[0] == 0
@@ -142,16 +142,16 @@ def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypa
     store.check_equal()
 
 
-def test_a_large_result_is_kept_without_its_record(store):
+def test_large_result_is_cached_without_record(store):
     store.execute("put", "/a", b"x" * limits.MAX_CACHED_RESULT_BYTES)
     first = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
     assert len(first[2][1][1]) == limits.MAX_CACHED_RESULT_BYTES
-    again = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
-    assert again == (0, 3, (1, None))
+    retry_result = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
+    assert retry_result == (0, 3, (1, None))
     assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
 
 
-def test_all_that_is_nested_in_a_result_counts(store, monkeypatch):
+def test_nested_fields_count_towards_result_size_limit(store, monkeypatch):
     large = ("/a", b"x" * (limits.MAX_CACHED_RESULT_BYTES // 2), 2, 2, 1, 0, 0)
     monkeypatch.setitem(Machine._handlers, "digest", lambda *_: (7, (large,), ((1, large),)))
     store.result("digest", client_id=1, serial=1)
@@ -159,15 +159,15 @@ def test_all_that_is_nested_in_a_result_counts(store, monkeypatch):
     store.check_equal()
 
 
-def test_kept_results_count_for_the_size_of_the_state_until_they_are_forgotten(store):
+def test_cached_results_count_towards_state_size(store):
     store.execute("put", "/a", b"x" * 1_000)
     for serial in (1, 2, 3):
         store.result("put", "/a", b"x" * 1_000, True, client_id=1, serial=serial, low_water=1)
-    kept = store.machine.sessions.cached_bytes
-    assert kept > 3_000 + 3 * limits.CACHED_RESULT_BYTES
-    assert store.machine.state_bytes == store.machine.history.state_bytes + kept
+    cached = store.machine.sessions.cached_bytes
+    assert cached > 3_000 + 3 * limits.CACHED_RESULT_BYTES
+    assert store.machine.state_bytes == store.machine.history.state_bytes + cached
     _put(store, 4, 3)
-    assert store.machine.sessions.cached_bytes == kept // 3 + limits.CACHED_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == cached // 3 + limits.CACHED_RESULT_BYTES
     _put(store, 50, 50)
     assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
     store.result("put", "/a", b"x", True, client_id=1, serial=51, low_water=51)
@@ -175,12 +175,12 @@ def test_kept_results_count_for_the_size_of_the_state_until_they_are_forgotten(s
     assert store.machine.sessions.cached_bytes == 0
 
 
-def test_requests_without_a_session_apply_each_time(store):
+def test_writes_without_session_are_not_deduplicated(store):
     assert [store.execute("put", "/a", b"x")[1] for _ in range(2)] == [1, 2]
     assert len(store.machine.sessions) == 0
 
 
-def test_a_low_water_that_jumps_keeps_what_is_at_it(store):
+def test_low_water_jump_keeps_result_at_the_mark(store):
     for serial in (1, 2, 900):
         _put(store, serial, 1)
     _put(store, 901, 900)
@@ -191,16 +191,16 @@ def test_a_low_water_that_jumps_keeps_what_is_at_it(store):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
+def test_restored_replica_handles_sessions_identically(seed, monkeypatch):
     """Sessions have two forms in memory. The form must follow from the content, which is all that a snapshot has."""
     monkeypatch.setattr(limits, "MAX_SESSIONS", 4)
     rng = random.Random(seed)
-    one, other = Machine(), Machine()
+    machine, restored = Machine(), Machine()
     serials = dict.fromkeys(range(1, 7), 1)
     stamp = 0
     for index in range(1, 80):
         if rng.random() < 0.1:
-            other = restore(encode(other))
+            restored = restore(encode(restored))
         client_id = rng.choice(list(serials))
         serial = max(1, serials[client_id] + rng.choice((0, 0, 1, 1, 1, -1, 2, SESSION_SERIALS)))
         serials[client_id] = max(serials[client_id], serial % SESSION_SERIALS)
@@ -208,7 +208,7 @@ def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
         stamp += rng.choice((0, 0, 1, WRITE_SETTLED_MS if rng.random() < 0.1 else 1))
         # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
-            limits, "MAX_STATE_BYTES", one.state_bytes + rng.choice((0, limits.CACHED_RESULT_BYTES, 5_000))
+            limits, "MAX_STATE_BYTES", machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_BYTES, 5_000))
         )
         put = payload(
             "put",
@@ -220,11 +220,11 @@ def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
             low_water=low_water,
         )
         entry = Entry(index, 1, KIND_BATCH, stamp, 0, (1, 1, index), put)
-        assert one.apply(entry) == other.apply(entry)
-        assert list(encode(one)) == list(encode(other))
+        assert machine.apply(entry) == restored.apply(entry)
+        assert list(encode(machine)) == list(encode(restored))
 
 
-def test_reallocating_the_sessions_changes_neither_the_state_nor_a_retry():
+def test_reallocation_preserves_sessions_and_results():
     sessions, record = Sessions(), ("/k", b"v", 2, 2, 1, 0, 0)
     writes = [
         (1, 1, 1, (0, 2, (2, 1, None))),
@@ -232,13 +232,13 @@ def test_reallocating_the_sessions_changes_neither_the_state_nor_a_retry():
         (2, 2, 1, (0, 4, (True, ((7,), (8,))))),
         (("public key", 1), 5, 5, (0, 5, (1,))),
     ]
-    for now_ms, (owner, serial, low_water, result) in enumerate(writes):
-        assert sessions.deduplicate(owner, serial, low_water, now_ms) is None
-        sessions.cache_result(owner, serial, result, now_ms)
+    for now_ms, (session_id, serial, low_water, result) in enumerate(writes):
+        assert sessions.deduplicate(session_id, serial, low_water, now_ms) is None
+        sessions.cache_result(session_id, serial, result, now_ms)
     before = list(sessions.export()), sessions.cached_bytes, dict(sessions._counts_by_key)
     sessions.reallocate()
     assert (list(sessions.export()), sessions.cached_bytes, sessions._counts_by_key) == before
-    for owner, serial, low_water, result in writes:
-        kept = sessions.deduplicate(owner, serial, low_water, 10)
-        assert kept == result
-        assert kept is not result
+    for session_id, serial, low_water, result in writes:
+        cached = sessions.deduplicate(session_id, serial, low_water, 10)
+        assert cached == result
+        assert cached is not result

@@ -1,7 +1,7 @@
 """State snapshots: every replica encodes the same bytes, and restoring them yields an equal machine.
 
 States come from random command streams that cover every command, sessions and leases. Invalid snapshots are tested in
-`test_snapshot_damage.py`.
+`test_snapshot_corruption.py`.
 """
 
 import os
@@ -46,7 +46,7 @@ SEEDS = range(20, 32)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_never_was(seed):
+def test_repeatedly_restored_machine_equals_original(seed):
     """Compare results, state and bytes every few entries, which would reveal missing sessions, leases or counters."""
     machine, other = Machine(), Machine()
     rng = random.Random(seed)
@@ -62,16 +62,16 @@ def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_neve
     assert encode_snapshot(other) == encode_snapshot(machine)
 
 
-def test_the_bytes_do_not_depend_on_hash_seeds_or_on_who_made_the_batches():
-    program = (
+def test_snapshot_is_independent_of_hash_seed_and_origin():
+    script = (
         "import sys, hashlib; from kv_replica import build_replica; from danube_raft.kv.snapshot import encode\n"
         "data = b''.join(encode(build_replica(sys.argv[1] == 'origin')[0]))\n"
         "print(hashlib.sha256(data).hexdigest())"
     )
     support = ROOT / "tests" / "support"
-    said = {
+    outputs = {
         subprocess.run(
-            [sys.executable, "-c", program, role],
+            [sys.executable, "-c", script, role],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}{os.pathsep}{support}"},
             stdout=subprocess.PIPE,
             timeout=60,
@@ -79,11 +79,11 @@ def test_the_bytes_do_not_depend_on_hash_seeds_or_on_who_made_the_batches():
         ).stdout
         for role, hash_seed in (("origin", "0"), ("other", "1"), ("other", "4711"))
     }
-    assert len(said) == 1
-    assert len(said.pop()) == 65
+    assert len(outputs) == 1
+    assert len(outputs.pop()) == 65
 
 
-def test_orders_that_decide_nothing_are_not_in_the_bytes():
+def test_snapshot_is_independent_of_dict_order():
     machine, other = populated_machine(), populated_machine()
     other.origins = dict(reversed(other.origins.items()))
     other.history.records = dict(reversed(other.history.records.items()))
@@ -95,31 +95,31 @@ def test_orders_that_decide_nothing_are_not_in_the_bytes():
     assert state_digest(other) == state_digest(machine)
 
 
-def test_a_restore_reports_its_progress_with_each_block_that_it_builds(monkeypatch):
+def test_restore_reports_progress_per_block(monkeypatch):
     """Millions of keys take longer than the watchdog allows without a report."""
     monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 10)
     data = encode_snapshot(populated_machine())
     _, *blocks = codec.unpack_stream(data[1:])
     assert len(blocks) > 2 * len(snapshot.SECTIONS)
-    seen = []
+    events = []
 
     def read():
         yield data
-        seen.append("read")
+        events.append("read")
 
-    restore(read(), seen.append)
-    assert seen == ["read", *(100 * built // len(blocks) for built in range(len(blocks)))]
+    restore(read(), events.append)
+    assert events == ["read", *(100 * block_index // len(blocks) for block_index in range(len(blocks)))]
 
 
-def test_the_order_of_sessions_is_in_the_bytes_because_the_oldest_goes_first():
+def test_snapshot_preserves_session_order():
     machine = populated_machine()
     before = list(cached_serials(machine))
-    again = restore(encode(machine))
-    assert list(cached_serials(again)) == before
+    restored = restore(encode(machine))
+    assert list(cached_serials(restored)) == before
     assert before != sorted(before)
 
 
-def test_an_index_is_not_state():
+def test_snapshot_excludes_deadline_heap():
     """The heap of deadlines differs between a node that looked for expired leases and the others."""
     driver = Driver()
     driver.execute("put_with_ttl", "/a", b"1", 10)
@@ -129,7 +129,7 @@ def test_an_index_is_not_state():
     assert encode_snapshot(driver.machine) == encode_snapshot(driver.twin)
 
 
-def test_the_machine_may_go_on_while_its_chunks_are_taken(monkeypatch):
+def test_apply_during_encoding_does_not_change_snapshot(monkeypatch):
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 200)
     monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 5)
     stream = list(random_entries(23, 300))
@@ -138,35 +138,35 @@ def test_the_machine_may_go_on_while_its_chunks_are_taken(monkeypatch):
         machine.apply(entry)
     expected = encode_snapshot(machine)
     chunks = encode(machine)
-    taken = [next(chunks)]
+    consumed_chunks = [next(chunks)]
     for entry in stream[200:]:
         machine.apply(entry)
-    taken += chunks
-    assert len(taken) > 10
-    assert b"".join(taken) == expected
+    consumed_chunks += chunks
+    assert len(consumed_chunks) > 10
+    assert b"".join(consumed_chunks) == expected
 
 
 # ---------------------------------------------------------------- an equal machine
 
 
-def test_an_event_and_the_present_record_are_one_object_and_a_key_is_one_string():
+def test_restore_shares_record_and_key_objects():
     """Otherwise the store would take twice its memory after every restart."""
     machine = restore(encode(populated_machine()))
     history = machine.history
-    names = {}
-    held = [*history.records, *history.chains, *(r[KEY] for r in history.records.values())]
-    held += [event[KEY] for event in history.events]
-    held += [version[KEY] for chain in history.chains.values() for version in chain]
-    held += [key for lease in machine.leases.all() for key in lease.keys]
-    assert all(names.setdefault(key, id(key)) == id(key) for key in held)
-    present = {key: id(record) for key, record in history.records.items()}
+    id_by_key = {}
+    key_objects = [*history.records, *history.chains, *(record[KEY] for record in history.records.values())]
+    key_objects += [event[KEY] for event in history.events]
+    key_objects += [version[KEY] for chain in history.chains.values() for version in chain]
+    key_objects += [key for lease in machine.leases.all() for key in lease.keys]
+    assert all(id_by_key.setdefault(key, id(key)) == id(key) for key in key_objects)
+    current_ids = {key: id(record) for key, record in history.records.items()}
     versions = {id(version) for chain in history.chains.values() for version in chain}
-    assert any(id(event) in present.values() for event in history.events)
-    assert all(present.get(event[KEY]) == id(event) or id(event) in versions for event in history.events)
+    assert any(id(event) in current_ids.values() for event in history.events)
+    assert all(current_ids.get(event[KEY]) == id(event) or id(event) in versions for event in history.events)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
+def test_restored_machine_behaves_like_original(seed):
     """Covers reads at past revisions, expiry order, watches over all retained events, and dropped sessions."""
     driver = Driver()
     for entry in random_entries(seed, 150):
@@ -194,7 +194,7 @@ def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
     assert encode_snapshot(driver.twin) == encode_snapshot(driver.machine)
 
 
-def test_a_retried_write_finds_its_first_result_in_the_snapshot():
+def test_retry_after_restore_returns_first_result():
     driver = Driver()
     driver.execute("put", "/big", b"x" * 70_000)
     header = {"client_id": 5, "low_water": 1}
@@ -209,14 +209,14 @@ def test_a_retried_write_finds_its_first_result_in_the_snapshot():
     assert first is not None
     assert [result[0] for result in first] == [0, 0, 0, 8, 0]
     driver.machine, driver.twin = restore(encode(driver.twin)), restore(encode(driver.machine))
-    again = driver.batch(commands)
-    assert again is not None
-    big = (first[2][0], first[2][1], (*first[2][2][:2], None))
-    assert again == [*first[:2], big, *first[3:]]
+    retry_results = driver.batch(commands)
+    assert retry_results is not None
+    stripped_result = (first[2][0], first[2][1], (*first[2][2][:2], None))
+    assert retry_results == [*first[:2], stripped_result, *first[3:]]
     driver.check_equal()
 
 
-def test_a_kept_result_may_be_nested(monkeypatch):
+def test_nested_cached_result_survives_snapshot(monkeypatch):
     """A reader that supported only flat results could not load a snapshot with a nested result."""
     driver = Driver()
     record = ("/a", b"1", 2, 2, 1, 0, 5)
@@ -228,30 +228,30 @@ def test_a_kept_result_may_be_nested(monkeypatch):
     driver.check_equal()
 
 
-def test_an_empty_store_and_one_that_is_compacted_to_its_end_are_restored():
+def test_empty_and_fully_compacted_stores_are_restored():
     driver = Driver()
     assert dump(restore(encode(driver.machine))) == dump(driver.machine)
     driver.execute("put", "/a", b"1")
     driver.execute("delete", "/a")
     driver.execute("compact", driver.machine.revision)
     assert driver.machine.history.events == []
-    again = restore(encode(driver.machine))
-    assert dump(again) == dump(driver.machine)
+    restored = restore(encode(driver.machine))
+    assert dump(restored) == dump(driver.machine)
 
 
-def test_configuration_time_and_index_are_in_it():
+def test_snapshot_has_configuration_time_and_origins():
     machine = Machine()
     packed = pack_configuration(Configuration((Member(9, VOTER, "a:1", "a:2"),)))
     machine.apply(Entry(1, 3, KIND_CONFIGURATION, 77, 5, NO_ORIGIN, packed))
     machine.apply(Entry(2, 4, KIND_BATCH, 99, 5, (9, 2, 6), pack_batch(())))
-    again = restore(encode(machine))
-    assert (again.applied_index, again.applied_term, again.cluster_ms) == (2, 4, 99)
-    assert again.configuration == packed
-    assert again.origins == {9: (2, 6)}
-    assert again.apply(Entry(3, 4, KIND_BATCH, 99, 5, (9, 2, 6), pack_batch(()))) is None
+    restored = restore(encode(machine))
+    assert (restored.applied_index, restored.applied_term, restored.cluster_ms) == (2, 4, 99)
+    assert restored.configuration == packed
+    assert restored.origins == {9: (2, 6)}
+    assert restored.apply(Entry(3, 4, KIND_BATCH, 99, 5, (9, 2, 6), pack_batch(()))) is None
 
 
-def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere():
+def test_large_snapshot_is_restored_from_any_chunking():
     driver = Driver()
     driver.batch([request("put", f"/k/{number:05}", b"") for number in range(9_000)])
     for number in range(6):
@@ -263,13 +263,13 @@ def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere()
     for size in (17, 4_099, 5 << 20):
         if size == 17:
             # Feeding everything byte by byte would be slow, and the first chunks are enough.
-            pieces = [data[start : start + size] for start in range(0, 170_000, size)] + [data[170_000:]]
+            slices = [data[start : start + size] for start in range(0, 170_000, size)] + [data[170_000:]]
         else:
-            pieces = [data[start : start + size] for start in range(0, len(data), size)]
-        assert state_digest(restore(pieces)) == state_digest(driver.machine)
+            slices = [data[start : start + size] for start in range(0, len(data), size)]
+        assert state_digest(restore(slices)) == state_digest(driver.machine)
 
 
-def test_watches_go_on_over_a_restored_history():
+def test_watch_works_on_restored_history():
     driver = Driver()
     driver.execute("put", "/a", b"1")
     driver.execute("put", "/a", b"2")
@@ -281,7 +281,7 @@ def test_watches_go_on_over_a_restored_history():
     assert [event[1][3] for event in driver.events()["w"]] == [2, 3, 4]
 
 
-def test_an_entry_that_is_refused_is_refused_alike_after_a_restore():
+def test_restored_replica_keeps_next_lease_id_and_rejects_alike():
     driver = Driver()
     driver.machine.leases = Leases.restore(1 << 40, [])
     driver.twin = restore(encode(driver.machine))

@@ -22,7 +22,7 @@ def store():
 
 
 @pytest.mark.parametrize(
-    ("condition", "holds"),
+    ("condition", "expected"),
     [
         (("value", "/a", b"1"), True),
         (("value", "/a", b"0"), False),
@@ -53,18 +53,18 @@ def store():
         (("version", "=", "/none", "/o", 0), True),
     ],
 )
-def test_conditions(store, condition, holds):
-    assert store.execute("txn", (condition,), ()) == (holds, ())
-    assert store.execute("txn", (("exists", "/a", True), condition), ()) == (holds, ())
+def test_conditions_evaluate_as_documented(store, condition, expected):
+    assert store.execute("txn", (condition,), ()) == (expected, ())
+    assert store.execute("txn", (("exists", "/a", True), condition), ()) == (expected, ())
     assert store.execute("txn", (("exists", "/a", False), condition), ()) == (False, ())
 
 
-def test_all_changes_have_one_revision_and_one_condition_decides(store):
+def test_all_changes_of_txn_share_one_revision(store):
     store.watch("w", "/")
     revision = store.machine.revision
     steps = (("delete", "/a"), ("put", "/new", b"n"), ("delete_prefix", "/b"), ("allocate_id", "ids", 5))
-    held, results = store.execute("txn", (("version", "/a", 2),), steps, (("put", "/other", b""),))
-    assert (held, results) == (True, ((1, None), (revision + 1, 1, None), (1,), (1,)))
+    succeeded, results = store.execute("txn", (("version", "/a", 2),), steps, (("put", "/other", b""),))
+    assert (succeeded, results) == (True, ((1, None), (revision + 1, 1, None), (1,), (1,)))
     assert store.machine.revision == revision + 1
     events = store.events()["w"]
     assert [(kind, record[0], record[3]) for kind, record, _ in events] == [
@@ -79,7 +79,7 @@ def test_all_changes_have_one_revision_and_one_condition_decides(store):
     store.check_equal()
 
 
-def test_reads_see_the_earlier_steps_only(store):
+def test_txn_reads_see_only_earlier_steps(store):
     steps = (
         ("get", "/a"),
         ("put", "/a", b"x"),
@@ -92,7 +92,7 @@ def test_reads_see_the_earlier_steps_only(store):
         ("get", "/b"),
     )
     _, results = store.execute("txn", (), steps)
-    values = [results[place][0] and results[place][0][1] for place in (0, 2, 8)]
+    values = [results[step_index][0] and results[step_index][0][1] for step_index in (0, 2, 8)]
     assert values == [b"1", b"x", None]
     assert [record[:2] for record in results[5][0]] == [("/a", b"x"), ("/aa", b"y")]
     assert results[5][1] is False
@@ -101,27 +101,25 @@ def test_reads_see_the_earlier_steps_only(store):
 
 
 @pytest.mark.parametrize(
-    ("last", "error"),
+    ("last_step", "error"),
     [
         (("allocate_id", "full", 1), errors.InvalidArgument),
         (("put", "/z", b"", False, 99), errors.LeaseNotFound),
         (("range", "/many/"), errors.RequestTooLarge),
     ],
 )
-def test_an_error_in_the_last_step_changes_nothing(store, last, error):
+def test_error_in_last_step_changes_nothing(store, last_step, error):
     store.batch([request("put", f"/many/{n}", b"") for n in range(MAX_READ_RECORDS + 1)])
-    for _ in range(MAX_INTEGER // 10**6 // 10**6):
-        break
     store.machine.history.records["/counters/full"] = ("/counters/full", b"%d" % MAX_INTEGER, 2, 2, 1, 0, 0)
     store.twin.history.records["/counters/full"] = store.machine.history.records["/counters/full"]
     revision = store.machine.revision
     with pytest.raises(error):
-        store.execute("txn", (), (("put", "/a", b"changed"), ("delete", "/b"), last))
+        store.execute("txn", (), (("put", "/a", b"changed"), ("delete", "/b"), last_step))
     assert (store.machine.revision, store.value("/a"), store.value("/b")) == (revision, b"1", b"2")
 
 
 @pytest.mark.parametrize(("level", "size"), [(2, 700_000), (3, 17 << 20)])
-def test_previous_records_count_towards_what_a_transaction_returns(level, size):
+def test_previous_records_count_towards_read_limit(level, size):
     store, large = Driver(level), b"x" * size
     store.execute("put", "/l1", large)
     store.execute("put", "/l2", large)
@@ -144,7 +142,7 @@ def test_previous_records_count_towards_what_a_transaction_returns(level, size):
         (("txn", (), (("put", "/a", b"2"),)), ("txn", (), (("delete_prefix", "/"),))),
     ],
 )
-def test_no_key_is_written_twice(steps):
+def test_txn_writing_a_key_twice_is_rejected(steps):
     with pytest.raises(errors.DuplicateKey):
         request("txn", (), steps)
     with pytest.raises(errors.DuplicateKey):
@@ -171,12 +169,12 @@ def test_no_key_is_written_twice(steps):
         ((tuple(("exists", "/a", True) for _ in range(MAX_STEPS + 1)), ()), errors.TooManyOperations),
     ],
 )
-def test_what_is_no_transaction_is_refused_at_once(arguments, error):
+def test_malformed_txn_is_rejected(arguments, error):
     with pytest.raises(error):
         request("txn", *arguments)
 
 
-def test_leases_of_keys_follow_the_transaction(store):
+def test_txn_attaches_and_detaches_leases(store):
     store.execute("put_with_ttl", "/ttl", b"", 50)
     store.execute("txn", (), (("put", "/a", b"", False, 1), ("put", "/ttl", b"")))
     assert len(store.machine.leases) == 1
@@ -185,14 +183,14 @@ def test_leases_of_keys_follow_the_transaction(store):
     store.check_equal()
 
 
-def test_a_full_store_takes_what_frees_space(store, monkeypatch):
+def test_full_store_accepts_txn_that_only_deletes(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 1)
     with pytest.raises(errors.NoSpace):
         store.execute("txn", (), (("put", "/a", b""),))
     assert store.execute("txn", (), (("delete", "/a"),), (("put", "/a", b""),)) == (True, ((1, None),))
 
 
-def test_a_repeated_transaction_happens_once(store):
+def test_retried_txn_is_applied_once(store):
     header = {"client_id": 5, "serial": 1}
     first = store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header)
     assert store.result("txn", (), (("allocate_id", "ids"), ("get", "/a")), **header) == first
@@ -203,7 +201,7 @@ def test_a_repeated_transaction_happens_once(store):
     assert store.execute("txn", (), (("get", "/large"),), **header) == (True, None)
 
 
-def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
+def test_skipped_deleted_keys_count_towards_read_limit(store, monkeypatch):
     """Otherwise each of 128 ranges would skip over all keys that the first step deleted, on every replica."""
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 5)
     for number in range(3):
@@ -217,31 +215,31 @@ def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
     assert store.value("/d/0") == b""
 
 
-def test_a_refused_transaction_never_walks_the_keys_that_it_would_delete(store, monkeypatch):
+def test_rejected_txn_does_not_enumerate_deleted_keys(store, monkeypatch):
     """With 100,000 keys, each transaction would take 50 ms on every replica, and one entry can hold thousands."""
-    monkeypatch.setattr(ReservedKeys, "unreserved_keys", lambda *_: pytest.fail("it did"))
+    monkeypatch.setattr(ReservedKeys, "unreserved_keys", lambda *_: pytest.fail("the keys were enumerated"))
     with pytest.raises(errors.LeaseNotFound):
         store.execute("txn", (), (("delete_prefix", "/a"), ("put", "/z", b"", False, 99)))
     assert store.value("/a") == b"1"
 
 
-def test_a_deleted_prefix_leaves_out_counters(store):
+def test_delete_prefix_step_skips_counters(store):
     store.execute("allocate_id", "ids")
     steps = (("delete_prefix", "/"), ("get", "/a"), ("get", "/counters/ids"), ("range", "/"))
-    _, (deleted, gone, counter, left) = store.execute("txn", (), steps)
-    assert (deleted, gone) == ((2,), (None,))
-    assert left[0][0] == counter[0]
+    _, (deleted, deleted_get, counter, remaining) = store.execute("txn", (), steps)
+    assert (deleted, deleted_get) == ((2,), (None,))
+    assert remaining[0][0] == counter[0]
     store.check_equal()
 
 
-def test_a_transaction_in_another_one_has_its_own_conditions(store):
+def test_nested_txn_conditions_see_state_before_txn(store):
     inner = ("txn", (("exists", "/new", True),), (("put", "/then", b""),), (("put", "/else", b""),))
-    held, results = store.execute("txn", (), (("put", "/new", b""), inner))
-    assert (held, results[1][0]) == (True, False), "all conditions see the state before"
+    succeeded, results = store.execute("txn", (), (("put", "/new", b""), inner))
+    assert (succeeded, results[1][0]) == (True, False), "all conditions see the state before"
     assert (store.value("/then"), store.value("/else")) == (None, b"")
 
 
-def test_a_put_may_keep_the_value_or_the_lease(store):
+def test_put_step_can_keep_value_or_lease(store):
     store.execute("txn", (), (("put", "/a", b"", False, 1, True), ("put", "/b", b"3", False, 0, False, True)))
     assert (store.value("/a"), store.value("/b")) == (b"1", b"3")
     assert store.execute("lease_revoke", 1) == (2,)
@@ -249,39 +247,41 @@ def test_a_put_may_keep_the_value_or_the_lease(store):
         store.execute("txn", (), (("put", "/none", b"", False, 0, True),))
 
 
-def test_a_deleted_range_ends_before_its_end(store):
+def test_delete_range_excludes_its_end(store):
     store.execute("put", "/c", b"3")
-    _, ((count, old),) = store.execute("txn", (), (("delete_range", "/a", "/c", True),))
-    assert (count, [record[0] for record in old]) == (2, ["/a", "/b"])
+    _, ((count, old_records),) = store.execute("txn", (), (("delete_range", "/a", "/c", True),))
+    assert (count, [record[0] for record in old_records]) == (2, ["/a", "/b"])
     assert (store.value("/a"), store.value("/b"), store.value("/c")) == (None, None, b"3")
 
 
-def test_a_deleted_range_leaves_out_users(store):
+def test_delete_range_skips_user_records(store):
     store.execute("user_set", "broker", ("/a",), ())
     assert store.execute("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), "with the copy of its record"
     assert store.value("/danube-raft/users/broker") is not None
 
 
-def test_keys_are_in_the_order_of_their_bytes(store):
+def test_range_orders_keys_by_bytes(store):
     keys = [b"/n/\x80", "/n/\u00e9".encode(), b"/n/\xc3\xff", "/n/\u0394".encode(), b"/n/\xff"]
     _, results = store.execute("txn", (), (*(("put", key, b"") for key in reversed(keys)), ("range", "/n/")))
-    found = [record[0] for record in results[-1][0]]
-    assert [key.encode() if isinstance(key, str) else key for key in found] == keys
+    returned_keys = [record[0] for record in results[-1][0]]
+    assert [key.encode() if isinstance(key, str) else key for key in returned_keys] == keys
 
 
 @pytest.mark.parametrize("relation", [{}, ({},)])
-def test_a_relation_that_is_no_string_is_refused(relation):
+def test_non_string_relation_is_rejected(relation):
     with pytest.raises(errors.InvalidArgument, match="relation"):
         check_call("txn", ((("version", relation, "/a", None, 1),), ()))
 
 
-def test_a_deleted_range_does_not_return_a_counter_that_an_earlier_step_begins(store):
-    _, (_, (removed, records)) = store.execute("txn", (), (("allocate_id", "n"), ("delete_range", "", None, True)))
-    assert (removed, [record[0] for record in records]) == (2, ["/a", "/b"])
+def test_delete_range_skips_counter_created_in_same_txn(store):
+    _, (_, (deleted_count, records)) = store.execute(
+        "txn", (), (("allocate_id", "n"), ("delete_range", "", None, True))
+    )
+    assert (deleted_count, [record[0] for record in records]) == (2, ["/a", "/b"])
     assert store.value("/counters/n") == b"1"
 
 
-def test_deletes_do_not_walk_over_all_counters_again_and_again(store, monkeypatch):
+def test_delete_range_over_counters_has_bounded_cost(store, monkeypatch):
     store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
     with pytest.raises(errors.RequestTooLarge):
         store.execute("txn", (), (("delete_range", "/c", None, True),))

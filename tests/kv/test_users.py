@@ -34,17 +34,17 @@ def store():
     yield driver
     driver.check_equal()
     users = Users.from_history(driver.machine.history, USERS_PREFIX)
-    assert users.by_name == driver.machine.users.by_name, "the records are the truth"
+    assert users.by_name == driver.machine.users.by_name, "the index matches the records"
     assert users.by_key.keys() == driver.machine.users.by_key.keys()
 
 
-def with_user(store, read=(), write=()):
+def add_user(store, read=(), write=()):
     """Add the user u with an access key."""
     store.execute("user_set", "u", read, write)
     store.execute("user_key_add", "u", "h", KEY)
 
 
-def denied(result):
+def is_denied(result):
     """Whether the result is exactly this rejection."""
     status, _, fields = result
     return bool(status == code(PermissionDenied) and fields == (None,))
@@ -56,47 +56,56 @@ def denied(result):
 @pytest.mark.parametrize(
     ("path", "covered", "not_covered"),
     [
-        ("/a", [("/a", False), ("/a/", False), ("/a/b", False), ("/a/", True)], [("/ab", False), ("/a", True), ("/", True)]),
+        (
+            "/a",
+            [("/a", False), ("/a/", False), ("/a/b", False), ("/a/", True)],
+            [("/ab", False), ("/a", True), ("/", True)],
+        ),
         ("/a/", [("/a/", False), ("/a/b", True)], [("/a", False), ("/a", True)]),
         ("/a*", [("/a", False), ("/a", True), ("/ab", True)], [("/", True), ("/", False)]),
         ("*", [("/", True), ("", True), ("x", False)], []),
     ],
-)  # fmt: skip
-def test_a_path_covers_its_key_and_what_is_below(path, covered, not_covered):
+)
+def test_path_covers_its_key_and_descendants(path, covered, not_covered):
     paths = PathSet((path,))
-    assert all(paths.covers(RequiredPermission(permissions.READ, *each)) for each in covered)
-    assert not any(paths.covers(RequiredPermission(permissions.READ, *each)) for each in not_covered)
+    assert all(paths.covers(RequiredPermission(permissions.READ, *case)) for case in covered)
+    assert not any(paths.covers(RequiredPermission(permissions.READ, *case)) for case in not_covered)
 
 
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
 
 
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
-def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, prefix):
-    rights = EffectivePermissions(read=(path,))
-    inside = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
-    if inside and rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None:
-        assert rights.find_missing(GetOp(key).required_permissions()) is None
+def test_range_is_granted_only_if_all_its_keys_are(path, key, start, end, prefix):
+    effective_permissions = EffectivePermissions(read=(path,))
+    is_in_range = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
+    if (
+        is_in_range
+        and effective_permissions.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None
+    ):
+        assert effective_permissions.find_missing(GetOp(key).required_permissions()) is None
 
 
-def test_a_range_over_what_is_below_a_path_is_granted():
+def test_range_is_granted_only_within_path():
     """No range may extend beyond the permission, as was possible in etcd (GHSA-xg4h-6gfc-h4m8)."""
-    rights = EffectivePermissions(read=("/t",))
+    effective_permissions = EffectivePermissions(read=("/t",))
     for prefix, start, end in (
         ("", "/t/", "/t0"),
         ("/t/", None, None),
         ("", "/t/a", "/t/b"),
         ("", "/x", "/x"),
     ):
-        assert rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None
+        assert effective_permissions.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is None
     for prefix, start, end in (("", "/t/", "/t1"), ("", "/t", "/t0"), ("", "/t/", None), ("", None, "/t0")):
-        assert rights.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is not None
+        assert (
+            effective_permissions.find_missing(RangeOp(prefix, start=start, end=end).required_permissions()) is not None
+        )
 
 
 # ---------------------------------------------------------------- records
 
 
-def test_users_are_records_that_nothing_else_writes(store):
+def test_only_user_commands_write_user_records(store):
     assert store.execute("user_set", "u", ("/topics",), ("/cluster*",)) == (2,)
     assert store.execute("user_key_add", "u", "host7", KEY) == (3,)
     value = store.value(USERS_PREFIX + "u")
@@ -117,8 +126,8 @@ def test_users_are_records_that_nothing_else_writes(store):
             store.execute(*command)
 
 
-def test_new_rights_keep_the_keys_and_a_removed_key_writes_nothing(store):
-    with_user(store, read=("/a",))
+def test_user_set_keeps_access_keys_and_removed_key_is_rejected(store):
+    add_user(store, read=("/a",))
     store.execute("user_set", "u", (), ("/a",))
     assert store.result_for(KEY, "put", "/a", b"1")[0] == 0
     assert store.execute("user_key_remove", "u", "h") == (1,)
@@ -132,23 +141,23 @@ def test_new_rights_keep_the_keys_and_a_removed_key_writes_nothing(store):
     assert store.value("/a") == b"3"
 
 
-def test_a_write_happens_once_although_its_key_was_gone_meanwhile(store):
+def test_retry_is_deduplicated_after_access_key_is_readded(store):
     """The session belongs to the access key itself. If it belonged to the key's position, the retry would look like
     another client's first write.
     """
-    with_user(store, write=("/a",))
+    add_user(store, write=("/a",))
     first = store.result_for(KEY, "put", "/a", b"1", client_id=5, serial=1)
     store.execute("user_key_remove", "u", "h")
     store.execute("user_key_add", "u", "h", KEY)
     assert store.result_for(KEY, "put", "/a", b"1", client_id=5, serial=1) == first
 
 
-def test_users_and_keys_are_refused_for_a_reason(store, monkeypatch):
+def test_invalid_user_changes_are_rejected_with_reason(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_USERS", 2)
     monkeypatch.setattr(limits, "MAX_ACCESS_KEYS", 2)
     with pytest.raises(InvalidArgument, match="no such user"):
         store.execute("user_key_add", "u", "h", KEY)
-    with_user(store)
+    add_user(store)
     with pytest.raises(InvalidArgument, match="already has an access key"):
         store.execute("user_key_add", "u", "h", OTHER_KEY)
     store.execute("user_set", "v", (), ())
@@ -162,8 +171,8 @@ def test_users_and_keys_are_refused_for_a_reason(store, monkeypatch):
         store.execute("user_key_add", "u", "h3", "x" * 40)
 
 
-def test_rights_can_be_taken_away_in_a_full_store(store, monkeypatch):
-    with_user(store, write=("*",))
+def test_permissions_can_be_revoked_in_full_store(store, monkeypatch):
+    add_user(store, write=("*",))
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 0)
     assert store.execute("user_set", "u", (), ())
     assert store.execute("user_key_remove", "u", "h") == (1,)
@@ -173,62 +182,64 @@ def test_rights_can_be_taken_away_in_a_full_store(store, monkeypatch):
 # ---------------------------------------------------------------- apply
 
 
-def test_a_write_counts_with_the_rights_at_its_place_in_the_log(store):
+def test_write_is_authorized_at_apply_time(store):
     """This holds whichever node accepted the write, and however far that node lags."""
-    with_user(store, read=("/r",), write=("/w",))
+    add_user(store, read=("/r",), write=("/w",))
     assert store.result_for(KEY, "put", "/w/1", b"v")[0] == 0
     for op, *args in (
         ("put", "/r", b"v"), ("put_with_ttl", "/r", b"v", 5), ("delete", "/r"), ("delete_prefix", "/"),
         ("delete_prefix", "/w"), ("compare_and_swap", "/r", None, b"v"), ("allocate_id", "w"), ("compact", 2),
         ("user_set", "u", (), ("*",)), ("digest",),
     ):  # fmt: skip
-        assert denied(store.result_for(KEY, op, *args)), op
+        assert is_denied(store.result_for(KEY, op, *args)), op
     store.execute("user_set", "u", (), ())
-    assert denied(store.result_for(KEY, "put", "/w/1", b"late"))
+    assert is_denied(store.result_for(KEY, "put", "/w/1", b"late"))
     assert store.value("/w/1") == b"v"
 
 
-def test_an_admin_among_the_users_may_do_what_people_do_and_not_what_nodes_do(store):
+def test_admin_cannot_send_internal_commands(store):
     store.execute("user_set", "root", (), (), True)
     store.execute("user_key_add", "root", "h", KEY)
     assert store.result_for(KEY, "user_set", "u", (), ())[0] == 0
-    assert denied(store.result_for(KEY, "expire", ()))
+    assert is_denied(store.result_for(KEY, "expire", ()))
 
 
-def test_a_repeated_write_gets_its_first_result_also_after_the_revocation(store):
+def test_retry_after_revocation_returns_redacted_result(store):
     """The write was applied, so PermissionDenied would be wrong. The previous record is omitted."""
-    with_user(store, write=("/a",))
+    add_user(store, write=("/a",))
     store.result_for(KEY, "put", "/a", b"1")
     first = store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)
     assert first[2][2][1] == b"1"
     store.execute("user_set", "u", ("/a",), ())
-    assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == first, "it may read it"
+    assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == first, (
+        "the user may still read the record"
+    )
     store.execute("user_remove", "u")
-    without = (first[0], first[1], (*first[2][:2], None))
-    assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == without
+    redacted = (first[0], first[1], (*first[2][:2], None))
+    assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1) == redacted
     assert store.result_for(KEY, "put", "/a", b"3", client_id=5, serial=2)[0] == code(Unauthenticated)
     assert store.result_for(KEY, "put", "/a", b"2", client_id=5, serial=1)[0] == code(StaleSerial)
 
 
-def test_a_repeated_write_gets_no_old_record_by_naming_another_key(store):
-    with_user(store, write=("/a", "/b"))
+def test_retry_with_other_key_does_not_leak_record(store):
+    add_user(store, write=("/a", "/b"))
     store.result_for(KEY, "put", "/a", b"secret")
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)[2][2]
     store.execute("user_set", "u", (), ("/b",))
     assert store.result_for(KEY, "put", "/b", b"2", True, client_id=5, serial=1)[2][2] is None
 
 
-def test_nobody_reads_or_uses_up_the_serials_of_another_key(store):
-    with_user(store, write=("/a",))
+def test_sessions_are_separate_per_access_key(store):
+    add_user(store, write=("/a",))
     assert store.execute("put", "/a", b"admin", client_id=5, serial=1)
-    theirs = store.result_for(KEY, "put", "/a", b"user", client_id=5, serial=1)
-    assert theirs[2][:2] == (theirs[1], 2)
+    user_result = store.result_for(KEY, "put", "/a", b"user", client_id=5, serial=1)
+    assert user_result[2][:2] == (user_result[1], 2)
     assert store.value("/a") == b"user"
 
 
-def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
+def test_sessions_per_access_key_are_limited(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_SESSIONS_PER_KEY", 2)
-    with_user(store, write=("/a",))
+    add_user(store, write=("/a",))
     for client_id in (1, 2):
         assert store.result_for(KEY, "put", "/a", b"v", client_id=client_id, serial=1)[0] == 0
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
@@ -243,8 +254,8 @@ def test_one_key_has_at_most_a_quarter_of_the_sessions(store, monkeypatch):
 # ---------------------------------------------------------------- copies of the state
 
 
-def test_a_snapshot_and_a_recovered_cluster_have_the_users(store):
-    with_user(store, write=("/a",))
+def test_users_survive_snapshot_and_recovery(store):
+    add_user(store, write=("/a",))
     store.result_for(KEY, "put", "/a", b"v", client_id=5, serial=1)
     copy = restore([encode_snapshot(store.machine)])
     assert dump(copy) == dump(store.machine)
@@ -257,9 +268,9 @@ def test_a_snapshot_and_a_recovered_cluster_have_the_users(store):
 # ---------------------------------------------------------------- transactions and leases
 
 
-def test_each_part_of_a_transaction_needs_its_right(store):
+def test_every_part_of_txn_needs_its_permission(store):
     """This includes the branch that is not taken. etcd did not check nested operations (CVE-2026-33343)."""
-    with_user(store, ("/r",), ("/w",))
+    add_user(store, ("/r",), ("/w",))
     steps = (("put", "/w/a", b""), ("get", "/r/a"))
     assert store.result_for(KEY, "txn", (("exists", "/r/a", False),), steps, (("delete", "/w/a"),))[0] == 0
     revision = store.machine.revision
@@ -271,13 +282,13 @@ def test_each_part_of_a_transaction_needs_its_right(store):
         ((), (), (("get", "/x"),)),
         ((), (), (("delete_prefix", "/"),)),
     ):
-        assert denied(store.result_for(KEY, "txn", *parts)), parts
+        assert is_denied(store.result_for(KEY, "txn", *parts)), parts
     assert store.machine.revision == revision
 
 
-def test_a_lease_is_there_for_the_one_who_granted_it(store):
+def test_lease_is_invisible_to_other_users(store):
     """Other users can neither see the lease nor attach keys, which would be deleted with it."""
-    with_user(store, write=("/w",))
+    add_user(store, write=("/w",))
     store.execute("user_set", "v", (), ("/w",))
     store.execute("user_key_add", "v", "h", OTHER_KEY)
     assert store.result_for(KEY, "lease_grant", 1_000)[2] == (1,)
@@ -295,8 +306,8 @@ def test_a_lease_is_there_for_the_one_who_granted_it(store):
     assert store.execute("lease_revoke", 1) == (1,)
 
 
-def test_no_public_key_is_what_stands_for_a_user():
-    """Otherwise two users would share an entry of `by_key`, and the second one to be removed would stop every replica."""
+def test_placeholder_key_is_rejected_as_access_key():
+    """Otherwise two users would share an entry of `by_key`, and removing the second would stop every replica."""
     driver = Driver()
     driver.execute("user_set", "alice", (), (), False)
     with pytest.raises(InvalidArgument):
@@ -305,7 +316,7 @@ def test_no_public_key_is_what_stands_for_a_user():
     assert driver.result_for(key_of_user("bob"), "put", "/b", b"")[0] == 0
 
 
-def test_the_right_to_one_key_covers_the_span_that_has_only_this_key():
+def test_key_permission_covers_single_key_range():
     driver = Driver()
     driver.execute("user_set", "bob", (), ("/b",), False)
     for end, status in (("/b\0", 0), ("/b\0\0", code(PermissionDenied)), ("/b\1", code(PermissionDenied))):

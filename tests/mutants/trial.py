@@ -26,7 +26,7 @@ from typing import NamedTuple
 from tests.mutants.mutant import UNCHANGED, BadMutant, Mutant, make_mutated_copy
 
 UNIT_TESTS = ("tests/raft", "tests/kv")
-TIMING_TEST = "tests/raft/test_core.py::test_cost_of_a_proposal"
+TIMING_TEST = "tests/raft/test_core.py::test_proposal_stays_within_cpu_budget"
 """This test measures time, which is unreliable while other trials run, so it is skipped."""
 SLOW_TESTS = ("tests/kv/test_model.py",)
 """Long randomized tests. They run last, because a fast test catches most mutants."""

@@ -7,14 +7,14 @@ random timeout is the minimum plus 10 ms times its ID.
     nodes 1 2 3 [setting=value…]       fresh nodes, not in any cluster yet
     log N term… · term N term · purged N index
                                        what N's disk holds (terms from index 1 on), before `restart`
-    bootstrap N… · allow N… · restart N…
+    bootstrap N… · load N… · restart N…
     propose N text [count] · read N counter · applied N index · unreachable N peer
     transfer N peer                    transfer leadership (0: to the best candidate)
     ack N [count] · chunk N            the disk completes writes / serves ReadLogs
     time ms · timer N…                 the clock moves / runs what is due
     deliver|drop|duplicate [A->B] [Kind]     messages in flight; `*` is any node; all of them if nothing is named
     settle                             deliver, ack, read, apply until nothing moves; prints roles and commits only
-    flight · status N… · entries N… · clock N · progress N
+    inflight · status N… · entries N… · clock N · progress N
 """
 
 from dataclasses import replace
@@ -35,8 +35,8 @@ from .world import Node, World, voters
 KIND_NAMES = {KIND_NOOP: "no-op", KIND_BATCH: "batch", KIND_CONFIGURATION: "configuration"}
 
 
-class Drawn:
-    """The shortest time, plus 10 ms times the node's id: no two nodes draw the same."""
+class FixedRandom:
+    """Returns the minimum plus 10 ms times the node ID, so that no two nodes get the same timeout."""
 
     def __init__(self, node_id):
         self._node_id = node_id
@@ -50,17 +50,17 @@ def run(path):
     script = Script()
     result = []
     commands = []
-    skipping = False
+    is_skipping = False
     for line in path.read_text().splitlines():
-        if skipping:
-            skipping = line != ""
-            if not skipping:
+        if is_skipping:
+            is_skipping = line != ""
+            if not is_skipping:
                 result.append("")
         elif line == "----":
             result.append(line)
             for command in commands:
                 result += script.command(command)
-            commands, skipping = [], True
+            commands, is_skipping = [], True
         else:
             result.append(line)
             if line and not line.startswith("#"):
@@ -93,7 +93,7 @@ class Script:
         for word in words:
             if "=" not in word:
                 node_id = int(word)
-                self.world.nodes[node_id] = Node(self.world, node_id, config, Drawn(node_id))
+                self.world.nodes[node_id] = Node(self.world, node_id, config, FixedRandom(node_id))
 
     def do_log(self, words):
         """The disk of node N holds entries of these terms, the first one being the configuration."""
@@ -111,23 +111,23 @@ class Script:
         node, index = self._node(words[0]), int(words[1])
         node.disk.snapshot_configuration = ((1, node.disk.log[1].payload),)
         node.disk.purged = (index, node.disk.log[index].term)
-        for old in range(1, index + 1):
-            del node.disk.log[old]
+        for purged_index in range(1, index + 1):
+            del node.disk.log[purged_index]
 
     def do_restart(self, words):
         for node in self._nodes(words):
             node.start()
-            self._show(node)
+            self._print_output(node)
 
     def do_bootstrap(self, words):
         for node in self._nodes(words):
             node.core.bootstrap(voters(self.world.nodes), 0, self.world.now)
-            self._show(node)
+            self._print_output(node)
 
-    def do_allow(self, words):
+    def do_load(self, words):
         for node in self._nodes(words):
             node.load()
-            self._show(node)
+            self._print_output(node)
 
     # ---------------------------------------------------------------- inputs
 
@@ -135,130 +135,130 @@ class Script:
         node, text = self._node(words[0]), words[1]
         payload = b"x" * int(text.removeprefix("bytes=")) if text.startswith("bytes=") else text.encode()
         for _ in range(int(words[2]) if len(words) > 2 else 1):
-            refusal = node.core.propose((node.node_id, node.boot, 1), payload, 0, self.world.now)
-            if refusal is not None:
-                self._say(f"{node.node_id}: refused {refusal.reason}, hint {refusal.hint}")
-        self._show(node)
+            rejection = node.core.propose((node.node_id, node.boot_epoch, 1), payload, 0, self.world.now)
+            if rejection is not None:
+                self._print(f"{node.node_id}: rejected {rejection.reason}, hint {rejection.hint}")
+        self._print_output(node)
 
     def do_read(self, words):
         node = self._node(words[0])
-        node.core.read_index((node.node_id, node.boot, int(words[1])), self.world.now)
-        self._show(node)
+        node.core.read_index((node.node_id, node.boot_epoch, int(words[1])), self.world.now)
+        self._print_output(node)
 
     def do_applied(self, words):
         node = self._node(words[0])
         node.core.on_applied(int(words[1]))
-        self._show(node)
+        self._print_output(node)
 
     def do_unreachable(self, words):
         node = self._node(words[0])
         node.core.report_unreachable(int(words[1]), self.world.now)
-        self._show(node)
+        self._print_output(node)
 
     def do_transfer(self, words):
         node = self._node(words[0])
-        refusal = node.core.transfer_leadership(int(words[1]), self.world.now)
-        if refusal is not None:
-            self._say(f"{node.node_id}: refused {refusal.reason}, hint {refusal.hint}")
-        self._show(node)
+        rejection = node.core.transfer_leadership(int(words[1]), self.world.now)
+        if rejection is not None:
+            self._print(f"{node.node_id}: rejected {rejection.reason}, hint {rejection.hint}")
+        self._print_output(node)
 
     def do_ack(self, words):
         node = self._node(words[0])
         for _ in range(int(words[1]) if len(words) > 1 else len(node.disk.pending)):
             node.sync()
-        self._show(node)
+        self._print_output(node)
 
     def do_chunk(self, words):
         node = self._node(words[0])
-        for _ in range(len(node.reads)):
-            node.answer_read()
-        self._show(node)
+        for _ in range(len(node.log_reads)):
+            node.serve_log_read()
+        self._print_output(node)
 
     def do_time(self, words):
         self.world.now += int(words[0])
-        self._say(f"time {self.world.now}")
+        self._print(f"time {self.world.now}")
 
     def do_timer(self, words):
         for node in self._nodes(words):
             node.core.tick(self.world.now)
-            self._show(node)
-            timer = node.core.next_tick_at()
-            self._say(f"{node.node_id}: next timer {'never' if timer == NEVER else timer}")
+            self._print_output(node)
+            tick_at = node.core.next_tick_at()
+            self._print(f"{node.node_id}: next timer {'never' if tick_at == NEVER else tick_at}")
 
     # ---------------------------------------------------------------- network
 
     def do_deliver(self, words):
-        for header, message in self._take(words):
+        for header, message in self._pop_messages(words):
             node = self.world.deliver(header, message)
             if node is not None:
-                self._show(node)
+                self._print_output(node)
 
     def do_drop(self, words):
-        self._take(words)
+        self._pop_messages(words)
 
     def do_duplicate(self, words):
-        taken = self._take(words)
-        self.world.flight += taken + taken
+        matching = self._pop_messages(words)
+        self.world.inflight += matching + matching
 
-    def do_flight(self, words):
-        for header, message in self.world.flight:
-            self._say(f"{header.sender}->{header.receiver} term {header.term} {self._describe_message(message)}")
+    def do_inflight(self, words):
+        for header, message in self.world.inflight:
+            self._print(f"{header.sender}->{header.receiver} term {header.term} {self._describe_message(message)}")
 
     def do_settle(self, words):
         self.quiet = True
         for _ in range(10_000):
-            if not self._move() and not self._report_commits():
+            if not self._step_once() and not self._flush_deferred():
                 break
         else:
-            raise AssertionError("the cluster does not come to rest")
+            raise AssertionError("the cluster does not become quiescent")
         self.quiet = False
 
-    def _report_commits(self):
-        late = [node for node in self.world.nodes.values() if node.owes_commit()]
-        for node in late:
+    def _flush_deferred(self):
+        deferring_nodes = [node for node in self.world.nodes.values() if node.has_deferred_messages()]
+        for node in deferring_nodes:
             self.world.now = max(self.world.now, node.core.next_tick_at())
             node.core.tick(self.world.now)
-            self._show(node)
-        return bool(late)
+            self._print_output(node)
+        return bool(deferring_nodes)
 
-    def _move(self):
-        moved = bool(self.world.flight)
+    def _step_once(self):
+        has_progress = bool(self.world.inflight)
         self.do_deliver([])
         for node in self.world.nodes.values():
-            while node.disk.pending or node.reads:
-                moved = True
+            while node.disk.pending or node.log_reads:
+                has_progress = True
                 if node.disk.pending:
                     node.sync()
                 else:
-                    node.answer_read()
-                self._show(node)
-            if node.work():
-                moved = True
-                self._show(node)
-        return moved
+                    node.serve_log_read()
+                self._print_output(node)
+            if node.read_or_apply():
+                has_progress = True
+                self._print_output(node)
+        return has_progress
 
-    def _take(self, words):
+    def _pop_messages(self, words):
         route = next((word for word in words if "->" in word), "*->*")
         kinds = {word for word in words if "->" not in word}
         sender, receiver = route.split("->")
-        taken = []
-        left = []
-        for header, message in self.world.flight:
-            fits = (
+        matching = []
+        remaining = []
+        for header, message in self.world.inflight:
+            is_match = (
                 sender in ("*", str(header.sender))
                 and receiver in ("*", str(header.receiver))
                 and (not kinds or type(message).__name__ in kinds)
             )
-            (taken if fits else left).append((header, message))
-        self.world.flight[:] = left
-        return taken
+            (matching if is_match else remaining).append((header, message))
+        self.world.inflight[:] = remaining
+        return matching
 
-    # ---------------------------------------------------------------- what can be seen
+    # ---------------------------------------------------------------- inspection
 
     def do_status(self, words):
         for node in self._nodes(words):
             core = node.core
-            self._say(
+            self._print(
                 f"{node.node_id}: {core.role}, term {core.term}, vote {core.vote}, leader {core.leader_id}, "
                 f"last {core.last_index}, durable {core.durable_index}, commit {core.commit_index}, "
                 f"applied {core.applied_index}, held {len(core._state.writes.held_messages)}"
@@ -268,25 +268,25 @@ class Script:
         for node in self._nodes(words):
             log = node.core._state.log
             terms = " ".join(str(log.term(i)) for i in range(log.purged_index + 1, log.last_index + 1))
-            self._say(f"{node.node_id}: terms {terms}")
+            self._print(f"{node.node_id}: terms {terms}")
 
     def do_clock(self, words):
         node = self._node(words[0])
-        self._say(f"{node.node_id}: cluster time {node.core.cluster_time(self.world.now)}")
+        self._print(f"{node.node_id}: cluster time {node.core.cluster_time(self.world.now)}")
 
     def do_progress(self, words):
-        lead = self._node(words[0]).core._state.leader_state
-        assert lead is not None
-        for to, p in lead.peers.items():
-            self._say(
-                f"{to}: {p.state}, match {p.match_index}, next {p.next_index}, in flight {len(p.inflight)}"
-                f" ({p.inflight_bytes} bytes){', paused' if p.paused else ''}"
+        leader_state = self._node(words[0]).core._state.leader_state
+        assert leader_state is not None
+        for to, progress in leader_state.peers.items():
+            self._print(
+                f"{to}: {progress.state}, match {progress.match_index}, next {progress.next_index}, in flight "
+                f"{len(progress.inflight)} ({progress.inflight_bytes} bytes){', paused' if progress.paused else ''}"
             )
 
-    def _show(self, node):
-        output = node.absorb()
+    def _print_output(self, node):
+        output = node.execute_output()
         for line in self._describe(node, output):
-            self._say(f"{node.node_id}: {line}")
+            self._print(f"{node.node_id}: {line}")
 
     def _describe(self, node, output):
         lines = []
@@ -298,18 +298,19 @@ class Script:
             parts = [f"write {write.seq}:"]
             if write.truncate_from:
                 parts.append(f"truncate from {write.truncate_from}")
-            parts.append(_entries(write.entries))
+            parts.append(_format_entries(write.entries))
             if write.hard_state is not None:
                 parts.append(f"term {write.hard_state.term} vote {write.hard_state.vote}")
             lines.append(" ".join(part for part in parts if part))
         if not self.quiet:
             lines += [
-                f"-> {send.to} term {send.term} {self._describe_message(send.message)}" for send in output.messages
+                f"-> {outgoing.to} term {outgoing.term} {self._describe_message(outgoing.message)}"
+                for outgoing in output.messages
             ]
-            lines += [f"read log {r.first} to {r.last}" for r in output.log_reads]
+            lines += [f"read log {request.first} to {request.last}" for request in output.log_reads]
         if output.committed:
-            lines.append(f"committed {_entries(output.committed)}")
-        lines += [f"read {read[2]} answered with {index}" for read, index in output.read_results]
+            lines.append(f"committed {_format_entries(output.committed)}")
+        lines += [f"read {read_id[2]} returned {index}" for read_id, index in output.read_results]
         return lines
 
     def _describe_message(self, message):
@@ -321,11 +322,11 @@ class Script:
         if not fields.get("low_space"):
             fields.pop("low_space", None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())
-        return f"{name} {text}" + ("" if entries is None else f" {_entries(entries) or '(empty)'}")
+        return f"{name} {text}" + ("" if entries is None else f" {_format_entries(entries) or '(empty)'}")
 
-    # ---------------------------------------------------------------- words
+    # ---------------------------------------------------------------- helpers
 
-    def _say(self, line):
+    def _print(self, line):
         self.lines.append(line)
 
     def _node(self, word):
@@ -335,14 +336,14 @@ class Script:
         return [self._node(word) for word in words] or list(self.world.nodes.values())
 
 
-def _entries(entries):
+def _format_entries(entries):
     """A few entries in full, many as a range: index/term and what is in it."""
     if len(entries) > 4:
         return f"{entries[0].index}/{entries[0].term} … {entries[-1].index}/{entries[-1].term}"
-    return " ".join(f"{entry.index}/{entry.term}({_content(entry)})" for entry in entries)
+    return " ".join(f"{entry.index}/{entry.term}({_format_content(entry)})" for entry in entries)
 
 
-def _content(entry):
+def _format_content(entry):
     if entry.kind != KIND_BATCH:
         return KIND_NAMES[entry.kind]
     return entry.payload.decode() if len(entry.payload) <= 20 else f"{len(entry.payload)} bytes"

@@ -26,7 +26,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )
 
-from .world import CLUSTER, voters
+from .world import CLUSTER_ID, voters
 
 EMPTY = local.Recovered(HardState(), 0, 0, 0, 0, (), (), 1)
 
@@ -35,7 +35,7 @@ def entry(index, term, payload=b""):
     return Entry(index, term, KIND_NOOP, 0, 0, NO_ORIGIN, payload)
 
 
-def leader(config=None):
+def sole_leader(config=None):
     """A sole voter that leads term 2, all durable and applied."""
     core = Core(1, config or Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1,)), 0, 0)
@@ -47,60 +47,60 @@ def leader(config=None):
     return core
 
 
-def test_every_role_answers_every_message():
+def test_every_role_has_handler_for_every_message():
     """A missing cell would raise KeyError when that message arrives."""
     assert set(MESSAGE_HANDLERS) == set(TICK_HANDLERS)
     for row in MESSAGE_HANDLERS.values():
         assert set(row) == RAFT_MESSAGES
 
 
-def test_messages_for_others_are_inert():
+def test_misrouted_messages_are_ignored():
     """Late or misrouted messages change nothing, not even the term (etcd#17813)."""
-    core = leader()
+    core = sole_leader()
     vote = peer.RequestVote(99, 99, False)
     for sender, receiver in ((2, 3), (1, 1)):
-        core.step(peer.Header(CLUSTER, sender, receiver, 50, 1), vote, 0)
-    core.step(peer.Header(CLUSTER, 2, 1, 50, 1), peer.ForwardReadIndex((2, 1, 1)), 0)
+        core.step(peer.Header(CLUSTER_ID, sender, receiver, 50, 1), vote, 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 50, 1), peer.ForwardReadIndex((2, 1, 1)), 0)
     assert (core.role, core.term) == ("leader", 2)
     follower = Core(1, Config(), EMPTY, random.Random(1), 0)
-    follower.step(peer.Header(CLUSTER, 2, 3, 50, 1), vote, 0)
-    follower.step(peer.Header(CLUSTER, 2, 3, 50, 1), peer.Heartbeat(0, 0, 0), 0)
+    follower.step(peer.Header(CLUSTER_ID, 2, 3, 50, 1), vote, 0)
+    follower.step(peer.Header(CLUSTER_ID, 2, 3, 50, 1), peer.Heartbeat(0, 0, 0), 0)
     assert (follower.term, follower.vote, follower.leader_id) == (0, 0, 0)
 
 
-def test_a_second_leader_of_a_term_is_a_bug():
+def test_second_leader_in_same_term_raises_assertion():
     """Such a message must stop the node."""
-    core = leader()
+    core = sole_leader()
     with pytest.raises(AssertionError, match="also leads term 2"):
-        core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.Heartbeat(0, 0, 0), 0)
+        core.step(peer.Header(CLUSTER_ID, 2, 1, 2, 1), peer.Heartbeat(0, 0, 0), 0)
 
 
-def test_refusals_name_the_leader():
+def test_rejected_proposal_names_the_leader():
     """A follower names the leader, and a node without a leader reports that."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
     assert core.propose(NO_ORIGIN, b"", 0, 0) == Rejection("no-leader", 0)
-    core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
     assert core.propose(NO_ORIGIN, b"", 0, 0) == Rejection("not-leader", 2)
 
 
-def test_a_heartbeat_commits_only_what_is_verified():
+def test_heartbeat_commits_only_verified_entries():
     """After a restart a follower's log may differ from the leader's, whatever commit index it receives."""
     recovered = EMPTY._replace(hard_state=HardState(2, 0), last_index=5, runs=((1, 1), (4, 2)))
     core = Core(1, Config(), recovered, random.Random(1), 0)
-    header = peer.Header(CLUSTER, 2, 1, 3, 1)
+    header = peer.Header(CLUSTER_ID, 2, 1, 3, 1)
     core.step(header, peer.Heartbeat(0, 5, 0), 0)
     assert core.commit_index == 0
     core.step(header, peer.AppendEntries(4, 2, 5, 0, ()), 0)
     assert core.commit_index == 4
 
 
-def test_what_is_purged_matches():
+def test_append_below_purged_index_is_not_a_conflict():
     """A message that begins below the purged index is no conflict (openraft 71a290cd)."""
     recovered = EMPTY._replace(hard_state=HardState(2, 0), purged_index=5, purged_term=2, last_index=5)
     core = Core(1, Config(), recovered, random.Random(1), 0)
     entries = tuple(entry(index, 2) for index in range(3, 8))
-    core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.AppendEntries(2, 1, 5, 0, entries), 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 2, 1), peer.AppendEntries(2, 1, 5, 0, entries), 0)
     write = core.take_output().write
     assert write is not None
     assert (write.truncate_from, write.entries) == (0, entries[3:])
@@ -108,43 +108,43 @@ def test_what_is_purged_matches():
     assert core.take_output().messages[0].message == peer.AppendReply(True, 7, 0, 0, True)
 
 
-def test_a_configuration_goes_with_its_entry():
+def test_truncation_restores_previous_configuration():
     """A configuration takes effect when appended. If another leader truncates it, the previous one applies again."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
     change = entry(2, 1)._replace(kind=KIND_CONFIGURATION, payload=pack_configuration(voters((1, 2))))
-    core.step(peer.Header(CLUSTER, 2, 1, 1, 1), peer.AppendEntries(1, 1, 0, 0, (change,)), 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 1, 1), peer.AppendEntries(1, 1, 0, 0, (change,)), 0)
     assert core.configuration == voters((1, 2))
-    core.step(peer.Header(CLUSTER, 3, 1, 2, 1), peer.AppendEntries(1, 1, 0, 0, (entry(2, 2),)), 0)
+    core.step(peer.Header(CLUSTER_ID, 3, 1, 2, 1), peer.AppendEntries(1, 1, 0, 0, (entry(2, 2),)), 0)
     assert core.configuration == voters((1, 2, 3))
 
 
-def test_a_vote_is_not_given_while_a_leader_is_heard():
+def test_vote_request_is_ignored_while_leader_is_active():
     """A partitioned or removed node cannot depose a leader with a higher term."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
-    core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 100)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 100)
     request = peer.RequestVote(9, 5, False)
-    core.step(peer.Header(CLUSTER, 3, 1, 6, 1), request, 1_099)
+    core.step(peer.Header(CLUSTER_ID, 3, 1, 6, 1), request, 1_099)
     assert (core.term, core.vote, core.leader_id) == (5, 0, 2)
-    core.step(peer.Header(CLUSTER, 3, 1, 6, 1), request, 1_100)
+    core.step(peer.Header(CLUSTER_ID, 3, 1, 6, 1), request, 1_100)
     assert (core.term, core.vote, core.leader_id) == (6, 3, 0)
 
 
-def test_acks_that_were_never_asked_for_are_a_bug():
+def test_ack_of_unissued_write_raises_assertion():
     """An ack for a write of another boot must not make anything durable."""
-    core = leader()
+    core = sole_leader()
     with pytest.raises(AssertionError):
         core.on_durable(99, 0)
 
 
-def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
+def test_ack_before_truncating_write_covers_only_retained_entries():
     """The ABA race within one iteration: the old write's ack arrives before the truncating write is issued."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
-    core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 2), entry(3, 2))), 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 2, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 2), entry(3, 2))), 0)
     first = core.take_output().write
     assert first is not None
-    core.step(peer.Header(CLUSTER, 3, 1, 3, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 3),)), 0)
+    core.step(peer.Header(CLUSTER_ID, 3, 1, 3, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 3),)), 0)
     core.on_durable(first.seq, 0)
     assert (core.last_index, core.durable_index) == (2, 1)
     output = core.take_output()
@@ -152,56 +152,56 @@ def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
     assert output.write is not None
     core.on_durable(output.write.seq, 0)
     assert core.durable_index == 2
-    assert [send.message for send in core.take_output().messages] == [peer.AppendReply(True, 2, 0, 0, True)]
+    assert [outgoing.message for outgoing in core.take_output().messages] == [peer.AppendReply(True, 2, 0, 0, True)]
 
 
-def test_removed_and_learner_nodes_do_not_campaign():
+def test_learner_does_not_campaign_after_timeout():
     """A learner whose leader times out forgets that leader, but does not request votes."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(Configuration((Member(1, LEARNER, "a", "b"), Member(2, VOTER, "c", "d"))), 0, 0)
     core.on_state_loaded(0, 0)
-    core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 0)
     assert core.leader_id == 2
     core.tick(10_000)
     assert (core.role, core.leader_id, core.next_tick_at()) == ("follower", 0, NEVER)
-    core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 10_000)
+    core.step(peer.Header(CLUSTER_ID, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 10_000)
     assert core.next_tick_at() != NEVER
 
 
-def test_log_terms_against_a_plain_list():
+def test_log_terms_match_reference_model():
     """Runs, truncation and the hint search, checked against a naive implementation."""
-    source = random.Random(7)
+    rng = random.Random(7)
     for _ in range(300):
         recovered = EMPTY._replace(purged_index=3, purged_term=2, last_index=3)
         log, terms = Log(recovered, 1 << 20), {3: 2}
-        for _ in range(source.randrange(1, 30)):
-            if log.last_index > 3 and source.random() < 0.2:
-                first = source.randint(4, log.last_index)
+        for _ in range(rng.randrange(1, 30)):
+            if log.last_index > 3 and rng.random() < 0.2:
+                first = rng.randint(4, log.last_index)
                 log.truncate(first)
                 terms = {index: term for index, term in terms.items() if index < first}
-            log.append(entry(log.last_index + 1, log.last_term + source.choice((0, 0, 1, 2))))
+            log.append(entry(log.last_index + 1, log.last_term + rng.choice((0, 0, 1, 2))))
             terms[log.last_index] = log.last_term
         assert {index: log.term(index) for index in range(3, log.last_index + 1)} == terms
         for index in range(3, log.last_index + 3):
             for term in range(log.last_term + 2):
-                fits = [i for i, t in terms.items() if i <= index and t <= term]
-                assert log.find_conflict_by_term(index, term) == max(fits, default=3)
+                candidates = [i for i, t in terms.items() if i <= index and t <= term]
+                assert log.find_conflict_by_term(index, term) == max(candidates, default=3)
 
 
-def test_probing_takes_the_steps_that_are_drawn_at_last_at_most():
-    leading, following = Log(EMPTY, 1 << 20), Log(EMPTY, 1 << 20)
-    for log, terms in ((leading, (1, 1, 2, 2, 2, 5, 5, 5)), (following, (1, 1, 2, 3, 3, 3, 4))):
+def test_probing_follows_the_documented_example():
+    leader_log, follower_log = Log(EMPTY, 1 << 20), Log(EMPTY, 1 << 20)
+    for log, terms in ((leader_log, (1, 1, 2, 2, 2, 5, 5, 5)), (follower_log, (1, 1, 2, 3, 3, 3, 4))):
         for index, term in enumerate(terms, 1):
             log.append(entry(index, term))
     probes = [(8, 5)]
-    while not following.matches(*probes[-1]):
-        hint = following.find_conflict_by_term(*probes[-1])
-        probed = leading.find_conflict_by_term(hint, following.term(hint))
-        probes.append((probed, leading.term(probed)))
+    while not follower_log.matches(*probes[-1]):
+        hint = follower_log.find_conflict_by_term(*probes[-1])
+        probe_index = leader_log.find_conflict_by_term(hint, follower_log.term(hint))
+        probes.append((probe_index, leader_log.term(probe_index)))
     assert probes == [(8, 5), (5, 2), (3, 2)]
 
 
-def test_cache_keeps_what_is_not_durable():
+def test_cache_evicts_only_durable_entries():
     """Entries that are not yet durable are never evicted. The others are evicted oldest first."""
     log = Log(EMPTY, 300)
     for index in range(1, 11):
@@ -213,10 +213,10 @@ def test_cache_keeps_what_is_not_durable():
     log.request_read(2, 50)
     log.request_read(2, 50)
     assert log.read_requests == [local.ReadLog(2, 7, 50)]
-    assert log.complete_read(2, (entry(2, 1), entry(3, 9))) == (entry(2, 1),), "what disagrees is not used"
+    assert log.complete_read(2, (entry(2, 1), entry(3, 9))) == (entry(2, 1),), "a mismatching entry is dropped"
 
 
-def test_membership_by_index():
+def test_membership_follows_appends_and_truncations():
     """Active at append, gone with a truncation, and who may campaign meanwhile (cowsql/raft#150)."""
     membership = Membership(((1, pack_configuration(voters((1, 2, 3)))),))
     membership.append(5, voters((2, 3)))
@@ -232,18 +232,18 @@ def test_membership_by_index():
     assert not membership.can_campaign(1, 0)
 
 
-def test_cluster_time_runs_with_the_clock_of_the_leader():
+def test_cluster_time_advances_only_while_leading():
     clock = ClusterClock(100, 1_000)
     assert clock.read(5) == 100
     clock.observe(3, 150)
     clock.observe(3, 90)
     clock.start(4, 120, 10)
-    assert [clock.read(at) for at in (10, 500, 1_500, 2_501, 2_502)] == [150, 640, 1_640, 1_640, 1_641]
+    assert [clock.read(now) for now in (10, 500, 1_500, 2_501, 2_502)] == [150, 640, 1_640, 1_640, 1_641]
     clock.stop()
     assert clock.read(9_000) == 1_641
 
 
-def test_whoever_leads_goes_on_from_the_time_of_the_newest_leader():
+def test_new_leader_resumes_from_time_of_newest_leader():
     """A partitioned former leader is ahead of the leader that grants leases, so continuing from its time would expire
     them early.
 
@@ -267,9 +267,9 @@ def test_whoever_leads_goes_on_from_the_time_of_the_newest_leader():
         assert clock.read(3_000) == 350
 
 
-def test_the_wall_clock_rides_along_and_moves_nothing():
+def test_wall_clock_does_not_affect_cluster_time():
     """Otherwise leases would expire whenever a leader's wall clock is set."""
-    core = leader()
+    core = sole_leader()
     core.propose((1, 1, 1), b"v", 1_700_000_000_000, 40)
     write = core.take_output().write
     assert write is not None
@@ -278,32 +278,32 @@ def test_the_wall_clock_rides_along_and_moves_nothing():
     assert core.cluster_time(40) == 40
 
 
-def test_cost_of_a_proposal():
-    """Propose, durable, committed, applied for one voter: the aim is 15 µs; 5 times that means something broke."""
-    core = leader()
+def test_proposal_stays_within_cpu_budget():
+    """Propose, durable, committed, applied for one voter: the aim is 15 µs; 5 times that is a regression."""
+    core = sole_leader()
     payload = bytes(1_000_000)
     count = 2_000
-    started = time.process_time()
+    started_at = time.process_time()
     for now in range(1, count + 1):
         core.propose((1, 1, now), payload, 0, now)
         write = core.take_output().write
         assert write is not None
         core.on_durable(write.seq, now)
         core.on_applied(core.take_output().committed[-1].index)
-    cost_us = (time.process_time() - started) / count * 1e6
+    cost_us = (time.process_time() - started_at) / count * 1e6
     print(f"{cost_us:.1f} µs per proposal")
     assert cost_us < 75
 
 
-def test_a_node_without_a_configuration_votes():
+def test_node_without_configuration_votes_but_never_campaigns():
     """A node without a configuration replies, but never campaigns."""
     core = Core(7, Config(), EMPTY, random.Random(1), 0)
     core.on_state_loaded(0, 0)
     core.tick(5_000)
     assert (core.role, core.next_tick_at()) == ("follower", NEVER)
-    core.step(peer.Header(CLUSTER, 1, 7, 3, 1), peer.RequestVote(5, 2, False), 5_000)
+    core.step(peer.Header(CLUSTER_ID, 1, 7, 3, 1), peer.RequestVote(5, 2, False), 5_000)
     output = core.take_output()
     assert output.write is not None
     assert not output.messages
     core.on_durable(output.write.seq, 5_000)
-    assert [send.message for send in core.take_output().messages] == [peer.VoteReply(True)]
+    assert [outgoing.message for outgoing in core.take_output().messages] == [peer.VoteReply(True)]

@@ -16,9 +16,9 @@ def chain(log, index):
 def outline(log, index, purged_index=0, known_from=0):
     """`known_from`: the term starts up to this index were purged by a release that did not store them."""
     starts = [TermStart(known_from, log[known_from - 1][0] if known_from else 0)]
-    for number, (term, _) in enumerate(log, 1):
-        if number > known_from and term != starts[-1].term:
-            starts.append(TermStart(number, term, chain(log, number)))
+    for entry_index, (term, _) in enumerate(log, 1):
+        if entry_index > known_from and term != starts[-1].term:
+            starts.append(TermStart(entry_index, term, chain(log, entry_index)))
     return LogOutline(starts, len(log), chain(log, index) if purged_index <= index <= len(log) else b"")
 
 
@@ -33,7 +33,7 @@ def compare(follower, leader, commit_index, follower_purge=(), leader_purge=()):
     return 0
 
 
-def log_of(text):
+def parse_log(text):
     """`1a 2a 2b` is three entries: term 1 by author a, then term 2 by authors a and b."""
     return [(int(word[:-1]), word[-1]) for word in text.split()]
 
@@ -55,41 +55,41 @@ def log_of(text):
     ],
 )
 def test_comparison_returns_the_conflicting_index(follower, leader, commit_index, expected):
-    assert compare(log_of(follower), log_of(leader), commit_index) == expected
+    assert compare(parse_log(follower), parse_log(leader), commit_index) == expected
 
 
-def extend(log, terms, author, source):
-    return log + [(term, author) for term in terms for _ in range(source.randint(1, 4))]
+def extend(log, terms, author, rng):
+    return log + [(term, author) for term in terms for _ in range(rng.randint(1, 4))]
 
 
-def random_purge(source, up_to, *, keeps_term_starts):
-    purged_index = source.randint(0, up_to)
-    return purged_index, 0 if keeps_term_starts else source.randint(0, purged_index)
+def random_purge(rng, up_to, *, keeps_term_starts):
+    purged_index = rng.randint(0, up_to)
+    return purged_index, 0 if keeps_term_starts else rng.randint(0, purged_index)
 
 
 def test_logs_of_one_history_never_conflict():
     for seed in range(2_000):
-        source = random.Random(seed)
-        terms = source.sample(range(1, 12), 8)
-        follower_terms = set(terms[: source.randint(0, 3)])
-        leader = extend([], [*sorted(set(terms) - follower_terms), 12], "a", source)
-        shared = leader[: source.randint(0, len(leader))]
+        rng = random.Random(seed)
+        terms = rng.sample(range(1, 12), 8)
+        follower_terms = set(terms[: rng.randint(0, 3)])
+        leader = extend([], [*sorted(set(terms) - follower_terms), 12], "a", rng)
+        shared = leader[: rng.randint(0, len(leader))]
         later_terms = sorted(term for term in follower_terms if term > max(shared, default=(0,))[0])
         # The follower may have more entries of the last shared term, unless the leader has too or still leads it.
         is_term_end = shared and len(shared) < len(leader) and leader[len(shared)] != shared[-1]
-        same_term = [shared[-1][0]] if is_term_end and source.random() < 0.5 else []
-        follower = extend(shared, same_term + later_terms, "a", source)
-        commit_index = source.randint(0, len(shared))
-        purges = [random_purge(source, end, keeps_term_starts=False) for end in (commit_index, len(leader))]
+        same_term = [shared[-1][0]] if is_term_end and rng.random() < 0.5 else []
+        follower = extend(shared, same_term + later_terms, "a", rng)
+        commit_index = rng.randint(0, len(shared))
+        purges = [random_purge(rng, end, keeps_term_starts=False) for end in (commit_index, len(leader))]
         assert compare(follower, leader, commit_index, *purges) == 0, seed
 
 
 def test_committed_entry_of_another_history_conflicts_despite_purges():
     for seed in range(2_000):
-        source = random.Random(seed)
-        shared = extend([], [1, 2], "a", source)
-        follower = extend(shared, sorted(source.sample(range(3, 7), source.randint(1, 3))), "a", source)
-        leader = extend(shared, sorted(source.sample(range(3, 8), source.randint(1, 3))), "b", source)
-        commit_index = source.randint(len(shared) + 1, len(follower))
-        purges = [random_purge(source, end, keeps_term_starts=True) for end in (commit_index, len(leader))]
+        rng = random.Random(seed)
+        shared = extend([], [1, 2], "a", rng)
+        follower = extend(shared, sorted(rng.sample(range(3, 7), rng.randint(1, 3))), "a", rng)
+        leader = extend(shared, sorted(rng.sample(range(3, 8), rng.randint(1, 3))), "b", rng)
+        commit_index = rng.randint(len(shared) + 1, len(follower))
+        purges = [random_purge(rng, end, keeps_term_starts=True) for end in (commit_index, len(leader))]
         assert compare(follower, leader, commit_index, *purges) > len(shared), seed

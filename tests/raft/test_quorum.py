@@ -26,61 +26,61 @@ CONFIGURATIONS = configurations()
 
 def is_quorum(voters, outgoing, nodes):
     """By the definition: more than half of each set that is in force, and none without voters."""
-    halves = [voters, outgoing] if outgoing else [voters]
-    return all(2 * len(nodes & set(half)) > len(half) for half in halves)
+    voter_sets = [voters, outgoing] if outgoing else [voters]
+    return all(2 * len(nodes & set(voter_set)) > len(voter_set) for voter_set in voter_sets)
 
 
 def subsets(nodes):
-    return [set(chosen) for size in range(len(nodes) + 1) for chosen in combinations(nodes, size)]
+    return [set(subset) for size in range(len(nodes) + 1) for subset in combinations(nodes, size)]
 
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
-def test_agreed(voters, outgoing):
+def test_quorum_value_matches_brute_force(voters, outgoing):
     """The highest value that some quorum has reached. Non-voters do not count, however far ahead they are."""
     nodes = tuple(sorted({*voters, *outgoing}))
     for values in product(range(len(nodes) + 1), repeat=len(nodes)):
-        reached = dict(zip(nodes, values, strict=True))
+        value_by_node = dict(zip(nodes, values, strict=True))
         expected = max(
             (
                 value
                 for value in range(len(nodes) + 1)
-                if is_quorum(voters, outgoing, {node for node in nodes if reached[node] >= value})
+                if is_quorum(voters, outgoing, {node for node in nodes if value_by_node[node] >= value})
             ),
             default=0,
         )
-        assert quorum.quorum_value(voters, outgoing, {**reached, 9: 99}) == expected
+        assert quorum.quorum_value(voters, outgoing, {**value_by_node, 9: 99}) == expected
 
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
-def test_tally(voters, outgoing):
+def test_tally_matches_brute_force(voters, outgoing):
     """Won if the granted votes form a quorum; lost if even all voters that have not rejected would not."""
     nodes = tuple(sorted({*voters, *outgoing}))
-    for answers in product((None, True, False), repeat=len(nodes)):
-        votes = {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
-        granted = {node for node, answer in votes.items() if answer}
-        possible = {node for node in nodes if votes.get(node) is not False}
+    for ballots in product((None, True, False), repeat=len(nodes)):
+        votes = {node: ballot for node, ballot in zip(nodes, ballots, strict=True) if ballot is not None}
+        granted = {node for node, ballot in votes.items() if ballot}
+        not_rejecting = {node for node in nodes if votes.get(node) is not False}
         if is_quorum(voters, outgoing, granted):
             expected = quorum.WON
-        elif is_quorum(voters, outgoing, possible):
+        elif is_quorum(voters, outgoing, not_rejecting):
             expected = quorum.PENDING
         else:
             expected = quorum.LOST
         assert quorum.tally(voters, outgoing, {**votes, 9: True}) == expected
 
 
-def test_two_quorums_share_a_node():
+def test_joint_quorum_intersects_old_and_new_quorums():
     """Raft's safety rests on this, including between old and joint, and between joint and new configurations."""
     for new, old in CONFIGURATIONS:
         if not new or not old:
             continue
         nodes = tuple(sorted({*old, *new}))
-        joint = [chosen for chosen in subsets(nodes) if is_quorum(new, old, chosen)]
-        for one in joint:
-            for half in (old, new):
-                assert all(one & other for other in subsets(nodes) if is_quorum(half, (), other))
+        joint = [subset for subset in subsets(nodes) if is_quorum(new, old, subset)]
+        for joint_quorum in joint:
+            for voter_set in (old, new):
+                assert all(joint_quorum & other for other in subsets(nodes) if is_quorum(voter_set, (), other))
 
 
-def test_no_voters_decide_nothing():
+def test_empty_configuration_has_no_quorum():
     """A node without a configuration does not form a quorum."""
     assert quorum.quorum_value((), (), {1: 5}) == 0
     assert quorum.tally((), (), {1: True}) != quorum.WON

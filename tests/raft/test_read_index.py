@@ -6,86 +6,86 @@ from danube_raft.raft.leader import MAX_DEFER_MS
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, Configuration
 
-from .cluster import Cluster, led
+from .cluster import Cluster, cluster_with_leader
 from .world import voters
 
 
-def forward(cluster, sender, counter=1):
+def forward_read(cluster, sender, counter=1):
     """Node 1 receives a read from `sender`, in the sender's term. Returns the read index, or None if the read waits."""
-    leader, read = cluster.world.nodes[1], (sender, 1, counter)
-    leader.core.read_index(read, cluster.now, cluster[sender].term)
-    cluster.look(leader)
-    return leader.answers.get(read)
+    leader, read_id = cluster.world.nodes[1], (sender, 1, counter)
+    leader.core.read_index(read_id, cluster.now, cluster[sender].term)
+    cluster.process_output(leader)
+    return leader.read_results.get(read_id)
 
 
-def asked(cluster):
+def heartbeat_receivers(cluster):
     """The receivers of the heartbeats that were sent since the last call."""
     sent, cluster.sent = cluster.sent, []
     return sorted(header.receiver for header, message in sent if isinstance(message, peer.Heartbeat))
 
 
-def test_with_three_voters_a_witnessed_read_needs_no_heartbeats():
-    cluster = led()
-    assert forward(cluster, 2) == cluster[1].commit_index
-    assert cluster.take_sent() == []
+def test_witnessed_read_of_three_voters_needs_no_heartbeat():
+    cluster = cluster_with_leader()
+    assert forward_read(cluster, 2) == cluster[1].commit_index
+    assert cluster.pop_sent() == []
 
 
-def test_the_witness_gets_the_commit_index_that_its_read_waits_for():
-    cluster = led()
+def test_witness_receives_commit_index_of_its_read():
+    cluster = cluster_with_leader()
     cluster.propose(1)
-    while cluster.move():
+    while cluster.step_once():
         pass
-    index = forward(cluster, 2)
+    index = forward_read(cluster, 2)
     assert cluster[2].commit_index < index
-    cluster.move()
+    cluster.step_once()
     assert cluster[2].commit_index == index
 
 
-def test_a_witness_confirms_no_other_read():
-    cluster = led()
+def test_witness_confirms_no_other_read():
+    cluster = cluster_with_leader()
     cluster.isolate(1)
     cluster.read(1, 1)
-    assert forward(cluster, 2) is not None
-    assert cluster.answer(1, 1) is None
+    assert forward_read(cluster, 2) is not None
+    assert cluster.read_result(1, 1) is None
 
 
 @pytest.mark.parametrize(("size", "learner"), [(5, False), (4, False), (3, True)])
-def test_a_witness_that_completes_no_quorum_waits_for_a_round(size, learner):
+def test_witness_without_quorum_waits_for_round(size, learner):
     *others, last = voters(range(1, size + 1)).members
-    cluster = led(size, Configuration((*others, last._replace(kind=LEARNER) if learner else last)))
-    assert forward(cluster, size) is None
+    cluster = cluster_with_leader(size, Configuration((*others, last._replace(kind=LEARNER) if learner else last)))
+    assert forward_read(cluster, size) is None
     cluster.settle()
-    assert cluster.world.nodes[1].answers[size, 1, 1] == cluster[1].commit_index
+    assert cluster.world.nodes[1].read_results[size, 1, 1] == cluster[1].commit_index
 
 
-def test_a_witness_must_complete_both_majorities_of_a_joint_configuration():
-    cluster = led(5)
+def test_witness_must_complete_both_joint_majorities():
+    cluster = cluster_with_leader(5)
     assert cluster[1].change_membership(voters((1, 2, 3)), 0, cluster.now) is None
-    assert forward(cluster, 2) is None
+    assert forward_read(cluster, 2) is None
 
 
-def test_a_leader_that_is_being_removed_does_not_count_itself():
-    cluster = led()
+def test_removed_leader_does_not_count_itself_for_reads():
+    cluster = cluster_with_leader()
     assert cluster[1].change_membership(voters((2, 3)), 0, cluster.now) is None
-    assert forward(cluster, 2) is None
+    assert forward_read(cluster, 2) is None
 
 
-def test_a_witnessed_read_waits_for_the_first_commit_of_the_term():
+def test_witnessed_read_waits_for_first_commit_of_term():
     cluster = Cluster(3)
-    cluster.timer(1)
+    cluster.fire_timer(1)
     while cluster[1].role != "leader":
-        cluster.move()
+        cluster.step_once()
     assert cluster[2].term == cluster[1].term
-    assert forward(cluster, 2) is None
+    assert forward_read(cluster, 2) is None
     cluster.settle()
-    assert cluster.world.nodes[1].answers[2, 1, 1] == 2
+    assert cluster.world.nodes[1].read_results[2, 1, 1] == 2
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_transfer_target_is_no_witness_for_the_old_leader(restarts):
-    cluster = led()
+def test_nodes_in_newer_term_are_no_witnesses_for_old_leader(restarts):
+    cluster = cluster_with_leader()
     assert cluster[1].transfer_leadership(2, cluster.now) is None
-    cluster.look(cluster.world.nodes[1])
+    cluster.process_output(cluster.world.nodes[1])
     cluster.deliver()
     cluster.isolate(1)
     cluster.settle()
@@ -95,51 +95,51 @@ def test_a_transfer_target_is_no_witness_for_the_old_leader(restarts):
         cluster.boot(3)
     assert cluster[1].role == "leader"
     assert cluster[1].commit_index < cluster[2].commit_index
-    assert (forward(cluster, 2), forward(cluster, 3)) == (None, None)
+    assert (forward_read(cluster, 2), forward_read(cluster, 3)) == (None, None)
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_after_the_first_round_only_a_quorum_is_asked(size):
-    cluster = led(size)
+def test_later_rounds_are_sent_only_to_a_quorum(size):
+    cluster = cluster_with_leader(size)
     for counter, peers in (1, size - 1), (2, size // 2), (3, size // 2):
         cluster.read(1, counter)
         cluster.settle()
-        assert cluster.answer(1, counter) == 2
-        assert len(asked(cluster)) == peers
+        assert cluster.read_result(1, counter) == 2
+        assert len(heartbeat_receivers(cluster)) == peers
 
 
-def test_a_silent_confirmer_delays_one_read_and_is_replaced():
-    cluster = led()
+def test_unresponsive_read_quorum_member_is_replaced():
+    cluster = cluster_with_leader()
     cluster.read(1, 1)
     cluster.settle()
-    cluster.take_sent()
-    cluster.down = {2}
-    began = cluster.now
+    cluster.pop_sent()
+    cluster.down_nodes = {2}
+    started_at = cluster.now
     cluster.read(1, 2)
-    assert asked(cluster) == [2]
+    assert heartbeat_receivers(cluster) == [2]
     cluster.settle()
-    assert (cluster.answer(1, 2), cluster.now - began, asked(cluster)) == (2, MAX_DEFER_MS, [3])
+    assert (cluster.read_result(1, 2), cluster.now - started_at, heartbeat_receivers(cluster)) == (2, MAX_DEFER_MS, [3])
     cluster.read(1, 3)
-    assert asked(cluster) == [3]
+    assert heartbeat_receivers(cluster) == [3]
 
 
-def test_a_steady_stream_of_reads_does_not_postpone_asking_the_other_peers():
-    cluster = led()
+def test_steady_reads_do_not_postpone_round_to_other_peers():
+    cluster = cluster_with_leader()
     cluster.read(1, 0)
     cluster.settle()
-    cluster.down = {2}
+    cluster.down_nodes = {2}
     for counter in range(1, MAX_DEFER_MS + 2):
         cluster.read(1, counter)
         cluster.world.now += 1
-        while cluster.move():
+        while cluster.step_once():
             pass
-    assert cluster.answer(1, 1) == 2
+    assert cluster.read_result(1, 1) == 2
 
 
-def test_the_confirmers_are_chosen_again_after_each_periodic_heartbeat():
-    cluster = led()
+def test_periodic_heartbeat_resets_read_quorum():
+    cluster = cluster_with_leader()
     cluster.read(1, 1)
     cluster.run(200)
-    cluster.take_sent()
+    cluster.pop_sent()
     cluster.read(1, 2)
-    assert asked(cluster) == [2, 3]
+    assert heartbeat_receivers(cluster) == [2, 3]

@@ -10,9 +10,9 @@ SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path, rewrite):
+def test_script_produces_expected_output(path, rewrite):
     """The cores produce the output that the script expects."""
-    said = script.run(path)
+    actual = script.run(path)
     if rewrite:
-        path.write_text(said)
-    assert said == path.read_text()
+        path.write_text(actual)
+    assert actual == path.read_text()

@@ -6,79 +6,83 @@ from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
 
-from .cluster import Cluster, led
+from .cluster import Cluster, cluster_with_leader
 
 UNFIT = Rejection("unfit", 0)
 
 
-def transfer(cluster, to, by=1):
-    refusal = cluster[by].transfer_leadership(to, cluster.now)
-    cluster.look(cluster.world.nodes[by])
-    return refusal
+def transfer(cluster, to, leader_id=1):
+    rejection = cluster[leader_id].transfer_leadership(to, cluster.now)
+    cluster.process_output(cluster.world.nodes[leader_id])
+    return rejection
 
 
-def told(cluster):
-    return sum(isinstance(message, peer.TimeoutNow) for message in cluster.take_sent())
+def count_timeout_now(cluster):
+    return sum(isinstance(message, peer.TimeoutNow) for message in cluster.pop_sent())
 
 
-def test_it_takes_a_round_trip_and_no_pre_votes():
+def test_transfer_skips_pre_vote():
     """Pre-votes would be rejected, because all nodes are in contact with the leader."""
-    cluster = led()
+    cluster = cluster_with_leader()
     assert transfer(cluster, 2) is None
     cluster.settle()
     assert cluster[2].role == "leader"
-    sent = cluster.take_sent()
+    sent = cluster.pop_sent()
     assert not [message for message in sent if isinstance(message, peer.RequestPreVote)]
-    assert {m.transfer for m in sent if isinstance(m, peer.RequestVote)} == {True}
+    assert {sent_message.transfer for sent_message in sent if isinstance(sent_message, peer.RequestVote)} == {True}
 
 
-def test_a_candidate_that_nobody_asked_gets_no_vote_from_those_who_hear_a_leader():
+def test_only_transfer_vote_request_deposes_active_leader():
     """Only the flag lets a request through. Otherwise a partitioned node could depose leaders (raft-rs #165)."""
-    for flag, role in ((False, "leader"), (True, "follower")):
-        cluster = led()
-        cluster.hear(1, 3, cluster[1].term + 1, peer.RequestVote(99, 99, flag))
+    for is_transfer, role in ((False, "leader"), (True, "follower")):
+        cluster = cluster_with_leader()
+        cluster.inject(1, 3, cluster[1].term + 1, peer.RequestVote(99, 99, is_transfer))
         assert cluster[1].role == role
 
 
-def test_an_election_that_fails_is_repeated_with_pre_votes_and_without_the_flag():
+def test_failed_transfer_election_is_retried_with_pre_vote():
     """The transfer flag is valid for one election only."""
-    cluster = led()
+    cluster = cluster_with_leader()
     assert transfer(cluster, 2) is None
     cluster.deliver()
     assert cluster[2].role == "candidate"
     cluster.sync(2)
-    cluster.world.flight.clear()
+    cluster.world.inflight.clear()
     cluster.isolate(2)
-    cluster.take_sent()
-    cluster.timer(2)
-    asked = [m for m in cluster.take_sent() if isinstance(m, peer.RequestPreVote | peer.RequestVote)]
-    assert asked
-    assert all(isinstance(message, peer.RequestPreVote) for message in asked)
+    cluster.pop_sent()
+    cluster.fire_timer(2)
+    requests = [
+        sent_message
+        for sent_message in cluster.pop_sent()
+        if isinstance(sent_message, peer.RequestPreVote | peer.RequestVote)
+    ]
+    assert requests
+    assert all(isinstance(message, peer.RequestPreVote) for message in requests)
 
 
-def test_never_to_a_learner():
+def test_transfer_to_learner_is_rejected():
     """It would win without being a voter (hashicorp GH-570)."""
     members = (Member(1, VOTER, "a", "a"), Member(2, VOTER, "b", "b"), Member(3, LEARNER, "c", "c"))
-    cluster = led(configuration=Configuration(members))
+    cluster = cluster_with_leader(configuration=Configuration(members))
     assert transfer(cluster, 3) == UNFIT
     assert transfer(cluster, 0) is None
     cluster.settle()
     assert cluster[2].role == "leader"
 
 
-def test_never_to_a_peer_whose_promises_do_not_count():
+def test_transfer_to_passive_peer_is_rejected():
     """Its disk is full: it would not campaign."""
-    cluster = led()
+    cluster = cluster_with_leader()
     term, last = cluster[1].term, cluster[1].last_index
-    cluster.hear(1, 2, term, peer.HeartbeatReply(1, last, 2, counted=False))
+    cluster.inject(1, 2, term, peer.HeartbeatReply(1, last, 2, counted=False))
     assert transfer(cluster, 2) == UNFIT
-    cluster.hear(1, 3, term, peer.HeartbeatReply(1, last, 2, counted=False))
+    cluster.inject(1, 3, term, peer.HeartbeatReply(1, last, 2, counted=False))
     assert transfer(cluster, 0) == UNFIT
 
 
-def test_never_to_a_peer_that_is_silent():
-    """Writes would stop for nothing."""
-    cluster = led()
+def test_transfer_to_unresponsive_peer_is_rejected():
+    """The transfer would block writes needlessly."""
+    cluster = cluster_with_leader()
     cluster.isolate(3)
     cluster.run(1_100)
     assert transfer(cluster, 3) == UNFIT
@@ -87,128 +91,128 @@ def test_never_to_a_peer_that_is_silent():
     assert cluster[2].role == "leader"
 
 
-def test_a_target_whose_disk_fills_up_meanwhile_is_not_told():
-    cluster = led()
-    cluster.silent.add(2)
+def test_target_that_becomes_passive_gets_no_timeout_now():
+    cluster = cluster_with_leader()
+    cluster.stalled_disks.add(2)
     cluster.propose(1)
     assert transfer(cluster, 2) is None
     cluster.settle()
-    cluster.hear(1, 2, cluster[1].term, peer.AppendReply(True, cluster[1].last_index, 0, 0, counted=False))
+    cluster.inject(1, 2, cluster[1].term, peer.AppendReply(True, cluster[1].last_index, 0, 0, counted=False))
     cluster.isolate(2)
     cluster.run(1_200)
-    assert told(cluster) == 0
+    assert count_timeout_now(cluster) == 0
     assert cluster[1].role == "leader"
 
 
-def test_a_target_that_lags_is_brought_up_to_date_first():
+def test_lagging_target_catches_up_before_timeout_now():
     """A target that campaigns too early would lose, leaving the cluster without a leader (hashicorp GH-581)."""
-    cluster = led()
-    cluster.silent.add(2)
+    cluster = cluster_with_leader()
+    cluster.stalled_disks.add(2)
     for _ in range(5):
         cluster.propose(1)
     cluster.settle()
     assert transfer(cluster, 2) is None
     cluster.run(300)
-    assert told(cluster) == 0
-    cluster.silent.clear()
+    assert count_timeout_now(cluster) == 0
+    cluster.stalled_disks.clear()
     cluster.settle()
     assert cluster[2].role == "leader"
     assert cluster.terms(2)[:-1] == cluster.terms(3)[:-1]
 
 
-def test_a_target_that_dies_costs_an_election_timeout_and_no_leadership():
-    cluster = led()
-    cluster.down.add(2)
+def test_transfer_to_dead_target_aborts_after_election_timeout():
+    cluster = cluster_with_leader()
+    cluster.down_nodes.add(2)
     assert transfer(cluster, 2) is None
-    refused = Rejection("transferring", 2)
-    assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == refused
+    expected_rejection = Rejection("transferring", 2)
+    assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == expected_rejection
     cluster.run(900)
-    assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == refused
+    assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) == expected_rejection
     cluster.run(200)
     assert cluster[1].propose((1, 1, 1), b"x", 0, cluster.now) is None
     assert cluster[1].role == "leader"
 
 
-def test_after_it_was_given_up_another_one_may_be_chosen():
+def test_aborted_transfer_allows_another_target():
     """The first target must receive no further TimeoutNow, because two concurrent elections would compete."""
-    cluster = led()
-    cluster.cut.add((1, 2))
+    cluster = cluster_with_leader()
+    cluster.cut_links.add((1, 2))
     assert transfer(cluster, 2) is None
     cluster.run(1_100)
-    cluster.take_sent()
-    cluster.cut.clear()
+    cluster.pop_sent()
+    cluster.cut_links.clear()
     cluster.run(200)
-    assert (told(cluster), cluster[1].role) == (0, "leader")
+    assert (count_timeout_now(cluster), cluster[1].role) == (0, "leader")
     assert transfer(cluster, 3) is None
     cluster.settle()
     assert cluster[3].role == "leader"
 
 
-def test_a_lost_timeout_now_is_repeated():
-    cluster = led()
-    cluster.cut.add((1, 2))
+def test_lost_timeout_now_is_resent():
+    cluster = cluster_with_leader()
+    cluster.cut_links.add((1, 2))
     assert transfer(cluster, 2) is None
     cluster.settle()
     assert cluster[2].role == "follower"
-    cluster.cut.clear()
+    cluster.cut_links.clear()
     cluster.run(150)
     assert cluster[2].role == "leader"
 
 
-def test_a_late_timeout_now_of_an_older_term_is_inert():
-    cluster = led()
-    old = cluster[1].term
+def test_timeout_now_with_older_term_is_ignored():
+    cluster = cluster_with_leader()
+    old_term = cluster[1].term
     cluster.elect(3)
-    assert cluster.hear(2, 1, old, peer.TimeoutNow()) == []
+    assert cluster.inject(2, 1, old_term, peer.TimeoutNow()) == []
     assert (cluster[2].role, cluster[2].leader_id) == ("follower", 3)
 
 
-def test_a_doubled_timeout_now_makes_one_election():
+def test_duplicate_timeout_now_starts_one_election():
     """Otherwise the second would abort the election that the first started (hashicorp GH-413)."""
-    cluster = led()
+    cluster = cluster_with_leader()
     term = cluster[1].term
     for _ in range(2):
-        cluster.hear(2, 1, term, peer.TimeoutNow())
+        cluster.inject(2, 1, term, peer.TimeoutNow())
     assert (cluster[2].role, cluster[2].term) == ("candidate", term + 1)
 
 
 @pytest.mark.parametrize("state", ["not loaded", "passive", "learner"])
-def test_who_may_not_campaign_does_not_because_it_is_told_to(state):
+def test_ineligible_node_ignores_timeout_now(state):
     kind = LEARNER if state == "learner" else VOTER
     members = (Member(1, VOTER, "a", "a"), Member(2, kind, "b", "b"), Member(3, VOTER, "c", "c"))
-    cluster = led(configuration=Configuration(members))
-    inner = cluster[2]._state
+    cluster = cluster_with_leader(configuration=Configuration(members))
+    raft_state = cluster[2]._state
     if state == "passive":
-        inner.passive = True
+        raft_state.passive = True
     elif state == "not loaded":
-        inner.is_state_loaded = False
-    cluster.hear(2, 1, cluster[1].term, peer.TimeoutNow())
+        raft_state.is_state_loaded = False
+    cluster.inject(2, 1, cluster[1].term, peer.TimeoutNow())
     assert cluster[2].role == "follower"
 
 
-def test_reads_are_confirmed_while_it_runs_and_never_after_it():
+def test_reads_are_confirmed_during_transfer_but_not_after():
     """A node that confirms a round of this term has not voted in a newer term."""
-    cluster = led()
-    cluster.down.add(2)
+    cluster = cluster_with_leader()
+    cluster.down_nodes.add(2)
     assert transfer(cluster, 2) is None
     cluster.read(1, 1)
     cluster.settle()
-    assert cluster.answer(1, 1) == cluster[1].commit_index
-    cluster.down.clear()
+    assert cluster.read_result(1, 1) == cluster[1].commit_index
+    cluster.down_nodes.clear()
     cluster.deliver()
     cluster.read(1, 2)
-    cluster.cut |= {(1, 3), (1, 2)}
+    cluster.cut_links |= {(1, 3), (1, 2)}
     cluster.run(1_200)
-    assert cluster.answer(1, 2) == -1
+    assert cluster.read_result(1, 2) == -1
 
 
-def test_it_goes_round_and_nothing_is_lost():
-    cluster = led(size=5)
+def test_repeated_transfers_lose_no_entries():
+    cluster = cluster_with_leader(size=5)
     leader = 1
     for to in (2, 3, 4, 5, 1, 3):
         cluster.propose(leader, b"%d" % to)
-        assert transfer(cluster, to, by=leader) is None
-        assert transfer(cluster, to, by=leader) is None
+        assert transfer(cluster, to, leader_id=leader) is None
+        assert transfer(cluster, to, leader_id=leader) is None
         cluster.settle()
         assert cluster[to].role == "leader"
         cluster.run(200)
@@ -217,32 +221,35 @@ def test_it_goes_round_and_nothing_is_lost():
     assert cluster[3].commit_index == cluster[3].last_index
 
 
-def test_whoever_is_low_on_space_is_not_chosen_and_may_be_named():
+def test_low_space_peer_is_target_only_if_named():
     """Leadership would only move on again, but an administrator's explicit choice is respected."""
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster[2].low_space = True
     cluster.run(200)
     assert transfer(cluster, 0) is None
     cluster.settle()
     assert cluster[3].role == "leader"
     cluster.run(200)
-    assert transfer(cluster, 2, by=3) is None
+    assert transfer(cluster, 2, leader_id=3) is None
     cluster.settle()
     assert cluster[2].role == "leader"
 
 
-@pytest.mark.parametrize(("gone", "chosen"), [(2, 3), (3, 2)])
-def test_a_node_that_has_just_stopped_is_not_chosen(gone, chosen):
-    """It has the whole log, and is not silent yet. The cluster would be without a leader until an election."""
-    cluster = led()
-    cluster.isolate(gone)
-    cluster[1].report_unreachable(gone, cluster.now)
+@pytest.mark.parametrize(("stopped", "expected_leader"), [(2, 3), (3, 2)])
+def test_unreachable_peer_is_not_chosen_as_target(stopped, expected_leader):
+    """The peer has the whole log, and has not timed out yet.
+
+    The cluster would be without a leader until an election.
+    """
+    cluster = cluster_with_leader()
+    cluster.isolate(stopped)
+    cluster[1].report_unreachable(stopped, cluster.now)
     assert transfer(cluster, 0) is None
     cluster.settle()
-    assert cluster[chosen].role == "leader"
+    assert cluster[expected_leader].role == "leader"
 
 
-def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
+def test_leadership_stays_if_all_nodes_are_low_on_space():
     """A new leader has no disk reports from its peers. If it transferred immediately, leadership could circulate
     forever.
     """
@@ -251,7 +258,7 @@ def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
         cluster[node_id].low_space = True
     cluster.elect(1)
     cluster.settle()
-    assert transfer(cluster, 0) == UNFIT, "they have acknowledged, and not said that they have room"
+    assert transfer(cluster, 0) == UNFIT, "the peers have not reported their disk space yet"
     cluster.run(300)
     assert transfer(cluster, 0) == UNFIT
     cluster[3].low_space = False
@@ -261,7 +268,7 @@ def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
     assert cluster[3].role == "leader"
 
 
-def test_a_fresh_leader_with_room_hands_over_to_whom_it_has_not_heard_of_its_disk():
+def test_leader_with_space_transfers_before_disk_reports():
     """An administrator requests the transfer, and no peer is known to be low on space."""
     cluster = Cluster(3)
     cluster.elect(1)
@@ -269,9 +276,9 @@ def test_a_fresh_leader_with_room_hands_over_to_whom_it_has_not_heard_of_its_dis
     assert transfer(cluster, 0) is None
 
 
-def test_a_leader_that_is_low_says_so_only_while_nobody_else_has_room():
+def test_leader_reports_low_space_only_if_no_peer_has_space():
     """Otherwise the other nodes would reject their clients' writes for the duration of the transfer."""
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster[1].low_space = True
     cluster.run(200)
     assert [cluster[node].leader_low_space for node in (2, 3)] == [False, False]
@@ -285,4 +292,4 @@ def test_a_leader_that_is_low_says_so_only_while_nobody_else_has_room():
     cluster.run(200)
     cluster.elect(2)
     assert not cluster[3].leader_low_space
-    assert not cluster[2].leader_low_space, "what an earlier leader said is not about this one"
+    assert not cluster[2].leader_low_space, "the previous leader's report no longer applies"

@@ -2,8 +2,8 @@
 
 A snapshot is just a log position with its configuration. Its state is implied by the entries up to that position.
 
-Nothing happens automatically. A write stays in `Disk.pending` until it is acknowledged, and a message in `World.flight`
-until it is delivered. A script advances them manually, and a `Cluster` until it is quiescent.
+Nothing happens automatically. A write stays in `Disk.pending` until it is acknowledged, and a message in
+`World.inflight` until it is delivered. A script advances them manually, and a `Cluster` until it is quiescent.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 
-CLUSTER = 77
+CLUSTER_ID = 77
 
 
 def voters(ids):
@@ -40,7 +40,7 @@ class Snapshot(NamedTuple):
     stamp_ms: int
 
 
-class Install(NamedTuple):
+class InstallWrite(NamedTuple):
     """A write that makes the log start after a snapshot."""
 
     seq: int
@@ -67,7 +67,7 @@ class Disk:
     def sync(self):
         """Apply the oldest pending write and return its seq."""
         write = self.pending.popleft()
-        if isinstance(write, Install):
+        if isinstance(write, InstallWrite):
             self._install(write.snapshot)
             return write.seq
         if write.truncate_from:
@@ -82,8 +82,8 @@ class Disk:
 
     def _install(self, snapshot):
         """Atomic. The log after the snapshot is kept only if it contains the snapshot's last entry."""
-        own = self.log.get(snapshot.index)
-        if own is None or own.term != snapshot.term:
+        local_entry = self.log.get(snapshot.index)
+        if local_entry is None or local_entry.term != snapshot.term:
             self.log.clear()
         self.purge(snapshot)
 
@@ -94,22 +94,22 @@ class Disk:
             self.purged = (index, snapshot.term)
             self.purged_stamp_ms = snapshot.stamp_ms
             self.snapshot_configuration = ((index, snapshot.configuration),)
-            for old in [each for each in self.log if each <= index]:
-                del self.log[old]
+            for purged_index in [log_index for log_index in self.log if log_index <= index]:
+                del self.log[purged_index]
 
     def read(self, request):
         """Reply as the log-writer does, from the current log, with at most `max_bytes` or one entry."""
-        found = []
+        entries = []
         size = 0
         for index in range(request.first, request.last + 1):
             entry = self.log.get(index)
             if entry is None:
-                break  # a later write has cut it off
+                break  # a later write has truncated it
             size += entry_bytes(entry)
-            if found and size > request.max_bytes:
+            if entries and size > request.max_bytes:
                 break
-            found.append(entry)
-        return tuple(found)
+            entries.append(entry)
+        return tuple(entries)
 
     def recovered(self):
         purged_index, purged_term = self.purged
@@ -144,55 +144,57 @@ class Node:
         self.config = config
         self.random = random
         self.disk = Disk()
-        self.boot = 0
+        self.boot_epoch = 0
         self.start()
 
     def start(self):
-        """Boot from what the disk holds; what was not synced is gone."""
-        self.boot += 1
+        """Start a core from the durable state. Unsynced writes are lost."""
+        self.boot_epoch += 1
         self.disk.pending.clear()
-        self.reads = deque()
-        self.handed = []
-        self.handed_from = self.disk.purged[0]
-        """The index of the state machine's snapshot. `handed` continues after it."""
-        self.answers = {}
+        self.log_reads = deque()
+        self.delivered = []
+        self.snapshot_index = self.disk.purged[0]
+        """The index of the state machine's snapshot. `delivered` continues after it."""
+        self.read_results = {}
         self.lost_acks = []
         self.core = Core(self.node_id, self.config, self.disk.recovered(), self.random, self.world.now)
 
-    def owes_commit(self):
-        """Whether it leads, and will report a commit index to some peer in a few ms."""
-        lead = self.core._state.leader_state
-        return lead is not None and lead.flush_deferred_at != NEVER
+    def has_deferred_messages(self):
+        """Whether this node is the leader and has deferred messages to send."""
+        leader_state = self.core._state.leader_state
+        return leader_state is not None and leader_state.flush_deferred_at != NEVER
 
     def load(self):
         """Load the newest snapshot that matches the log, and discard the others."""
-        fit = [each for each in self.disk.snapshots if self.core.has_durable_entry(each.index, each.term)]
-        self.disk.snapshots = fit
-        index = max([each.index for each in fit], default=self.disk.purged[0])
+        usable_snapshots = [
+            snapshot for snapshot in self.disk.snapshots if self.core.has_durable_entry(snapshot.index, snapshot.term)
+        ]
+        self.disk.snapshots = usable_snapshots
+        index = max([snapshot.index for snapshot in usable_snapshots], default=self.disk.purged[0])
         self.core.on_state_loaded(index, self.world.now)
-        self.jump(index)
+        self.skip_to(index)
 
-    def jump(self, index):
+    def skip_to(self, index):
         """The state machine holds a snapshot up to `index`, which supersedes the entries delivered earlier."""
-        if index > self.handed_from + len(self.handed):
-            self.handed_from = index
-            self.handed.clear()
+        if index > self.snapshot_index + len(self.delivered):
+            self.snapshot_index = index
+            self.delivered.clear()
 
-    def point(self, index):
+    def snapshot_at(self, index):
         """A snapshot of the state after the entry `index`, which the disk still has."""
         entry = self.disk.log[index]
         configurations = self.disk.recovered().configurations
-        payload = next(payload for at, payload in reversed(configurations) if at <= index)
+        payload = next(payload for entry_index, payload in reversed(configurations) if entry_index <= index)
         return Snapshot(index, entry.term, payload, entry.stamp_ms)
 
     def purge(self, index):
-        """Forget the log up to `index`, which a snapshot covers."""
-        self.disk.purge(self.point(index))
+        """Purge the log up to `index`, which a snapshot covers."""
+        self.disk.purge(self.snapshot_at(index))
         self.core.purge(index, self.world.now)
 
     def install(self, snapshot):
         """Receive a snapshot from the leader."""
-        self.absorb()
+        self.execute_output()
         configuration = unpack_configuration(snapshot.configuration)
         seq = self.core.install_snapshot(
             snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, self.world.now
@@ -200,44 +202,44 @@ class Node:
         if seq is None:
             return False
         self.disk.snapshots.append(snapshot)
-        self.disk.pending.append(Install(seq, snapshot))
+        self.disk.pending.append(InstallWrite(seq, snapshot))
         return True
 
-    def absorb(self):
-        """Carry out the core's output."""
+    def execute_output(self):
+        """Execute the core's output."""
         output = self.core.take_output()
         if output.write is not None:
             self.disk.pending.append(output.write)
-        for send in output.messages:
-            self.world.post(self, send)
+        for outgoing in output.messages:
+            self.world.post(self, outgoing)
         for entry in output.committed:
-            expected = self.handed_from + len(self.handed) + 1
-            assert entry.index == expected, "each index is handed over once, in order"
-            self.handed.append(entry)
-        self.reads.extend(output.log_reads)
-        self.answers.update(output.read_results)
+            expected = self.snapshot_index + len(self.delivered) + 1
+            assert entry.index == expected, "each index is delivered once, in order"
+            self.delivered.append(entry)
+        self.log_reads.extend(output.log_reads)
+        self.read_results.update(output.read_results)
         self.lost_acks += output.lost_acks
         return output
 
     def sync(self):
-        self.synced(self.disk.sync())
+        self.on_synced(self.disk.sync())
 
-    def synced(self, seq):
+    def on_synced(self, seq):
         """Complete the disk writes up to `seq`."""
         self.core.on_durable(seq, self.world.now)
         if not self.core.is_installing_snapshot:
-            self.jump(self.disk.purged[0])
+            self.skip_to(self.disk.purged[0])
 
-    def answer_read(self):
-        request = self.reads.popleft()
+    def serve_log_read(self):
+        request = self.log_reads.popleft()
         self.core.on_log_chunk(request.first, self.disk.read(request), self.world.now)
 
-    def work(self):
+    def read_or_apply(self):
         """Serve a log read, or else apply delivered entries. Returns False if neither is pending."""
-        if self.reads:
-            self.answer_read()
-        elif self.handed and self.core.applied_index < self.handed[-1].index:
-            self.core.on_applied(self.handed[-1].index)
+        if self.log_reads:
+            self.serve_log_read()
+        elif self.delivered and self.core.applied_index < self.delivered[-1].index:
+            self.core.on_applied(self.delivered[-1].index)
         else:
             return False
         return True
@@ -249,12 +251,12 @@ class World:
     def __init__(self):
         self.now = 0
         self.nodes = {}
-        self.flight = []
+        self.inflight = []
 
-    def post(self, node, send):
-        header = peer.Header(CLUSTER, node.node_id, send.to, send.term, node.boot)
+    def post(self, node, outgoing):
+        header = peer.Header(CLUSTER_ID, node.node_id, outgoing.to, outgoing.term, node.boot_epoch)
         # Through the wire format: what a peer could not decode must not be sent.
-        self.flight.append(peer.unpack(peer.pack(header, send.message)))
+        self.inflight.append(peer.unpack(peer.pack(header, outgoing.message)))
 
     def deliver(self, header, message):
         node = self.nodes.get(header.receiver)

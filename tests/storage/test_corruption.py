@@ -18,7 +18,7 @@ SAMPLE = 9
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 10)
 
-BROKEN = """
+PATCHED_SWEEP = """
 import sys
 import corruption_trial
 from danube_raft.storage import mark_keeper
@@ -38,18 +38,18 @@ corruption_trial.run_trial = attempt
 sys.argv[:] = ["corruption", *sys.argv[1:]]
 runpy.run_path("tests/storage/corruption/__main__.py", run_name="__main__")
 """
-NO_MARK = "mark_keeper.describe_loss = lambda *_: ''"
-OTHER_BYTES = (
+DISABLE_MARK_CHECK = "mark_keeper.describe_loss = lambda *_: ''"
+CORRUPT_READS = (
     "read = RocksLogStore.read; "
     "RocksLogStore.read = lambda *given: tuple(each._replace(payload=each.payload + b'?') for each in read(*given))"
 )
 
 
-def swept(*arguments, program=""):
+def run_sweep(*arguments, script=""):
     """The command's exit code and what it prints."""
-    front = ["-c", program] if program else ["tests/storage/corruption"]
-    done = subprocess.run(
-        [sys.executable, *front, *arguments],
+    entry_point = ["-c", script] if script else ["tests/storage/corruption"]
+    process = subprocess.run(
+        [sys.executable, *entry_point, *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": f"{ROOT}:tests/support"},
         capture_output=True,
@@ -57,33 +57,33 @@ def swept(*arguments, program=""):
         timeout=LIMIT_S,
         check=False,
     )
-    return done.returncode, done.stdout + done.stderr
+    return process.returncode, process.stdout + process.stderr
 
 
-def test_a_damaged_file_is_read_right_or_not_at_all():
-    code, said = swept("--per-kind", "1", "--every", str(SAMPLE))
-    assert code == 0, said
-    assert "new id, caught up" in said
-    assert "refused 11" in said
+def test_corrupt_file_causes_no_wrong_read_or_silent_loss():
+    code, output = run_sweep("--per-kind", "1", "--every", str(SAMPLE))
+    assert code == 0, output
+    assert "new id, caught up" in output
+    assert "refused 11" in output
 
 
 @pytest.mark.parametrize(
     ("patch", "kind", "damage", "outcome"),
     [
-        (NO_MARK, "grown log: WAL", "cut in half", "SILENT LOSS"),
-        (OTHER_BYTES, "grown lock", "cut to 0", "WRONG READ"),
+        (DISABLE_MARK_CHECK, "grown log: WAL", "cut in half", "SILENT LOSS"),
+        (CORRUPT_READS, "grown lock", "cut to 0", "WRONG READ"),
     ],
 )
-def test_a_node_that_does_not_check_is_noticed(patch, kind, damage, outcome):
+def test_sweep_detects_disabled_integrity_checks(patch, kind, damage, outcome):
     """Test the sweep itself, by disabling the mark's check and by making the log return wrong bytes."""
-    program = BROKEN.format(patch=patch)
-    code, said = swept("--per-kind", "1", "--kind", kind, "--damage", damage, program=program)
-    assert code == 1, said
-    assert f"{outcome}: {kind}, {damage}" in said
-    assert f"1 {outcome}" in said
+    script = PATCHED_SWEEP.format(patch=patch)
+    code, output = run_sweep("--per-kind", "1", "--kind", kind, "--damage", damage, script=script)
+    assert code == 1, output
+    assert f"{outcome}: {kind}, {damage}" in output
+    assert f"1 {outcome}" in output
 
 
-def test_what_there_is_none_of_is_wrong_usage():
-    code, said = swept("--kind", "no such file")
+def test_unknown_file_kind_is_usage_error():
+    code, output = run_sweep("--kind", "no such file")
     assert code == 2
-    assert "grown log: WAL" in said
+    assert "grown log: WAL" in output

@@ -13,41 +13,45 @@ SAMPLE = 17
 
 @pytest.fixture(scope="module")
 def shim(tmp_path_factory):
-    found = build_shim(tmp_path_factory.mktemp("shim"))
-    if found is None:
+    library = build_shim(tmp_path_factory.mktemp("shim"))
+    if library is None:
         pytest.skip("no C compiler here")
-    return found
+    return library
 
 
-def test_without_a_crash_everything_is_there(shim, tmp_path):
-    promised, calls = run_workload(shim, tmp_path / "work", None)
-    found = recover_state(tmp_path / "work" / "root")
-    end = expected_states()[-1]
-    assert (found.hard_state, found.purged_index, found.entries) == (end.hard_state, end.purged_index, end.entries)
-    assert promised == max(number for together in numbered_steps() for number, _ in together)
+def test_workload_without_crash_persists_final_state(shim, tmp_path):
+    acked_seq, calls = run_workload(shim, tmp_path / "work", None)
+    recovered = recover_state(tmp_path / "work" / "root")
+    final_state = expected_states()[-1]
+    assert (recovered.hard_state, recovered.purged_index, recovered.entries) == (
+        final_state.hard_state,
+        final_state.purged_index,
+        final_state.entries,
+    )
+    assert acked_seq == max(number for group in numbered_steps() for number, _ in group)
     assert calls > 100
 
 
-def test_what_was_promised_survives_a_crash_at_any_call(shim, tmp_path):
+def test_acknowledged_writes_survive_crash_at_sampled_calls(shim, tmp_path):
     _, calls = run_workload(shim, tmp_path / "work", None)
     for number in range(1, calls + 1, SAMPLE):
         crash = Crash(number, BEFORE if number % 2 else "after")
-        promised, _ = run_workload(shim, tmp_path / "work", crash)
-        assert check_crash_states(tmp_path / "work", crash, promised) == []
+        acked_seq, _ = run_workload(shim, tmp_path / "work", crash)
+        assert check_crash_states(tmp_path / "work", crash, acked_seq) == []
 
 
-def test_a_promise_that_was_not_kept_is_noticed(shim, tmp_path):
+def test_harness_detects_lost_acknowledged_write(shim, tmp_path):
     """Test the harness itself, by claiming that more was acknowledged than was written."""
     crash = Crash(60, BEFORE)
-    promised, _ = run_workload(shim, tmp_path / "work", crash)
-    problems = check_crash_states(tmp_path / "work", crash, promised + 3)
+    acked_seq, _ = run_workload(shim, tmp_path / "work", crash)
+    problems = check_crash_states(tmp_path / "work", crash, acked_seq + 3)
     assert len(problems) == 4
 
 
 @pytest.mark.parametrize(
     ("tail", "content"), [(KEPT, b"synced, not"), (LOST, b"synced"), (HALVED, b"synced, "), (GARBAGE, None)]
 )
-def test_what_was_not_synced_is_there_or_not(tail, content, tmp_path):
+def test_crash_image_keeps_loses_or_garbles_unsynced_tail(tail, content, tmp_path):
     root, shadow = tmp_path / "root", tmp_path / "shadow"
     root.mkdir()
     shadow.mkdir()
@@ -58,18 +62,18 @@ def test_what_was_not_synced_is_there_or_not(tail, content, tmp_path):
     inode = file.stat().st_ino
     (shadow / "events").write_text(f"S 1 {inode} {file}\nD {root}|a:{inode}\n")
     build_crash_image(tail, root, DurableState(shadow), tmp_path / "found", 3)
-    found = (tmp_path / "found" / "a").read_bytes()
+    actual = (tmp_path / "found" / "a").read_bytes()
     if content is None:
-        assert found[:6] == b"synced"
-        assert len(found) == 11
-        assert found != b"synced, not"
+        assert actual[:6] == b"synced"
+        assert len(actual) == 11
+        assert actual != b"synced, not"
     else:
-        assert found == content
+        assert actual == content
     assert (tmp_path / "found" / "unnamed").exists() == (tail != LOST)
 
 
 @pytest.mark.parametrize(
-    ("synced", "wanted"),
+    ("synced", "expected"),
     [
         ([], []),
         (["log"], ["log"]),
@@ -77,9 +81,9 @@ def test_what_was_not_synced_is_there_or_not(tail, content, tmp_path):
         (["log", "log/deep"], ["log", "log/deep", "log/deep/a"]),
     ],
 )
-def test_a_directory_whose_making_was_not_synced_is_lost_with_all_that_is_in_it(synced, wanted, tmp_path):
-    """However durable that is in itself."""
-    root, shadow, found = tmp_path / "root", tmp_path / "shadow", tmp_path / "found"
+def test_crash_image_drops_unsynced_directory_and_its_files(synced, expected, tmp_path):
+    """The files are lost even if they were fsynced themselves."""
+    root, shadow, image_dir = tmp_path / "root", tmp_path / "shadow", tmp_path / "found"
     file = root / "log" / "deep" / "a"
     file.parent.mkdir(parents=True)
     file.write_bytes(b"synced")
@@ -88,8 +92,8 @@ def test_a_directory_whose_making_was_not_synced_is_lost_with_all_that_is_in_it(
     inode = file.stat().st_ino
     events = [f"S 1 {inode} {file}", f"D {file.parent}|a:{inode}"]
     for name in synced:
-        made = root / name
-        events += [f"D {made.parent}|{made.name}/:{made.stat().st_ino}"]
+        directory = root / name
+        events += [f"D {directory.parent}|{directory.name}/:{directory.stat().st_ino}"]
     (shadow / "events").write_text("\n".join(events))
-    build_crash_image(LOST, root, DurableState(shadow), found, 3)
-    assert sorted(str(path.relative_to(found)) for path in found.rglob("*")) == wanted
+    build_crash_image(LOST, root, DurableState(shadow), image_dir, 3)
+    assert sorted(str(path.relative_to(image_dir)) for path in image_dir.rglob("*")) == expected

@@ -34,20 +34,20 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def held(path):
+def data_dir(path):
     directory = DataDir(path)
     directory.acquire("127.0.0.1:1", "127.0.0.1:2")
     yield directory
     directory.release()
 
 
-def taken(path):
+def acquire_dir(path):
     directory = DataDir(path)
     directory.acquire()
     return directory
 
 
-def seal(fields):
+def with_checksum(fields):
     return json.dumps({**fields, "crc32": crc32(json.dumps(fields, sort_keys=True).encode())})
 
 
@@ -55,24 +55,24 @@ def seal(fields):
 
 
 @pytest.mark.parametrize("mode", [None, 0o755, 0o750, 0o1777])
-def test_other_users_cannot_open_the_directory(path, mode):
+def test_data_dir_is_made_private_unless_sticky(path, mode):
     """A directory with the sticky bit, such as /tmp, does not belong to the node."""
     if mode is not None:
         path.mkdir(parents=True)
         path.chmod(mode)
-    taken(path).release()
+    acquire_dir(path).release()
     assert stat.S_IMODE(path.stat().st_mode) == (0o1777 if mode == 0o1777 else 0o700)
 
 
 @pytest.mark.parametrize("mode", [0o755, 0o2775])
-def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(path, mode):
+def test_shared_directory_keeps_mode_and_node_files_are_private(path, mode):
     """A node that is started on `/srv` by mistake must not lock other users out of it."""
     path.mkdir(parents=True)
     (path / "website").mkdir(mode=0o755)
     path.chmod(mode)
     before = os.umask(0)
     try:
-        directory = taken(path)
+        directory = acquire_dir(path)
         directory.load_or_create_identity(secrets.randbelow)
         FileSystem().make_directory(path / "snapshots")
         directory.set_aside()
@@ -81,26 +81,26 @@ def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(pat
         os.umask(before)
     assert stat.S_IMODE(path.stat().st_mode) == mode
     assert (path / "website").is_dir()
-    own = {file.name: file.stat().st_mode & 0o777 for file in path.iterdir() if file.name != "website"}
-    assert own == {"lock": 0o600, "format.json": 0o600, "set-aside": 0o700}
+    modes = {file.name: file.stat().st_mode & 0o777 for file in path.iterdir() if file.name != "website"}
+    assert modes == {"lock": 0o600, "format.json": 0o600, "set-aside": 0o700}
     assert all(stat.S_IMODE(file.stat().st_mode) & 0o077 == 0 for file in (path / "set-aside").iterdir())
 
 
-def test_an_empty_directory_of_the_system_or_a_home_keeps_its_mode(path, monkeypatch):
+def test_system_or_home_directory_keeps_its_mode(path, monkeypatch):
     path.mkdir(parents=True)
     path.chmod(0o755)
     monkeypatch.setattr(ownership, "_SYSTEM_DIRS", {path.parent.resolve()})
-    taken(path).release()
+    acquire_dir(path).release()
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
     monkeypatch.setattr(ownership, "_SYSTEM_DIRS", set())
     owner = pwd.getpwuid(os.getuid())
     monkeypatch.setattr(pwd, "getpwuid", lambda _: pwd.struct_passwd((*owner[:5], str(path.resolve()), "")))
-    taken(path).release()
+    acquire_dir(path).release()
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
 
 
 @pytest.mark.parametrize("name", ["run", "log", "snapshots", "ballast"])
-def test_a_directory_whose_contents_a_node_would_take_for_its_own_is_refused(path, name):
+def test_foreign_directory_with_node_file_names_is_rejected(path, name):
     """`/` and `/var` are such directories: a node deletes what it finds in `run`."""
     (path / name).mkdir(parents=True)
     path.chmod(0o755)
@@ -110,17 +110,17 @@ def test_a_directory_whose_contents_a_node_would_take_for_its_own_is_refused(pat
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
 
 
-def test_a_fresh_directory_gets_one_identity_and_keeps_it(held, path):
-    assert held.read_identity() is None
-    first = held.load_or_create_identity(secrets.randbelow)
+def test_new_directory_gets_stable_identity(data_dir, path):
+    assert data_dir.read_identity() is None
+    first = data_dir.load_or_create_identity(secrets.randbelow)
     assert 0 < first.node_id < NODE_ID_LIMIT
     assert first.cluster_id == 0
-    assert held.load_or_create_identity(secrets.randbelow) == first
-    held.release()
-    assert taken(path).read_identity() == first
+    assert data_dir.load_or_create_identity(secrets.randbelow) == first
+    data_dir.release()
+    assert acquire_dir(path).read_identity() == first
 
 
-def test_a_directory_that_has_to_have_data_is_not_touched_without(path):
+def test_expect_data_rejects_empty_directory_without_writing(path):
     """A volume may be mounted there later, which would hide whatever the node writes now."""
     with pytest.raises(ConfigInvalid, match="is empty, but expect_data is set"):
         DataDir(path).check_has_data()
@@ -131,45 +131,45 @@ def test_a_directory_that_has_to_have_data_is_not_touched_without(path):
     assert [file.name for file in path.iterdir()] == ["lost+found"]
 
 
-def test_a_directory_with_data_is_as_expected(held, path):
-    held.load_or_create_identity(secrets.randbelow)
+def test_expect_data_accepts_directory_with_identity(data_dir, path):
+    data_dir.load_or_create_identity(secrets.randbelow)
     DataDir(path).check_has_data()
 
 
-@pytest.mark.parametrize(("drawn", "node_id"), [(0, 1), (NODE_ID_LIMIT - 2, NODE_ID_LIMIT - 1)])
-def test_the_whole_range_of_the_random_source_gives_valid_node_ids(held, drawn, node_id):
-    assert held.load_or_create_identity(lambda _: drawn)[:2] == (node_id, 0)
+@pytest.mark.parametrize(("random_value", "node_id"), [(0, 1), (NODE_ID_LIMIT - 2, NODE_ID_LIMIT - 1)])
+def test_extreme_random_values_give_valid_node_ids(data_dir, random_value, node_id):
+    assert data_dir.load_or_create_identity(lambda _: random_value)[:2] == (node_id, 0)
 
 
-def test_a_node_joins_one_cluster_for_ever(held, path):
-    held.load_or_create_identity(secrets.randbelow)
-    joined = held.join_cluster(99)
-    assert held.join_cluster(99) == joined
+def test_node_cannot_join_a_second_cluster(data_dir, path):
+    data_dir.load_or_create_identity(secrets.randbelow)
+    joined_identity = data_dir.join_cluster(99)
+    assert data_dir.join_cluster(99) == joined_identity
     with pytest.raises(AssertionError):
-        held.join_cluster(98)
-    held.release()
-    assert taken(path).read_identity() == joined
+        data_dir.join_cluster(98)
+    data_dir.release()
+    assert acquire_dir(path).read_identity() == joined_identity
 
 
-def test_the_secret_key_belongs_to_the_node_id(held):
+def test_secret_key_must_match_node_identity(data_dir):
     """The members hold the public key, so a lost key file or another node's key file forces a new ID."""
-    first = held.load_or_create_identity(secrets.randbelow)
-    assert public_key(held.read_secret_key()) == first.key
-    file = held.path / "node.key"
+    first = data_dir.load_or_create_identity(secrets.randbelow)
+    assert public_key(data_dir.read_secret_key()) == first.key
+    file = data_dir.path / "node.key"
     assert file.stat().st_mode & 0o777 == 0o600
     before = file.read_bytes()
-    held.assign_new_id(first._replace(cluster_id=9), Configuration(), secrets.randbelow, 1)
-    renewed = held.read_identity()
-    assert public_key(held.read_secret_key()) == renewed.key != first.key
+    data_dir.assign_new_id(first._replace(cluster_id=9), Configuration(), secrets.randbelow, 1)
+    new_identity = data_dir.read_identity()
+    assert public_key(data_dir.read_secret_key()) == new_identity.key != first.key
     file.write_bytes(before)
     with pytest.raises(Corrupt, match=r"node\.key"):
-        held.read_secret_key()
+        data_dir.read_secret_key()
     file.unlink()
     with pytest.raises(Corrupt, match=r"node\.key is missing"):
-        held.read_secret_key()
+        data_dir.read_secret_key()
 
 
-def founding_of(count, cluster_id=99):
+def build_founding(count, cluster_id=99):
     name = "h" * 250
     members = [Member(NODE_ID_LIMIT - n, VOTER, f"{name}:6500{n}", f"{name}:6510{n}") for n in range(1, count + 1)]
     return FoundingRecord(
@@ -178,54 +178,54 @@ def founding_of(count, cluster_id=99):
 
 
 @pytest.mark.parametrize("count", [1, 3, 7])
-def test_a_promise_is_kept_as_it_was_given_and_replaced_until_the_node_joins(held, path, count):
-    held.load_or_create_identity(secrets.randbelow)
-    assert held.read_founding() is None
-    held.save_founding(founding_of(1, 98))
-    held.save_founding(founding_of(count))
-    held.release()
-    again = taken(path)
-    assert again.read_founding() == founding_of(count)
+def test_founding_record_is_replaceable_until_node_joins(data_dir, path, count):
+    data_dir.load_or_create_identity(secrets.randbelow)
+    assert data_dir.read_founding() is None
+    data_dir.save_founding(build_founding(1, 98))
+    data_dir.save_founding(build_founding(count))
+    data_dir.release()
+    reopened_dir = acquire_dir(path)
+    assert reopened_dir.read_founding() == build_founding(count)
     with pytest.raises(AssertionError):
-        again.join_cluster(98)
-    again.join_cluster(99)
+        reopened_dir.join_cluster(98)
+    reopened_dir.join_cluster(99)
     with pytest.raises(AssertionError):
-        again.save_founding(founding_of(count))
-    assert again.read_founding() == founding_of(count)
-    again.release()
+        reopened_dir.save_founding(build_founding(count))
+    assert reopened_dir.read_founding() == build_founding(count)
+    reopened_dir.release()
 
 
-def test_a_promise_that_the_node_has_joined_by_is_missed(held, path):
-    """Without the promise, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
-    held.load_or_create_identity(secrets.randbelow)
-    held.save_founding(founding_of(3))
-    held.join_cluster(99)
+def test_missing_founding_record_after_join_is_corruption(data_dir, path):
+    """Without the record, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
+    data_dir.load_or_create_identity(secrets.randbelow)
+    data_dir.save_founding(build_founding(3))
+    data_dir.join_cluster(99)
     (path / "founding.json").unlink()
     with pytest.raises(
         Corrupt, match=r"founding\.json is missing, but this node bootstrapped its cluster with other nodes"
     ):
-        held.read_founding()
+        data_dir.read_founding()
 
 
-def test_a_node_that_has_promised_nothing_misses_nothing(held):
-    held.load_or_create_identity(secrets.randbelow)
-    held.join_cluster(99)
-    assert held.read_founding() is None
+def test_node_joined_without_founding_record_needs_none(data_dir):
+    data_dir.load_or_create_identity(secrets.randbelow)
+    data_dir.join_cluster(99)
+    assert data_dir.read_founding() is None
 
 
-def test_the_mark_is_there_before_the_identity(path, monkeypatch):
+def test_mark_is_created_before_identity(path, monkeypatch):
     """A missing file then indicates a loss, even if there is no log."""
-    directory = taken(path)
-    made = []
+    directory = acquire_dir(path)
+    renamed_files = []
     rename = Path.replace
 
     def record_rename(self, target):
-        made.append(target.name)
+        renamed_files.append(target.name)
         return rename(self, target)
 
     monkeypatch.setattr(Path, "replace", record_rename)
     directory.load_or_create_identity(secrets.randbelow)
-    assert made == ["node.key", "boot_epoch.json", "mark", "identity.json"]
+    assert renamed_files == ["node.key", "boot_epoch.json", "mark", "identity.json"]
     assert MarkFile(path / "mark").read_slots() == initial_slots(DurableMark())
     (path / "mark").unlink()
     directory.load_or_create_identity(secrets.randbelow)
@@ -233,10 +233,10 @@ def test_the_mark_is_there_before_the_identity(path, monkeypatch):
     directory.release()
 
 
-def test_the_boot_epoch_only_grows(path):
+def test_boot_epoch_increases_across_restarts(path):
     epochs = []
     for _ in range(3):
-        directory = taken(path)
+        directory = acquire_dir(path)
         directory.load_or_create_identity(secrets.randbelow)
         epochs += [directory.next_boot_epoch(), directory.next_boot_epoch()]
         directory.release()
@@ -244,17 +244,17 @@ def test_the_boot_epoch_only_grows(path):
 
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "format.json"])
-@pytest.mark.parametrize("damage", ["flip", "empty", "garbage", "missing", "not utf-8", "list"])
-def test_a_damaged_file_is_named_and_never_made_anew(path, name, damage):
-    directory = taken(path)
+@pytest.mark.parametrize("corruption", ["flip", "empty", "garbage", "missing", "not utf-8", "list"])
+def test_corrupt_file_is_named_and_not_recreated(path, name, corruption):
+    directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
     directory.next_boot_epoch()
     directory.release()
     file = path / name
     data = bytearray(file.read_bytes())
-    place = next(i for i, byte in enumerate(data) if chr(byte).isdigit())
-    data[place] ^= 1
-    if damage == "missing":
+    offset = next(i for i, byte in enumerate(data) if chr(byte).isdigit())
+    data[offset] ^= 1
+    if corruption == "missing":
         file.unlink()
     else:
         file.write_bytes(
@@ -264,7 +264,7 @@ def test_a_damaged_file_is_named_and_never_made_anew(path, name, damage):
                 "garbage": b"{]",
                 "not utf-8": b'{"\xff": 1}',
                 "list": b"[1]",
-            }[damage]
+            }[corruption]
         )
     before = sorted(entry.name for entry in path.iterdir())
     directory = DataDir(path)
@@ -284,11 +284,11 @@ FILES = ("identity.json", "boot_epoch.json", "format.json", "founding.json", "no
 
 
 @pytest.mark.parametrize(("name", "other"), list(itertools.permutations(FILES, 2)))
-def test_a_file_with_the_name_of_another_one_is_damage(path, name, other):
-    """Its checksum is right."""
-    directory = taken(path)
+def test_file_with_content_of_another_file_is_corruption(path, name, other):
+    """The checksum is valid, because it does not cover the file name."""
+    directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
-    directory.save_founding(founding_of(3))
+    directory.save_founding(build_founding(3))
     directory.release()
     (path / name).write_bytes((path / other).read_bytes())
 
@@ -303,57 +303,57 @@ def test_a_file_with_the_name_of_another_one_is_damage(path, name, other):
     directory.release()
 
 
-def test_a_log_without_an_identity_is_refused(path):
-    (taken(path)).release()
+def test_log_without_identity_is_rejected(path):
+    (acquire_dir(path)).release()
     (path / "log").mkdir()
-    directory = taken(path)
+    directory = acquire_dir(path)
     with pytest.raises(Corrupt, match=r"identity\.json is missing"):
         directory.load_or_create_identity(secrets.randbelow)
     directory.release()
 
 
-def test_a_format_of_before_the_first_release_is_refused(path):
+def test_pre_release_format_is_rejected(path):
     """Its log entries would be treated as invalid commands, and their writes would be lost silently."""
-    taken(path).release()
-    (path / "format.json").write_text(seal({"format": 2}))
+    acquire_dir(path).release()
+    (path / "format.json").write_text(with_checksum({"format": 2}))
     with pytest.raises(ConfigInvalid, match="unsupported pre-release format"):
         DataDir(path).acquire()
 
 
-def test_a_later_format_is_named_and_the_lock_is_given_back(path):
-    taken(path).release()
-    (path / "format.json").write_text(seal({"format": 4}))
+def test_newer_format_is_rejected_and_lock_is_released(path):
+    acquire_dir(path).release()
+    (path / "format.json").write_text(with_checksum({"format": 4}))
     for _ in range(2):
         with pytest.raises(NewerFormat, match="has format 4, but this version supports formats up to 3"):
             DataDir(path).acquire()
 
 
-class DiedError(Exception):
+class SimulatedCrashError(Exception):
     pass
 
 
-def test_every_step_of_making_a_directory_may_be_the_last(path, monkeypatch):
+def test_first_start_recovers_from_crash_at_any_rename(path, monkeypatch):
     """After a crash before any rename of the first start, the next start succeeds and has exactly one identity."""
-    real = Path.replace
+    original_replace = Path.replace
     renames = 5
-    for survived in range(renames + 1):
-        left = [survived]
+    for allowed_renames in range(renames + 1):
+        remaining = [allowed_renames]
 
-        def replace(self, target, left=left):
-            if not left[0]:
-                raise DiedError
-            left[0] -= 1
-            return real(self, target)
+        def replace(self, target, remaining=remaining):
+            if not remaining[0]:
+                raise SimulatedCrashError
+            remaining[0] -= 1
+            return original_replace(self, target)
 
-        first, second = DataDir(path / str(survived)), DataDir(path / str(survived))
+        first, second = DataDir(path / str(allowed_renames)), DataDir(path / str(allowed_renames))
         with monkeypatch.context() as patch:
             patch.setattr(Path, "replace", replace)
             try:
                 first.acquire()
                 first.load_or_create_identity(secrets.randbelow)
-                assert survived == renames
-            except DiedError:
-                assert survived < renames
+                assert allowed_renames == renames
+            except SimulatedCrashError:
+                assert allowed_renames < renames
         first.release()
         second.acquire()
         second.load_or_create_identity(secrets.randbelow)
@@ -364,9 +364,9 @@ def test_every_step_of_making_a_directory_may_be_the_last(path, monkeypatch):
 # ---------------------------------------------------------------- disk and operator
 
 
-def test_a_file_is_synced_before_its_rename_and_the_directory_after(held, path, monkeypatch):
-    """A rename that reaches the disk before the content, or never, loses a promise or the epoch at a power failure."""
-    held.load_or_create_identity(secrets.randbelow)
+def test_file_is_synced_before_rename_and_directory_after(data_dir, path, monkeypatch):
+    """A power failure would lose the file if its rename reached the disk before its content, or never."""
+    data_dir.load_or_create_identity(secrets.randbelow)
     calls = []
     rename = Path.replace
 
@@ -380,23 +380,23 @@ def test_a_file_is_synced_before_its_rename_and_the_directory_after(held, path, 
     monkeypatch.setattr(os, "fsync", record_sync)
     monkeypatch.setattr(os, "fdatasync", record_sync)
     monkeypatch.setattr(Path, "replace", record_rename)
-    held.save_founding(founding_of(3))
-    held.next_boot_epoch()
+    data_dir.save_founding(build_founding(3))
+    data_dir.next_boot_epoch()
     files = ("founding.json.tmp", "boot_epoch.json.tmp")
     assert calls == [call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")]
 
 
-@pytest.mark.parametrize("where", ["file", "file/below", "long"])
-def test_a_directory_that_cannot_be_is_the_operators_error(tmp_path, where):
+@pytest.mark.parametrize("location", ["file", "file/below", "long"])
+def test_invalid_path_raises_config_invalid(tmp_path, location):
     (tmp_path / "file").write_text("")
-    name = "x" * 300 if where == "long" else where
-    with pytest.raises(ConfigInvalid, match=r"data_dir = .*choose a directory") as refused:
+    name = "x" * 300 if location == "long" else location
+    with pytest.raises(ConfigInvalid, match=r"data_dir = .*choose a directory") as raised:
         DataDir(tmp_path / name).acquire()
-    assert "\n" not in str(refused.value)
+    assert "\n" not in str(raised.value)
 
 
 @pytest.mark.parametrize(
-    ("number", "kind"),
+    ("error_number", "error_type"),
     [
         (errno.ENOSPC, DiskFull),
         (errno.EIO, DiskFailed),
@@ -404,71 +404,71 @@ def test_a_directory_that_cannot_be_is_the_operators_error(tmp_path, where):
         (errno.EACCES, ConfigInvalid),
     ],
 )
-def test_what_the_disk_refuses_is_one_clear_line(held, monkeypatch, number, kind):
-    identity = held.load_or_create_identity(secrets.randbelow)
-    assert held.next_boot_epoch() == 1
+def test_disk_error_names_operation_and_cause(data_dir, monkeypatch, error_number, error_type):
+    identity = data_dir.load_or_create_identity(secrets.randbelow)
+    assert data_dir.next_boot_epoch() == 1
 
-    def refuse(descriptor):
-        raise OSError(number, os.strerror(number))
+    def fail(descriptor):
+        raise OSError(error_number, os.strerror(error_number))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", refuse)
-        with pytest.raises(kind, match=rf"cannot write boot_epoch.json: {os.strerror(number)}; "):
-            held.next_boot_epoch()
-    assert held.read_identity() == identity
-    assert held.next_boot_epoch() in (2, 3)
+        patch.setattr(os, "fsync", fail)
+        with pytest.raises(error_type, match=rf"cannot write boot_epoch.json: {os.strerror(error_number)}; "):
+            data_dir.next_boot_epoch()
+    assert data_dir.read_identity() == identity
+    assert data_dir.next_boot_epoch() in (2, 3)
 
 
-def test_a_disk_without_room_for_the_text_of_the_lock_is_held_all_the_same(path, monkeypatch):
+def test_lock_is_acquired_on_full_disk(path, monkeypatch):
     """Otherwise the node would exit before it could delete its ballast."""
     first = DataDir(path)
     first.acquire()
     first.release()
 
-    def refuse(*_arguments):
+    def fail(*_arguments):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(os, "pwrite", refuse)
-    again = DataDir(path)
-    again.acquire()
+    monkeypatch.setattr(os, "pwrite", fail)
+    reopened_dir = DataDir(path)
+    reopened_dir.acquire()
     with pytest.raises(DataDirInUse):
         DataDir(path).acquire()
-    again.release()
+    reopened_dir.release()
 
 
 # ---------------------------------------------------------------- the lock
 
 
-def test_a_second_holder_is_refused_with_the_first_ones_name(held, path):
-    node_id = held.load_or_create_identity(secrets.randbelow).node_id
-    with pytest.raises(DataDirInUse) as refused:
+def test_second_holder_is_rejected_with_first_holder_details(data_dir, path):
+    node_id = data_dir.load_or_create_identity(secrets.randbelow).node_id
+    with pytest.raises(DataDirInUse) as raised:
         DataDir(path).acquire(wait_ms=60_000)
-    said = str(refused.value)
-    assert f"process {os.getpid()} (node {node_id}, 127.0.0.1:1)" in said
-    assert str(path) in said
-    assert "\n" not in said
-    held.release()
-    held.release()
-    taken(path).release()
+    message = str(raised.value)
+    assert f"process {os.getpid()} (node {node_id}, 127.0.0.1:1)" in message
+    assert str(path) in message
+    assert "\n" not in message
+    data_dir.release()
+    data_dir.release()
+    acquire_dir(path).release()
 
 
-def test_a_lock_with_unreadable_text_is_still_a_lock(held, path):
+def test_lock_with_unreadable_content_still_excludes(data_dir, path):
     for text in (b"", b"{", b"[1]", b"\xff" * 9000):
         (path / "lock").write_bytes(text)
         with pytest.raises(DataDirInUse, match="process unknown"):
             DataDir(path).acquire(wait_ms=30)
 
 
-def test_without_permission_to_inherit_the_lock_ends_with_its_process(held, path):
+def test_non_inheritable_lock_is_not_held_by_child(data_dir, path):
     """Wait for the child's output, because it shares all of its parent's descriptors until exec completes."""
-    assert not os.get_inheritable(held.lock_fd)
+    assert not os.get_inheritable(data_dir.lock_fd)
     code = "import sys; print(1, flush=True); sys.stdin.read()"
     with subprocess.Popen(
         [sys.executable, "-c", code], close_fds=False, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as child:
         assert child.stdout.readline() == b"1\n"
-        held.release()
-        taken(path).release()
+        data_dir.release()
+        acquire_dir(path).release()
         assert child.poll() is None
         child.communicate()
 
@@ -479,7 +479,8 @@ from danube_raft.storage.data_dir import DataDir
 directory = DataDir(sys.argv[1])
 directory.acquire("127.0.0.1:1", "127.0.0.1:2", inheritable=True)
 # The orphan lives until its standard input, which the test holds, is closed.
-subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], pass_fds=(directory.lock_fd,), stdout=subprocess.DEVNULL)
+command = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+subprocess.Popen(command, pass_fds=(directory.lock_fd,), stdout=subprocess.DEVNULL)
 print("held", flush=True)
 sys.stdin.read()
 """
@@ -490,28 +491,28 @@ def orphaned(path):
     """A directory whose supervisor was killed while its child still runs. Provides the handle that keeps the child
     alive.
     """
-    reading, writing = os.pipe()
-    supervisor = subprocess.Popen([sys.executable, "-c", SUPERVISOR, str(path)], stdin=reading, stdout=subprocess.PIPE)
-    os.close(reading)
+    read_fd, write_fd = os.pipe()
+    supervisor = subprocess.Popen([sys.executable, "-c", SUPERVISOR, str(path)], stdin=read_fd, stdout=subprocess.PIPE)
+    os.close(read_fd)
     with supervisor.stdout:
         assert supervisor.stdout.readline() == b"held\n"
         supervisor.send_signal(signal.SIGKILL)
         supervisor.wait()
-    with os.fdopen(writing, "wb") as child:
+    with os.fdopen(write_fd, "wb") as child:
         yield child
 
 
-def test_orphans_keep_the_directory_and_are_waited_for_a_bounded_time(orphaned, path):
+def test_wait_for_orphaned_children_times_out(orphaned, path):
     with pytest.raises(DataDirInUse, match="has exited while its child processes are still running"):
         DataDir(path).acquire(wait_ms=100)
 
 
-def test_the_lock_is_taken_once_the_orphans_are_gone(orphaned, path, monkeypatch):
+def test_lock_is_acquired_after_orphans_exit(orphaned, path, monkeypatch):
     """The orphan exits during the first polling delay, which this test extends until the orphan is gone."""
-    paused = []
+    delays = []
 
     def pause(seconds):
-        paused.append(seconds)
+        delays.append(seconds)
         orphaned.close()
         with (path / "lock").open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -519,21 +520,21 @@ def test_the_lock_is_taken_once_the_orphans_are_gone(orphaned, path, monkeypatch
     monkeypatch.setattr("danube_raft.storage.locked_dir.time.sleep", pause)
     directory = DataDir(path)
     directory.acquire(wait_ms=20_000)
-    assert paused
+    assert delays
     directory.release()
 
 
-def test_a_pid_used_again_by_another_process_counts_as_dead(orphaned, path):
+def test_reused_pid_counts_as_exited_holder(orphaned, path):
     text = json.loads((path / "lock").read_text())
     (path / "lock").write_text(json.dumps({**text, "pid": os.getpid(), "started": 1.0}))
     with pytest.raises(DataDirInUse, match="has exited"):
         DataDir(path).acquire()
 
 
-@pytest.mark.parametrize(("used", "way_out"), [(False, "choose a directory"), (True, "owner of the files")])
-def test_a_file_that_this_user_may_not_open_comes_with_the_way_out(tmp_path, used, way_out):
+@pytest.mark.parametrize(("has_data", "remedy"), [(False, "choose a directory"), (True, "owner of the files")])
+def test_permission_error_includes_remedy(tmp_path, has_data, remedy):
     """An operator has run a command as root on the directory of a node."""
-    if used:
+    if has_data:
         (tmp_path / "identity.json").touch()
-    with pytest.raises(ConfigInvalid, match=way_out), DataDir(tmp_path)._convert_errors("read it"):
+    with pytest.raises(ConfigInvalid, match=remedy), DataDir(tmp_path)._convert_errors("read it"):
         raise PermissionError(errno.EACCES, "Permission denied")

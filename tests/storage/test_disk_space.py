@@ -12,26 +12,26 @@ from danube_raft.storage.set_aside import set_aside
 MIB = 1 << 20
 
 
-def test_free_bytes_are_those_of_the_file_system(tmp_path):
-    found = os.statvfs(tmp_path)
-    assert abs(free_bytes(tmp_path) - found.f_bavail * found.f_frsize) < 1 << 30
+def test_free_bytes_matches_statvfs(tmp_path):
+    stats = os.statvfs(tmp_path)
+    assert abs(free_bytes(tmp_path) - stats.f_bavail * stats.f_frsize) < 1 << 30
     with pytest.raises(DiskFailed, match="cannot determine the free disk space"):
         free_bytes(tmp_path / "missing")
 
 
-def test_ballast_takes_real_room_once_and_gives_it_back(tmp_path):
+def test_ballast_allocates_blocks_and_release_deletes_it(tmp_path):
     """Deleting a sparse file would free nothing."""
     ballast = Ballast(tmp_path, 2 * MIB)
     for _ in range(2):
         ballast.allocate(0)
-        found = (tmp_path / "ballast").stat()
-        assert found.st_size == 2 * MIB <= found.st_blocks * 512
+        stats = (tmp_path / "ballast").stat()
+        assert stats.st_size == 2 * MIB <= stats.st_blocks * 512
     ballast.release()
     ballast.release()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_ballast_is_not_taken_where_it_would_make_room_scarce(tmp_path, monkeypatch):
+def test_ballast_is_skipped_when_space_is_short(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_space, "free_bytes", lambda path: 10 * MIB)
     ballast = Ballast(tmp_path, 2 * MIB)
     ballast.allocate(8 * MIB + 1)
@@ -40,13 +40,13 @@ def test_ballast_is_not_taken_where_it_would_make_room_scarce(tmp_path, monkeypa
     assert (tmp_path / "ballast").exists()
 
 
-def test_no_ballast_is_wanted_and_what_was_there_goes(tmp_path):
+def test_zero_size_deletes_existing_ballast(tmp_path):
     Ballast(tmp_path, MIB).allocate(0)
     Ballast(tmp_path, 0).allocate(0)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_damaged_files_go_before_the_disk_stays_full(tmp_path):
+def test_ballast_release_deletes_set_aside_files(tmp_path):
     (tmp_path / "log").write_text("damaged")
     set_aside(tmp_path, ["log"])
     assert (tmp_path / "set-aside" / "log").read_text() == "damaged"

@@ -30,21 +30,21 @@ MARK = DurableMark(LogPosition(9, 3, bytes(range(16))), HardState(4, 2), 7, 4711
 
 
 def slots(*seqs):
-    one, other = (encode(seq, DurableMark(LogPosition(seq, 1, bytes(16)))) for seq in seqs)
-    return one, other
+    first, second = (encode(seq, DurableMark(LogPosition(seq, 1, bytes(16)))) for seq in seqs)
+    return first, second
 
 
 @pytest.fixture(params=["file", "memory"])
 def store(request, tmp_path):
-    """Where there is nothing yet."""
+    """A mark on disk or in memory whose file does not exist yet."""
     if request.param == "file":
         return MarkFile(tmp_path / "mark")
-    twin = MemoryMark()
-    twin.delete_file()
-    return twin
+    memory_mark = MemoryMark()
+    memory_mark.delete_file()
+    return memory_mark
 
 
-def test_the_bytes_of_a_slot():
+def test_slot_layout_matches_golden_bytes():
     """An accidental format change would force every node to change its ID at the next start."""
     slot = encode(5, MARK)
     assert len(slot) == SLOT_BYTES
@@ -63,44 +63,44 @@ def test_the_bytes_of_a_slot():
     assert decode(slot) == (5, MARK)
 
 
-def test_every_damaged_byte_is_noticed():
+def test_every_corrupt_byte_is_detected():
     slot = encode(5, MARK)
-    for place in range(SLOT_BYTES):
-        assert decode(slot[:place] + bytes([slot[place] ^ 4]) + slot[place + 1 :]) is None
-        assert decode(slot[:place]) is None
+    for offset in range(SLOT_BYTES):
+        assert decode(slot[:offset] + bytes([slot[offset] ^ 4]) + slot[offset + 1 :]) is None
+        assert decode(slot[:offset]) is None
     assert decode(bytes(SLOT_BYTES)) is None
     assert decode(b"\0" * (SLOT_BYTES - 4) + crc32(bytes(SLOT_BYTES - 4)).to_bytes(4, "big")) is None
 
 
-def test_a_newer_format_is_refused_and_no_damage():
+def test_newer_slot_format_raises_newer_format():
     body = b"\x02" + encode(5, MARK)[1:-4]
     with pytest.raises(NewerFormat):
         decode(body + crc32(body).to_bytes(4, "big"))
 
 
-def test_what_is_written_is_read_again(store):
+def test_slots_round_trip(store):
     assert store.read_slots() is None
-    one, other = slots(1, 0)
-    store.create((one, other))
-    assert store.read_slots() == (one, other)
+    first, second = slots(1, 0)
+    store.create((first, second))
+    assert store.read_slots() == (first, second)
     third = slots(2, 2)[0]
     store.write(1, third)
-    assert store.read_slots() == (one, third)
-    store.create((other, one))
+    assert store.read_slots() == (first, third)
+    store.create((second, first))
     store.write(0, third)
     store.close()
-    assert store.read_slots() == (third, one)
+    assert store.read_slots() == (third, first)
 
 
-def test_the_higher_seq_counts_and_a_damaged_slot_does_not():
-    one, other = slots(7, 6)
-    assert newest_slot((one, other)) == (7, 0, DurableMark(LogPosition(7, 1, bytes(16))))
-    assert newest_slot((other, one)) == (7, 1, DurableMark(LogPosition(7, 1, bytes(16))))
-    assert newest_slot((one[:-1], other)) == (6, 1, DurableMark(LogPosition(6, 1, bytes(16))))
+def test_intact_slot_with_higher_seq_wins():
+    first, second = slots(7, 6)
+    assert newest_slot((first, second)) == (7, 0, DurableMark(LogPosition(7, 1, bytes(16))))
+    assert newest_slot((second, first)) == (7, 1, DurableMark(LogPosition(7, 1, bytes(16))))
+    assert newest_slot((first[:-1], second)) == (6, 1, DurableMark(LogPosition(6, 1, bytes(16))))
     assert newest_slot((b"", bytes(SLOT_BYTES))) is None
 
 
-def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
+def test_write_costs_one_pwrite_and_one_fsync(tmp_path, monkeypatch):
     """A put may have to wait for this cost, and a vote would be unsafe without the fsync."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
@@ -111,7 +111,7 @@ def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
     assert (tmp_path / "mark").stat().st_size == SLOT_OFFSETS[1] + SLOT_BYTES
 
 
-def test_a_mark_is_made_whole(tmp_path, monkeypatch):
+def test_create_is_atomic_and_durable(tmp_path, monkeypatch):
     """A half-written mark after a crash would be mistaken for corruption."""
     calls = DiskCalls(monkeypatch)
     MarkFile(tmp_path / "mark").create(slots(1, 0))
@@ -123,7 +123,7 @@ def test_a_mark_is_made_whole(tmp_path, monkeypatch):
     assert [path.name for path in tmp_path.iterdir()] == ["mark"]
 
 
-def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
+def test_failed_fsync_is_never_retried(tmp_path, monkeypatch):
     """A second fsync may report success for a page that was dropped."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
@@ -136,21 +136,21 @@ def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
         file.write(1, slots(2, 2)[0])
 
 
-@pytest.mark.parametrize(("number", "kind"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed)])
-def test_a_disk_without_room_is_told_apart_from_a_broken_one(tmp_path, monkeypatch, number, kind):
+@pytest.mark.parametrize(("error_number", "error_type"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed)])
+def test_enospc_raises_disk_full_and_eio_disk_failed(tmp_path, monkeypatch, error_number, error_type):
     """The node continues read-only after DiskFull, and retries once after DiskFailed."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     calls = DiskCalls(monkeypatch)
-    failure = OSError(number, os.strerror(number))
+    failure = OSError(error_number, os.strerror(error_number))
     monkeypatch.setattr(os, "fdatasync", calls._wrap("fdatasync", os.fdatasync, 2, failure))
-    with pytest.raises(DiskFailed) as failed:
+    with pytest.raises(DiskFailed) as raised:
         file.write(1, slots(2, 2)[0])
-    assert type(failed.value) is kind
+    assert type(raised.value) is error_type
 
 
-@pytest.mark.parametrize(("when", "left"), [(BEFORE, 1), (AFTER, 2)])
-def test_a_failed_write_may_have_taken_effect_and_ends_all_others(when, left):
+@pytest.mark.parametrize(("when", "expected_seq"), [(BEFORE, 1), (AFTER, 2)])
+def test_failed_write_may_persist_and_blocks_later_writes(when, expected_seq):
     """As when pwrite succeeds and the fsync fails, the caller cannot tell whether the write took effect."""
     mark = MemoryMark()
     mark.create(slots(1, 0))
@@ -159,24 +159,24 @@ def test_a_failed_write_may_have_taken_effect_and_ends_all_others(when, left):
     for seq in (2, 3):
         with pytest.raises(DiskFailed):
             mark.write(1, slots(seq, seq)[0])
-    assert mark.folder.unsynced == left - 1, "nothing of it is safe"
+    assert mark.folder.unsynced == expected_seq - 1, "the write is not durable"
     mark.close()
-    held = mark.read_slots()
-    known = newest_slot(held)
-    assert known[0] == left
+    stored_slots = mark.read_slots()
+    current = newest_slot(stored_slots)
+    assert current[0] == expected_seq
     mark.write(0, slots(9, 9)[0])
     mark.fail_next_write(when)
     mark.fail_next_write(NEVER)
     mark.write(1, slots(10, 10)[0])
 
 
-def test_a_crash_keeps_a_prefix_and_tears_at_most_one_slot():
+def test_crash_keeps_prefix_and_tears_at_most_one_slot():
     mark = MemoryMark()
     mark.create(slots(1, 0))
     mark.folder.syncs_take_time = True
     two, three, four = (slots(seq, seq)[0] for seq in (2, 3, 4))
-    for place, slot in ((1, two), (0, three), (1, four)):
-        mark.write(place, slot)
+    for slot_index, slot in ((1, two), (0, three), (1, four)):
+        mark.write(slot_index, slot)
     assert mark.read_slots() == (three, four)
     mark.folder.discard_unsynced(2, torn=True)
     torn = mark.read_slots()

@@ -45,7 +45,7 @@ CHAINS = st.binary(min_size=CHAIN_BYTES, max_size=CHAIN_BYTES)
 BOUNDED = settings(max_examples=300, derandomize=True, deadline=None, database=None)
 
 
-def test_the_bytes_on_disk_do_not_change():
+def test_encoding_matches_golden_bytes():
     data = encode(ENTRY, bytes(range(16)))
     assert data.hex() == GOLDEN
     assert chain_hash(data).hex() == GOLDEN_CHAIN
@@ -54,7 +54,7 @@ def test_the_bytes_on_disk_do_not_change():
 
 @given(ENTRIES, CHAINS)
 @BOUNDED
-def test_every_entry_comes_back_as_it_was(entry, chain):
+def test_entry_round_trips(entry, chain):
     data = encode(entry, chain)
     assert decode(entry.index, data) == (entry, chain)
     assert len(data) == MIN_BYTES + len(entry.payload)
@@ -62,7 +62,7 @@ def test_every_entry_comes_back_as_it_was(entry, chain):
 
 @given(ENTRIES, CHAINS, st.data())
 @BOUNDED
-def test_one_flipped_bit_anywhere_is_refused(entry, chain, draw):
+def test_any_flipped_bit_is_rejected(entry, chain, draw):
     data = bytearray(encode(entry, chain))
     bit = draw.draw(st.integers(0, len(data) * 8 - 1))
     data[bit // 8] ^= 1 << bit % 8
@@ -72,41 +72,41 @@ def test_one_flipped_bit_anywhere_is_refused(entry, chain, draw):
 
 @given(st.binary(max_size=300), st.integers(1, 2**63 - 1))
 @BOUNDED
-def test_garbage_is_refused_and_nothing_else_happens(garbage, index):
+def test_garbage_is_rejected(garbage, index):
     for data in (garbage, b"\x01" + garbage):
         with pytest.raises((Corrupt, NewerFormat)):
             decode(index, data)
 
 
-def test_every_shortened_entry_is_refused():
+def test_truncated_entry_is_rejected():
     data = encode(ENTRY, ZERO_CHAIN)
     for size in range(len(data)):
         with pytest.raises(Corrupt):
             decode(7, data[:size])
 
 
-def test_an_entry_under_another_index_is_refused():
+def test_entry_under_wrong_index_is_rejected():
     with pytest.raises(Corrupt, match="log entry 8 "):
         decode(8, encode(ENTRY, ZERO_CHAIN))
 
 
-def test_a_later_format_is_named_as_such():
+def test_newer_entry_format_raises_newer_format():
     data = b"\x02" + encode(ENTRY, ZERO_CHAIN)[1:]
     with pytest.raises(NewerFormat, match="log entry 7 has format 2"):
         decode(7, data)
 
 
-def test_a_kind_of_entry_from_the_future_is_named_as_such():
+def test_unknown_entry_kind_raises_newer_format():
     with pytest.raises(NewerFormat, match="log entry 7 has kind"):
         decode(7, encode(ENTRY._replace(kind=9), ZERO_CHAIN))
 
 
-def test_messages_name_the_index():
+def test_checksum_error_names_index():
     with pytest.raises(Corrupt, match=r"log entry 7 does not match its checksum"):
         decode(7, encode(ENTRY, ZERO_CHAIN)[:-1] + b"\x00")
 
 
-def test_the_chain_depends_on_every_entry_before():
+def test_chain_depends_on_earlier_entries():
     first = ENTRY._replace(index=1, origin=NO_ORIGIN)
     other = first._replace(wall_ms=first.wall_ms + 1)
     second = ENTRY._replace(index=2)

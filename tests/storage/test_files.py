@@ -11,14 +11,14 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.files import exists, file_type, is_directory
 
 
-def fail_stat(monkeypatch, number):
-    def failing(path, **_):
-        raise OSError(number, os.strerror(number), str(path))
+def fail_stat(monkeypatch, error_number):
+    def failing_stat(path, **_):
+        raise OSError(error_number, os.strerror(error_number), str(path))
 
-    monkeypatch.setattr(os, "stat", failing)
+    monkeypatch.setattr(os, "stat", failing_stat)
 
 
-def test_file_types(tmp_path):
+def test_file_type_handles_links_and_missing_paths(tmp_path):
     file, link, loop = tmp_path / "file", tmp_path / "link", tmp_path / "loop"
     file.touch()
     link.symlink_to(tmp_path)
@@ -28,16 +28,16 @@ def test_file_types(tmp_path):
     assert not any(map(exists, (tmp_path / "missing", file / "below", loop)))
 
 
-@pytest.mark.parametrize("number", [errno.EACCES, errno.EIO])
-@pytest.mark.parametrize("examine", [exists, is_directory])
-def test_other_errors_are_raised(tmp_path, monkeypatch, examine, number):
+@pytest.mark.parametrize("error_number", [errno.EACCES, errno.EIO])
+@pytest.mark.parametrize("predicate", [exists, is_directory])
+def test_stat_errors_other_than_not_found_are_raised(tmp_path, monkeypatch, predicate, error_number):
     with monkeypatch.context() as patch:
-        fail_stat(patch, number)
-        with pytest.raises(OSError, match=os.strerror(number)):
-            examine(tmp_path)
+        fail_stat(patch, error_number)
+        with pytest.raises(OSError, match=os.strerror(error_number)):
+            predicate(tmp_path)
 
 
-def test_a_data_directory_on_a_failing_disk_is_not_reported_as_empty(tmp_path, monkeypatch):
+def test_failing_disk_is_not_reported_as_empty_data_dir(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         fail_stat(patch, errno.EIO)
         with pytest.raises(DiskFailed, match=os.strerror(errno.EIO)):

@@ -28,14 +28,14 @@ def source(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 37, 10_000])
-def test_a_snapshot_arrives_as_it_is(source, store, size):
+def test_received_snapshot_equals_source(source, store, size):
     meta = add_snapshot(source, 5)
     assert transfer(source, store, meta, size) == meta
     assert store.path(meta).read_bytes() == source.path(meta).read_bytes()
     assert file_names(store) == [meta.name]
 
 
-def test_a_chunk_at_another_offset_is_answered_with_the_one_that_is_wanted(source, store):
+def test_out_of_order_chunk_returns_expected_offset(source, store):
     meta = add_snapshot(source, 5)
     data = source.path(meta).read_bytes()
     receiver = store.start_receiving(meta)
@@ -50,7 +50,7 @@ def test_a_chunk_at_another_offset_is_answered_with_the_one_that_is_wanted(sourc
     assert receiver.finish() == meta
 
 
-def test_a_transfer_goes_on_where_it_was_with_another_peer(tmp_path, source, store):
+def test_transfer_resumes_from_another_peer(tmp_path, source, store):
     """The same snapshot is the same file on every node."""
     meta = add_snapshot(source, 5)
     other = open_store(tmp_path / "other")
@@ -59,14 +59,14 @@ def test_a_transfer_goes_on_where_it_was_with_another_peer(tmp_path, source, sto
     receiver = store.start_receiving(meta)
     receiver.receive(0, data[:99])
     receiver.release()
-    again = store.start_receiving(meta)
-    assert again.next_offset == 99
-    again.release()
+    resumed = store.start_receiving(meta)
+    assert resumed.next_offset == 99
+    resumed.release()
     assert transfer(other, store, meta) == meta
     assert stored_payloads(store.directory) == [payload(5)]
 
 
-def test_two_transfers_of_one_index_do_not_mix(source, store):
+def test_transfers_with_different_hashes_do_not_mix(source, store):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta)
     receiver.receive(0, b"x" * 50)
@@ -74,20 +74,20 @@ def test_two_transfers_of_one_index_do_not_mix(source, store):
     assert other.next_offset == 0
 
 
-def test_chunks_that_were_left_longer_than_the_snapshot_are_forgotten(source, store):
+def test_oversized_partial_file_is_discarded(source, store):
     meta = add_snapshot(source, 5)
     store.start_receiving(meta).release()
-    (stage,) = store.directory.iterdir()
-    stage.write_bytes(bytes(meta.size + 1))
+    (temp_file,) = store.directory.iterdir()
+    temp_file.write_bytes(bytes(meta.size + 1))
     assert transfer(source, store, meta) == meta
 
 
-@pytest.mark.parametrize("place", range(0, 220, 7))
-def test_a_byte_that_changed_on_the_way_is_noticed_and_nothing_stays(source, store, place):
+@pytest.mark.parametrize("offset", range(0, 220, 7))
+def test_corrupt_transfer_is_rejected_and_deleted(source, store, offset):
     old = add_snapshot(store, 1)
     meta = add_snapshot(source, 5)
     data = bytearray(source.path(meta).read_bytes())
-    data[place] ^= 4
+    data[offset] ^= 4
     receiver = store.start_receiving(meta)
     receiver.receive(0, bytes(data))
     with pytest.raises((Corrupt, NewerFormat)):
@@ -99,7 +99,7 @@ def test_a_byte_that_changed_on_the_way_is_noticed_and_nothing_stays(source, sto
 
 
 @pytest.mark.parametrize("change", [{"index": 6}, {"term": 2}, {"chain": bytes(16)}, {"sha256": bytes(32)}])
-def test_another_snapshot_than_the_announced_one_is_refused(source, store, change):
+def test_snapshot_differing_from_announcement_is_rejected(source, store, change):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta._replace(**change))  # one field of its own type
     receiver.receive(0, source.path(meta).read_bytes())
@@ -108,7 +108,7 @@ def test_another_snapshot_than_the_announced_one_is_refused(source, store, chang
     assert file_names(store) == []
 
 
-def test_more_than_was_announced_is_refused(source, store):
+def test_data_beyond_announced_size_is_rejected(source, store):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta)
     with pytest.raises(Corrupt, match="longer than"):
@@ -123,20 +123,20 @@ def test_more_than_was_announced_is_refused(source, store):
         {"term": -1},
     ],
 )  # fmt: skip
-def test_an_announcement_that_cannot_be_true_is_refused(source, store, change):
+def test_invalid_announcement_is_rejected(source, store, change):
     meta = add_snapshot(source, 5)
     with pytest.raises(Corrupt):
         store.start_receiving(meta._replace(**change))  # as above
     assert file_names(store) == []
 
 
-def test_an_incomplete_snapshot_is_not_finished(source, store):
+def test_finish_of_incomplete_snapshot_raises_assertion(source, store):
     receiver = store.start_receiving(add_snapshot(source, 5))
     with pytest.raises(AssertionError):
         receiver.finish()
 
 
-def test_a_finished_snapshot_is_not_thrown_away_and_a_given_up_one_is(source, store):
+def test_abort_deletes_only_unfinished_transfer(source, store):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta)
     receiver.receive(0, source.path(meta).read_bytes())
@@ -150,31 +150,31 @@ def test_a_finished_snapshot_is_not_thrown_away_and_a_given_up_one_is(source, st
     assert file_names(store) == [meta.name]
 
 
-def calls_of_transfer(patch, source, target, meta):
+def record_transfer_calls(patch, source, target, meta):
     calls = DiskCalls(patch)
     transfer(source, target, meta)
     return calls.calls
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_an_error_of_the_disk_while_receiving_leaves_no_part(tmp_path, monkeypatch, source, code):
+def test_disk_error_while_receiving_leaves_no_partial_file(tmp_path, monkeypatch, source, code):
     meta = add_snapshot(source, 5)
     with monkeypatch.context() as patch:
-        count = len(calls_of_transfer(patch, source, open_store(tmp_path / "whole"), meta))
+        count = len(record_transfer_calls(patch, source, open_store(tmp_path / "whole"), meta))
     assert count > 10
-    for failing in range(count):
-        store = open_store(tmp_path / f"target{failing}")
+    for failing_call in range(count):
+        store = open_store(tmp_path / f"target{failing_call}")
         with monkeypatch.context() as patch:
-            calls = DiskCalls(patch, failing, OSError(code, os.strerror(code)))
+            calls = DiskCalls(patch, failing_call, OSError(code, os.strerror(code)))
             with pytest.raises(DiskFailed, match=os.strerror(code)):
                 transfer(source, store, meta)
         assert not list(store.directory.glob("*.tmp"))
-        assert stored_payloads(store.directory) == ([payload(5)] if "replace" in calls.calls[:failing] else [])
+        assert stored_payloads(store.directory) == ([payload(5)] if "replace" in calls.calls[:failing_call] else [])
 
 
-def test_a_received_snapshot_is_durable_before_it_has_its_name(monkeypatch, source, store):
+def test_received_snapshot_is_synced_before_rename(monkeypatch, source, store):
     meta = add_snapshot(source, 5)
     with monkeypatch.context() as patch:
-        calls = calls_of_transfer(patch, source, store, meta)
-    end = [name for name in calls if name != "pwrite"]
-    assert end == ["open", *["fdatasync"] * 4, "close", "replace", "open", "fsync", "close"]
+        calls = record_transfer_calls(patch, source, store, meta)
+    non_write_calls = [name for name in calls if name != "pwrite"]
+    assert non_write_calls == ["open", *["fdatasync"] * 4, "close", "replace", "open", "fsync", "close"]

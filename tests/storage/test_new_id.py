@@ -19,12 +19,12 @@ from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.wire.entry import Configuration, unpack_configuration
 
 NOW_MS = 10 * ID_CHANGE_WINDOW_MS
-OTHER = MEMBER._replace(node_id=9, raft_addr="127.0.0.1:3")
-MEMBERS = Configuration((MEMBER, OTHER))
+OTHER_MEMBER = MEMBER._replace(node_id=9, raft_addr="127.0.0.1:3")
+MEMBERS = Configuration((MEMBER, OTHER_MEMBER))
 
 
 @pytest.fixture
-def held(tmp_path):
+def data_dir(tmp_path):
     """The directory of a node that has run."""
     directory = DataDir(build_data_dir(tmp_path / "data"))
     directory.acquire()
@@ -32,155 +32,162 @@ def held(tmp_path):
     directory.release()
 
 
-def renew(held, at_ms=NOW_MS, configuration=MEMBERS):
-    old = held.last_known_identity()
-    return held.assign_new_id(old, configuration, secrets.randbelow, at_ms)
+def assign_new_id(data_dir, at_ms=NOW_MS, configuration=MEMBERS):
+    old_identity = data_dir.last_known_identity()
+    return data_dir.assign_new_id(old_identity, configuration, secrets.randbelow, at_ms)
 
 
-def opened(held):
+def open_log(data_dir):
     """Open the log as the log-writer does."""
-    found = held.read_identity()
-    log, slots = RocksLogStore(held.log_path), MarkFile(held.path / "mark")
+    identity = data_dir.read_identity()
+    log, mark_file = RocksLogStore(data_dir.log_path), MarkFile(data_dir.path / "mark")
     try:
-        return MarkKeeper(slots, log, 0, found.node_id, found.cluster_id).open(0, found.replaces)
+        return MarkKeeper(mark_file, log, 0, identity.node_id, identity.cluster_id).open(0, identity.replaces)
     finally:
-        slots.close()
+        mark_file.close()
         log.close()
 
 
-def test_the_identity_names_the_earlier_ids_and_the_log_stays(held):
-    first = renew(held)
+def test_new_id_lists_previous_ids_and_keeps_log(data_dir):
+    first = assign_new_id(data_dir)
     assert first == SavedIdentity(first.node_id, CLUSTER, (NODE,), (NOW_MS,), first.key)
-    assert held.read_identity() == first
-    assert opened(held).last.index == 40
-    found = opened(held)
-    assert MarkFile(held.path / "mark").read_mark() == DurableMark(found.last, found.hard_state, first.node_id, CLUSTER)
-    second = renew(held, NOW_MS + 1)
+    assert data_dir.read_identity() == first
+    assert open_log(data_dir).last.index == 40
+    summary = open_log(data_dir)
+    assert MarkFile(data_dir.path / "mark").read_mark() == DurableMark(
+        summary.last, summary.hard_state, first.node_id, CLUSTER
+    )
+    second = assign_new_id(data_dir, NOW_MS + 1)
     assert second.replaces == (first.node_id, NODE)
     assert len({first.node_id, second.node_id, NODE}) == 3
-    assert held.next_boot_epoch() == 2
+    assert data_dir.next_boot_epoch() == 2
 
 
-def test_the_new_id_knows_the_members_and_never_begins_a_log(held):
+def test_new_id_saves_members_but_is_not_the_initializer(data_dir):
     """The log may be lost, and only the initialiser may create a new log."""
-    assert held.read_founding() is None
-    renew(held)
-    founding = held.read_founding()
+    assert data_dir.read_founding() is None
+    assign_new_id(data_dir)
+    founding = data_dir.read_founding()
     assert (founding.cluster_id, founding.initialiser) == (CLUSTER, NODE)
     assert unpack_configuration(founding.configuration) == MEMBERS
-    (held.path / "founding.json").unlink()
+    (data_dir.path / "founding.json").unlink()
     with pytest.raises(Corrupt, match="is missing"):
-        held.read_founding()
+        data_dir.read_founding()
 
 
-def test_a_node_that_joins_as_a_learner_does_so_under_its_new_id(held):
-    renew(held)
-    founding = held.read_founding()
+def test_new_id_preserves_learner_flag(data_dir):
+    assign_new_id(data_dir)
+    founding = data_dir.read_founding()
     assert not founding.learner
-    held._write_founding(founding._replace(learner=True))
-    renew(held)
-    founding = held.read_founding()
+    data_dir._write_founding(founding._replace(learner=True))
+    assign_new_id(data_dir)
+    founding = data_dir.read_founding()
     assert founding.learner
 
 
-@pytest.mark.parametrize("damage", ["missing", "flipped"])
-def test_a_lost_identity_is_taken_from_the_mark(held, damage):
-    file = held.path / "identity.json"
-    if damage == "missing":
+@pytest.mark.parametrize("corruption", ["missing", "flipped"])
+def test_lost_identity_is_recovered_from_mark(data_dir, corruption):
+    file = data_dir.path / "identity.json"
+    if corruption == "missing":
         file.unlink()
     else:
         file.write_text(file.read_text().replace(str(CLUSTER), str(CLUSTER + 1)))
-    assert held.last_known_identity() == SavedIdentity(NODE, CLUSTER)
-    assert renew(held).replaces == (NODE,)
-    assert opened(held).last.index == 40
+    assert data_dir.last_known_identity() == SavedIdentity(NODE, CLUSTER)
+    assert assign_new_id(data_dir).replaces == (NODE,)
+    assert open_log(data_dir).last.index == 40
 
 
-def test_nothing_proves_the_id_of_a_node_without_identity_and_mark(held):
-    (held.path / "identity.json").unlink()
-    (held.path / "mark").unlink()
-    assert held.last_known_identity() is None
+def test_identity_is_unknown_without_identity_file_and_mark(data_dir):
+    (data_dir.path / "identity.json").unlink()
+    (data_dir.path / "mark").unlink()
+    assert data_dir.last_known_identity() is None
 
 
-def test_a_lost_boot_epoch_begins_anew(held):
-    (held.path / "boot_epoch.json").unlink()
-    renew(held)
-    assert held.next_boot_epoch() == 1
+def test_lost_boot_epoch_restarts_at_one(data_dir):
+    (data_dir.path / "boot_epoch.json").unlink()
+    assign_new_id(data_dir)
+    assert data_dir.next_boot_epoch() == 1
 
 
-def test_the_third_time_within_an_hour_the_disk_is_bad(held):
+def test_third_id_change_within_an_hour_raises_disk_failed(data_dir):
     for at_ms in (NOW_MS, NOW_MS + ID_CHANGE_WINDOW_MS - 2):
-        kept = renew(held, at_ms)
+        last_identity = assign_new_id(data_dir, at_ms)
     with pytest.raises(DiskFailed, match="is faulty: it has lost this node's data 3 times within an hour"):
-        renew(held, NOW_MS + ID_CHANGE_WINDOW_MS - 1)
-    assert held.read_identity() == kept
-    assert renew(held, NOW_MS + ID_CHANGE_WINDOW_MS).replaces == (kept.node_id, *kept.replaces)
+        assign_new_id(data_dir, NOW_MS + ID_CHANGE_WINDOW_MS - 1)
+    assert data_dir.read_identity() == last_identity
+    assert assign_new_id(data_dir, NOW_MS + ID_CHANGE_WINDOW_MS).replaces == (
+        last_identity.node_id,
+        *last_identity.replaces,
+    )
 
 
-def test_only_the_newest_ids_are_kept(held):
-    ids = [renew(held, NOW_MS + count * ID_CHANGE_WINDOW_MS).node_id for count in range(MAX_PREVIOUS_IDS + 2)]
-    found = held.read_identity()
-    assert found.replaces == tuple(reversed(ids[1:-1]))
+def test_only_newest_previous_ids_are_retained(data_dir):
+    ids = [
+        assign_new_id(data_dir, NOW_MS + count * ID_CHANGE_WINDOW_MS).node_id for count in range(MAX_PREVIOUS_IDS + 2)
+    ]
+    identity = data_dir.read_identity()
+    assert identity.replaces == tuple(reversed(ids[1:-1]))
 
 
-def start(held):
+def start(data_dir):
     """Read what a starting node reads before it sends anything."""
-    held.read_boot_epoch()
-    opened(held)
+    data_dir.read_boot_epoch()
+    open_log(data_dir)
 
 
-class DiedError(Exception):
+class SimulatedCrashError(Exception):
     """A simulated power failure."""
 
 
-def dying(monkeypatch, method, survived):
-    """Allow only the first `survived` renames."""
-    real = getattr(Path, method)
-    left = [survived]
+def crash_after_renames(monkeypatch, method, allowed_renames):
+    """Allow only the first `allowed_renames` renames."""
+    original_rename = getattr(Path, method)
+    remaining = [allowed_renames]
 
     def rename(self, target):
-        if not left[0]:
-            raise DiedError
-        left[0] -= 1
-        return real(self, target)
+        if not remaining[0]:
+            raise SimulatedCrashError
+        remaining[0] -= 1
+        return original_rename(self, target)
 
     monkeypatch.setattr(Path, method, rename)
 
 
-@pytest.mark.parametrize("lost", ["mark", "boot_epoch.json"])
-def test_a_crash_never_lets_the_old_id_act_again(held, monkeypatch, lost):
+@pytest.mark.parametrize("lost_file", ["mark", "boot_epoch.json"])
+def test_crash_during_id_change_never_reactivates_old_id(data_dir, monkeypatch, lost_file):
     """Whichever file was written last, the next start either detects the loss or has a new ID."""
-    (held.path / lost).unlink()
-    for survived in range(3):
+    (data_dir.path / lost_file).unlink()
+    for allowed_renames in range(3):
         with monkeypatch.context() as patch:
-            dying(patch, "replace", survived)
-            with pytest.raises(DiedError):
-                renew(held, NOW_MS + survived * ID_CHANGE_WINDOW_MS)
+            crash_after_renames(patch, "replace", allowed_renames)
+            with pytest.raises(SimulatedCrashError):
+                assign_new_id(data_dir, NOW_MS + allowed_renames * ID_CHANGE_WINDOW_MS)
         with suppress(Corrupt):
-            promise, identity = held.read_founding(), held.read_identity()
-            assert not (promise and identity and promise.initialiser == identity.node_id), (
-                "a node that joined would begin an empty log"
+            founding, identity = data_dir.read_founding(), data_dir.read_identity()
+            assert not (founding and identity and founding.initialiser == identity.node_id), (
+                "a joined node would bootstrap an empty log"
             )
         with pytest.raises((RaftStateLost, Corrupt)):
-            start(held)
-    renew(held, NOW_MS + 4 * ID_CHANGE_WINDOW_MS)
-    assert held.read_boot_epoch() == (0 if lost == "boot_epoch.json" else 1)
-    assert opened(held).last.index == 40
+            start(data_dir)
+    assign_new_id(data_dir, NOW_MS + 4 * ID_CHANGE_WINDOW_MS)
+    assert data_dir.read_boot_epoch() == (0 if lost_file == "boot_epoch.json" else 1)
+    assert open_log(data_dir).last.index == 40
 
 
-def test_an_interrupted_move_is_continued(held, monkeypatch):
+def test_interrupted_set_aside_is_resumed(data_dir, monkeypatch):
     """The directory is not mistaken for a new one until all files are moved."""
-    (held.path / "identity.json").write_text("damaged")
+    (data_dir.path / "identity.json").write_text("damaged")
     names = {"snapshots", "mark", "node.key", "identity.json", "boot_epoch.json", "log"}
-    for survived in (1, 1, 1, 1, 1, 1):
+    for allowed_renames in (1, 1, 1, 1, 1, 1):
         with monkeypatch.context() as patch:
-            dying(patch, "rename", survived)
-            with pytest.raises(DiedError):
-                held.set_aside()
-        if (held.path / "log").exists():
+            crash_after_renames(patch, "rename", allowed_renames)
+            with pytest.raises(SimulatedCrashError):
+                data_dir.set_aside()
+        if (data_dir.path / "log").exists():
             with pytest.raises(Corrupt):
-                held.read_identity()
-    held.set_aside()
-    assert {file.name for file in (held.path / set_aside.DIR_NAME).iterdir()} == names
-    assert {file.name for file in held.path.iterdir()} == {"lock", "format.json", set_aside.DIR_NAME}
-    fresh = held.load_or_create_identity(secrets.randbelow)
-    assert fresh == SavedIdentity(fresh.node_id, key=fresh.key)
+                data_dir.read_identity()
+    data_dir.set_aside()
+    assert {file.name for file in (data_dir.path / set_aside.DIR_NAME).iterdir()} == names
+    assert {file.name for file in data_dir.path.iterdir()} == {"lock", "format.json", set_aside.DIR_NAME}
+    new_identity = data_dir.load_or_create_identity(secrets.randbelow)
+    assert new_identity == SavedIdentity(new_identity.node_id, key=new_identity.key)

@@ -20,27 +20,27 @@ pytestmark = needs_root
 
 
 @pytest.fixture
-def place():
+def public_dir():
     with public_directory() as directory:
         yield directory
 
 
 @pytest.fixture
-def path(place):
+def path(public_dir):
     """The data directory of a node that runs as USER."""
-    path = build_data_dir(place / "data")
-    for each in (path, *path.rglob("*")):
-        os.chown(each, USER.pw_uid, USER.pw_gid)
+    path = build_data_dir(public_dir / "data")
+    for child in (path, *path.rglob("*")):
+        os.chown(child, USER.pw_uid, USER.pw_gid)
     return path
 
 
-def take_as_root(path, mode):
+def chown_to_root(path, mode):
     os.chown(path, 0, 0)
     path.chmod(mode)
     return f"{path} is owned by user root (mode {mode:04o}), but this process runs as user nobody"
 
 
-def error_of_start(path):
+def startup_error(path):
     data_dir = DataDir(path)
     with as_user(), pytest.raises(ConfigInvalid) as raised:
         data_dir.acquire()
@@ -50,65 +50,65 @@ def error_of_start(path):
 
 
 @pytest.mark.parametrize(("name", "mode"), [("", 0o700), ("lock", 0o600), ("identity.json", 0o600)])
-def test_a_start_names_the_owner_and_the_chown_command(path, name, mode):
-    cause = take_as_root(path / name, mode)
-    message = error_of_start(path)
+def test_startup_error_names_owner_and_chown_command(path, name, mode):
+    cause = chown_to_root(path / name, mode)
+    message = startup_error(path)
     assert cause in message
     assert f"`chown -R nobody {path}`" in message
     assert "choose a directory" not in message
 
 
-def test_a_directory_that_cannot_be_created_comes_with_the_command_that_creates_it(place):
-    message = error_of_start(place / "new")
-    assert f"{place} is owned by user root (mode 0755)" in message
-    assert f"`install -d -o nobody -m 0700 {place / 'new'}`" in message
+def test_uncreatable_directory_error_suggests_install_command(public_dir):
+    message = startup_error(public_dir / "new")
+    assert f"{public_dir} is owned by user root (mode 0755)" in message
+    assert f"`install -d -o nobody -m 0700 {public_dir / 'new'}`" in message
 
 
-def test_chown_is_not_advised_for_a_parent_or_a_system_directory(place, path, monkeypatch):
-    cause = take_as_root(place, 0o700)
-    hidden = error_of_start(path)
-    monkeypatch.setattr(ownership, "_SYSTEM_DIRS", {place})
-    for message in (hidden, error_of_start(place)):
+def test_chown_is_not_advised_for_parent_or_system_directory(public_dir, path, monkeypatch):
+    cause = chown_to_root(public_dir, 0o700)
+    parent_message = startup_error(path)
+    monkeypatch.setattr(ownership, "_SYSTEM_DIRS", {public_dir})
+    for message in (parent_message, startup_error(public_dir)):
         assert cause in message
         assert "chown" not in message
 
 
 @pytest.mark.parametrize(("name", "mode"), [("log", 0o700), ("log/CURRENT", 0o600), ("log/LOCK", 0o600)])
-def test_the_log_names_the_owner(path, name, mode):
-    cause = take_as_root(path / name, mode)
+def test_log_permission_error_names_owner(path, name, mode):
+    cause = chown_to_root(path / name, mode)
     with as_user(), closing(RocksLogStore(path / "log")) as log, pytest.raises(DiskFailed) as raised:
         log.open()
     assert cause in raised.value.message
 
 
-def test_a_snapshot_names_the_owner(path):
+def test_snapshot_permission_error_names_owner(path):
     file = next((path / "snapshots").iterdir())
-    cause = take_as_root(file, 0o600)
+    cause = chown_to_root(file, 0o600)
     with as_user(), pytest.raises(DiskFailed) as raised:
         verify(file)
     assert cause in raised.value.message
 
 
-def test_the_owner_is_not_blamed_for_a_wrong_mode(path):
+def test_wrong_mode_error_does_not_blame_owner(path):
     (path / "lock").chmod(0)
-    assert "is owned by" not in error_of_start(path)
+    assert "is owned by" not in startup_error(path)
 
 
-def test_recovery_as_root_gives_all_files_to_the_owner_of_the_directory(path):
+def test_recovery_as_root_gives_files_to_directory_owner(path):
     (path / "lock").unlink()
     directory = RecoveredDir(path)
     directory.acquire_for_recovery(empty=False)
     try:
-        left = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
-        create_cluster(directory, left, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
+        state = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
+        create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
     finally:
         directory.release()
     assert (path / "set-aside").is_dir()
-    assert {(each.stat().st_uid, each.stat().st_gid) for each in path.rglob("*")} == {(USER.pw_uid, USER.pw_gid)}
+    assert {(child.stat().st_uid, child.stat().st_gid) for child in path.rglob("*")} == {(USER.pw_uid, USER.pw_gid)}
 
 
-def test_the_target_of_a_symbolic_link_keeps_its_owner(place, path):
-    outside = place / "outside"
+def test_inherit_owner_does_not_follow_symlinks(public_dir, path):
+    outside = public_dir / "outside"
     outside.mkdir()
     (outside / "file").touch()
     for link in (path / "link", path / "log" / "link"):
@@ -118,18 +118,18 @@ def test_the_target_of_a_symbolic_link_keeps_its_owner(place, path):
     assert (outside.stat().st_uid, (outside / "file").stat().st_uid) == (0, 0)
 
 
-def test_a_file_with_a_hard_link_outside_keeps_its_owner(place, path):
-    (place / "outside").touch()
-    (path / "log" / "link").hardlink_to(place / "outside")
+def test_inherit_owner_skips_hard_linked_file(public_dir, path):
+    (public_dir / "outside").touch()
+    (path / "log" / "link").hardlink_to(public_dir / "outside")
     ownership.inherit_owner(path / "log")
-    assert (place / "outside").stat().st_uid == 0
+    assert (public_dir / "outside").stat().st_uid == 0
 
 
 @pytest.mark.parametrize(
     ("name", "target"), [("lock", "file"), ("recovered", ""), ("recovered.tmp", ""), ("set-aside.tmp", "")]
 )
-def test_recovery_rejects_a_symbolic_link_and_leaves_its_target_unchanged(place, path, name, target):
-    outside = place / "outside"
+def test_recovery_rejects_symlink_and_keeps_its_target(public_dir, path, name, target):
+    outside = public_dir / "outside"
     outside.mkdir()
     (outside / "file").write_text("content")
     (path / name).unlink(missing_ok=True)

@@ -20,9 +20,9 @@ from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
 from danube_raft.wire.local import Write
 
 LIMIT_S = 30
-LAST = 8
-USED_AGAIN = (5, 6, 7, 8, 11)
-OPEN = """
+LAST_INDEX = 8
+RECYCLED_TYPES = (5, 6, 7, 8, 11)
+OPEN_SCRIPT = """
 import sys
 from danube_raft.errors import Corrupt
 from danube_raft.storage.inspection import InspectedLog
@@ -41,10 +41,10 @@ for kind in (InspectedLog, RocksLogStore):
 @pytest.fixture
 def log(tmp_path):
     """A log of small entries."""
-    return killed(tmp_path, [b"%d" % index * 50 for index in range(LAST)])
+    return log_after_kill(tmp_path, [b"%d" % index * 50 for index in range(LAST_INDEX)])
 
 
-def killed(tmp_path, payloads):
+def log_after_kill(tmp_path, payloads):
     """The log as a killed node leaves it: all in the write-ahead log, a record for each entry."""
     store = RocksLogStore(tmp_path / "alive")
     store.open()
@@ -57,80 +57,80 @@ def killed(tmp_path, payloads):
 
 
 def wal(log):
-    (found,) = log.glob("*.log")
-    return found
+    (path,) = log.glob("*.log")
+    return path
 
 
 def manifest(log):
-    (found,) = log.glob("MANIFEST-*")
-    return found
+    (path,) = log.glob("MANIFEST-*")
+    return path
 
 
-def records(data):
+def record_offsets(data):
     """The offset of each record. All records are in the first block."""
-    found, at = [], 0
-    while at < len(data):
-        found.append(at)
-        at += 7 + int.from_bytes(data[at + 4 : at + 6], "little")
-    return found
+    offsets, offset = [], 0
+    while offset < len(data):
+        offsets.append(offset)
+        offset += 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
+    return offsets
 
 
-def opened(log):
+def open_in_subprocess(log):
     """The results of opening the log read-only and then normally."""
-    done = subprocess.run(
-        [sys.executable, "-c", OPEN, str(log)], capture_output=True, text=True, timeout=LIMIT_S, check=True
+    process = subprocess.run(
+        [sys.executable, "-c", OPEN_SCRIPT, str(log)], capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
-    return done.stdout.splitlines()
+    return process.stdout.splitlines()
 
 
-@pytest.mark.parametrize("kind", [wal, manifest])
-def test_a_flipped_bit_in_the_type_of_a_record_is_damage(log, kind):
-    assert callable(kind)
-    file = kind(log)
+@pytest.mark.parametrize("find_file", [wal, manifest])
+def test_recycled_type_in_complete_record_is_corruption(log, find_file):
+    assert callable(find_file)
+    file = find_file(log)
     data = bytearray(file.read_bytes())
-    middle = records(data)[len(records(data)) // 2]
+    middle = record_offsets(data)[len(record_offsets(data)) // 2]
     assert data[middle + 6] == 1
     data[middle + 6] ^= 4
     file.write_bytes(data)
-    for said in opened(log):
-        assert f"{file.name} is corrupt: the record at byte {middle} has unexpected type 5" in said
+    for message in open_in_subprocess(log):
+        assert f"{file.name} is corrupt: the record at byte {middle} has unexpected type 5" in message
 
 
-@pytest.mark.parametrize("kind", [wal, manifest])
-@pytest.mark.parametrize("type_", USED_AGAIN)
-def test_garbage_behind_what_was_synced_is_a_torn_end(log, kind, type_):
+@pytest.mark.parametrize("find_file", [wal, manifest])
+@pytest.mark.parametrize("type_", RECYCLED_TYPES)
+def test_recycled_type_in_trailing_garbage_is_torn_tail(log, find_file, type_):
     """As with garbage of any other type, a power failure can leave such a tail."""
-    assert callable(kind)
-    file = kind(log)
+    assert callable(find_file)
+    file = find_file(log)
     data = file.read_bytes()
     torn = b"????\xff\xff" + bytes((type_,)) + b"?" * 40
     file.write_bytes(data + torn)
     assert rocksdb_records.find_torn_tails(log) == [(file.name, len(data))]
-    assert opened(log) == [str(LAST)] * 2
+    assert open_in_subprocess(log) == [str(LAST_INDEX)] * 2
 
 
-def test_a_flipped_length_never_costs_what_comes_behind_it(tmp_path):
+def test_flipped_length_never_causes_truncation(tmp_path):
     """The scan then continues inside payloads, which may look like the start of any record."""
-    log = killed(tmp_path, [bytes((5 + index % 4,)) * 300 for index in range(60)])
+    log = log_after_kill(tmp_path, [bytes((5 + index % 4,)) * 300 for index in range(60)])
     file = wal(log)
-    whole = file.read_bytes()
-    found = 0
-    for at in records(whole[: rocksdb_records.BLOCK_BYTES])[10:40]:
+    intact_data = file.read_bytes()
+    detected_count = 0
+    for offset in record_offsets(intact_data[: rocksdb_records.BLOCK_BYTES])[10:40]:
         for bit in range(16):
-            data = bytearray(whole)
-            data[at + 4 + bit // 8] ^= 1 << bit % 8
+            data = bytearray(intact_data)
+            data[offset + 4 + bit // 8] ^= 1 << bit % 8
             file.write_bytes(data)
-            said = ""
+            message = ""
             try:
                 assert rocksdb_records.find_torn_tails(log) == []
             except Corrupt as error:
-                said = error.message
-            assert not said or f"corrupt record at byte {at}" in said
-            found += bool(said)
-    assert found > 100
+                message = error.message
+            assert not message or f"corrupt record at byte {offset}" in message
+            detected_count += bool(message)
+    assert detected_count > 100
 
 
-def test_a_file_that_cannot_be_read_is_the_disks_failure(log, monkeypatch):
+def test_unreadable_file_raises_disk_failed(log, monkeypatch):
     def fail(_path):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -139,38 +139,38 @@ def test_a_file_that_cannot_be_read_is_the_disks_failure(log, monkeypatch):
         RocksLogStore(log).open()
 
 
-def test_looking_changes_nothing(log):
+def test_inspection_leaves_torn_file_unchanged(log):
     file = wal(log)
-    left = file.read_bytes() + b"????\xff\xff\x05" + b"?" * 40
-    file.write_bytes(left)
-    reading = OPEN.replace("(InspectedLog, RocksLogStore)", "(InspectedLog,)")
-    subprocess.run([sys.executable, "-c", reading, str(log)], timeout=LIMIT_S, check=True)
-    assert file.read_bytes() == left
+    torn_data = file.read_bytes() + b"????\xff\xff\x05" + b"?" * 40
+    file.write_bytes(torn_data)
+    read_only_script = OPEN_SCRIPT.replace("(InspectedLog, RocksLogStore)", "(InspectedLog,)")
+    subprocess.run([sys.executable, "-c", read_only_script, str(log)], timeout=LIMIT_S, check=True)
+    assert file.read_bytes() == torn_data
 
 
-def record(payload):
+def encode_record(payload):
     crc = rocksdb_records.masked_crc(b"\x01" + payload)
     return crc.to_bytes(4, "little") + len(payload).to_bytes(2, "little") + b"\x01" + payload
 
 
-def test_blocks_are_walked_as_the_library_does(tmp_path):
+def test_scan_skips_block_trailers_and_zeroed_blocks(tmp_path):
     """The scan skips a block tail that is too short for a header, and the rest of a block after a zero type."""
-    whole = rocksdb_records.BLOCK_BYTES
-    length = whole - 7 - 5
-    first = record(bytes(length)) + bytes(5)
-    zeroed = record(b"?") + bytes(whole - 8)
+    block_bytes = rocksdb_records.BLOCK_BYTES
+    length = block_bytes - 7 - 5
+    first = encode_record(bytes(length)) + bytes(5)
+    zeroed = encode_record(b"?") + bytes(block_bytes - 8)
     bad = b"????\xff\xff\x08"
     path = tmp_path / "000001.log"
     path.write_bytes(first + zeroed + bad)
-    assert rocksdb_records.find_torn_tails(tmp_path) == [("000001.log", 2 * whole)]
+    assert rocksdb_records.find_torn_tails(tmp_path) == [("000001.log", 2 * block_bytes)]
     path.write_bytes(first + zeroed)
     assert rocksdb_records.find_torn_tails(tmp_path) == []
     path.write_bytes(b"")
     assert rocksdb_records.find_torn_tails(tmp_path) == []
 
 
-def test_a_log_of_many_records_is_no_concern_of_the_walk(tmp_path):
+def test_intact_multi_block_log_has_no_torn_tail(tmp_path):
     """No record that a real store writes is mistaken for corruption, including records that span blocks."""
-    log = killed(tmp_path, [bytes((index,)) * (index * 997) for index in range(1, 40)])
+    log = log_after_kill(tmp_path, [bytes((index,)) * (index * 997) for index in range(1, 40)])
     assert wal(log).stat().st_size > 20 * rocksdb_records.BLOCK_BYTES
     assert rocksdb_records.find_torn_tails(log) == []

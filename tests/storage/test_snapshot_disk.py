@@ -18,25 +18,25 @@ def small_frames(monkeypatch):
     monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
 
 
-def test_the_file_is_durable_before_it_has_its_name_and_the_name_before_anybody_hears_of_it(tmp_path, monkeypatch):
+def test_snapshot_is_synced_before_rename_and_directory_after(tmp_path, monkeypatch):
     """A file that has its final name must be complete."""
     with monkeypatch.context() as patch:
         calls = DiskCalls(patch)
         write_snapshot_file(tmp_path)
-    end = [name for name in calls.calls if name != "pwrite"]
-    assert end == ["open", *["fdatasync"] * 7, "close", "replace", "open", "fsync", "close"]
+    non_write_calls = [name for name in calls.calls if name != "pwrite"]
+    assert non_write_calls == ["open", *["fdatasync"] * 7, "close", "replace", "open", "fsync", "close"]
     assert calls.calls[-6:-4] == ["fdatasync", "close"]
 
 
-def test_writes_that_the_disk_takes_only_in_part_are_completed(tmp_path, monkeypatch):
+def test_partial_writes_are_completed(tmp_path, monkeypatch):
     expected = write_snapshot_file(tmp_path).read_bytes()
     write = os.pwrite
     with monkeypatch.context() as patch:
-        patch.setattr(os, "pwrite", lambda descriptor, data, at: write(descriptor, bytes(data)[:3], at))
+        patch.setattr(os, "pwrite", lambda descriptor, data, offset: write(descriptor, bytes(data)[:3], offset))
         assert write_snapshot_file(tmp_path).read_bytes() == expected
 
 
-def number_of_calls(tmp_path, monkeypatch):
+def count_disk_calls(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         calls = DiskCalls(patch)
         write_snapshot_file(tmp_path)
@@ -44,25 +44,25 @@ def number_of_calls(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_an_error_of_the_disk_at_any_call_leaves_nothing_but_what_was_there(tmp_path, monkeypatch, code):
+def test_disk_error_at_any_call_leaves_no_partial_file(tmp_path, monkeypatch, code):
     old = write_snapshot_file(tmp_path, b"old", META._replace(index=1000))
     path = tmp_path / META.name
     (tmp_path / "other").mkdir()
-    for failing in range(number_of_calls(tmp_path / "other", monkeypatch)):
+    for failing_call in range(count_disk_calls(tmp_path / "other", monkeypatch)):
         with monkeypatch.context() as patch:
-            calls = DiskCalls(patch, failing, OSError(code, os.strerror(code)))
+            calls = DiskCalls(patch, failing_call, OSError(code, os.strerror(code)))
             with pytest.raises(DiskFailed, match=os.strerror(code)):
                 write_snapshot_file(tmp_path)
         assert calls.calls.count("unlink") <= 1
         assert not list(tmp_path.glob("*.tmp")), calls.calls
         assert b"".join(read(old)) == b"old"
         if path.exists():
-            assert "replace" in calls.calls[:failing]
+            assert "replace" in calls.calls[:failing_call]
             assert b"".join(read(path)) == PAYLOAD
             path.unlink()
 
 
-def test_a_writer_that_failed_is_of_no_use_any_more(tmp_path, monkeypatch):
+def test_failed_writer_rejects_further_use(tmp_path, monkeypatch):
     writer = SnapshotWriter(tmp_path, META)
     with monkeypatch.context() as patch:
         DiskCalls(patch, 0, OSError(errno.EIO, "Input/output error"))
@@ -76,7 +76,7 @@ def test_a_writer_that_failed_is_of_no_use_any_more(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_aborted_writer_leaves_nothing_and_a_committed_one_is_not_undone(tmp_path):
+def test_abort_deletes_only_uncommitted_snapshot(tmp_path):
     writer = SnapshotWriter(tmp_path, META)
     writer.write(PAYLOAD)
     writer.abort()
@@ -88,19 +88,19 @@ def test_an_aborted_writer_leaves_nothing_and_a_committed_one_is_not_undone(tmp_
     assert verify(writer.path) == meta
 
 
-def test_a_disk_that_cannot_be_read_is_no_damage(tmp_path):
+def test_missing_file_raises_disk_failed_not_corrupt(tmp_path):
     with pytest.raises(DiskFailed, match="No such file"):
         verify(tmp_path / META.name)
     with pytest.raises(DiskFailed):
         SnapshotWriter(tmp_path / "none", META)
 
 
-def consumed(frames, count):
+def read_frames(frames, count):
     return b"".join(frame for _, frame in zip(range(count), frames, strict=False))
 
 
-def test_a_reader_that_stops_early_lets_go_of_the_file(tmp_path):
+def test_closed_reader_yields_no_more_frames(tmp_path):
     frames = read(write_snapshot_file(tmp_path))
-    assert consumed(frames, 2) == PAYLOAD[: 2 * FRAME_BYTES]
+    assert read_frames(frames, 2) == PAYLOAD[: 2 * FRAME_BYTES]
     frames.close()  # it is a generator
     assert list(frames) == []

@@ -32,16 +32,16 @@ def small_frames(monkeypatch):
     monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
 
 
-def refuses(path, data):
+def assert_rejected(path, data):
     """Write `data`, expect a rejection and return the reason. Anything read before it must be a prefix of the
     payload.
     """
     path.write_bytes(data)
-    seen = b""
+    payload_read = b""
     with pytest.raises((Corrupt, NewerFormat)) as caught:  # the data read before the rejection is checked
         for frame in read(path):
-            seen += frame
-            assert PAYLOAD.startswith(seen)
+            payload_read += frame
+            assert PAYLOAD.startswith(payload_read)
     with pytest.raises((Corrupt, NewerFormat)):
         verify(path)
     return str(caught.value)
@@ -51,11 +51,11 @@ def refuses(path, data):
 
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES - 1, FRAME_BYTES, FRAME_BYTES + 1, 5 * FRAME_BYTES, 205])
-@pytest.mark.parametrize("chunk", [1, 7, FRAME_BYTES, 1000])
-def test_what_was_written_is_read(tmp_path, size, chunk):
+@pytest.mark.parametrize("chunk_size", [1, 7, FRAME_BYTES, 1000])
+def test_payload_round_trips_for_any_size_and_chunking(tmp_path, size, chunk_size):
     writer = SnapshotWriter(tmp_path, META)
-    for start in range(0, size, chunk):
-        writer.write(PAYLOAD[start : min(start + chunk, size)])
+    for start in range(0, size, chunk_size):
+        writer.write(PAYLOAD[start : min(start + chunk_size, size)])
         writer.write(b"")
     expected = writer.meta
     meta = writer.commit()
@@ -68,7 +68,7 @@ def test_what_was_written_is_read(tmp_path, size, chunk):
     assert [path.name for path in tmp_path.iterdir()] == [meta.name]
 
 
-def test_the_layout_is_the_one_that_is_documented(tmp_path):
+def test_file_layout_matches_golden_bytes(tmp_path):
     """Golden bytes: another layout needs another format number."""
     data = write_snapshot_file(tmp_path, b"abc").read_bytes()
     assert data.hex() == GOLDEN
@@ -84,7 +84,7 @@ GOLDEN = (
 )  # fmt: skip
 
 
-def test_the_same_snapshot_is_the_same_file_however_it_was_cut(tmp_path):
+def test_file_does_not_depend_on_write_chunking(tmp_path):
     first = write_snapshot_file(tmp_path).read_bytes()
     writer = SnapshotWriter(tmp_path, META)
     writer.write(PAYLOAD)
@@ -92,19 +92,19 @@ def test_the_same_snapshot_is_the_same_file_however_it_was_cut(tmp_path):
     assert writer.path.read_bytes() == first
 
 
-def test_names_sort_by_age(tmp_path):
-    places = [(9, 1), (10, 1), (3, 2), (10**12, 2), (1, 10**9)]
-    names = [SnapshotMeta(index, term, 1).name for index, term in places]
+def test_file_names_sort_by_age(tmp_path):
+    positions = [(9, 1), (10, 1), (3, 2), (10**12, 2), (1, 10**9)]
+    names = [SnapshotMeta(index, term, 1).name for index, term in positions]
     assert names == sorted(names)
 
 
-def test_progress_is_reported_while_a_file_is_proven(tmp_path):
+def test_verify_reports_progress_per_frame(tmp_path):
     calls = []
     verify(write_snapshot_file(tmp_path), CLUSTER, lambda: calls.append(1))
     assert len(calls) == 11
 
 
-def test_chunks_make_the_file(tmp_path):
+def test_chunk_reader_returns_whole_file(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     with closing(ChunkReader(path)) as file:
@@ -118,111 +118,113 @@ def test_chunks_make_the_file(tmp_path):
 # ---------------------------------------------------------------- corruption
 
 
-def test_every_bit_of_every_byte_counts(tmp_path):
+def test_every_flipped_bit_is_detected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    for place in range(len(data)):
+    for offset in range(len(data)):
         for bit in range(8):
-            refuses(path, data[:place] + bytes((data[place] ^ 1 << bit,)) + data[place + 1 :])
+            assert_rejected(path, data[:offset] + bytes((data[offset] ^ 1 << bit,)) + data[offset + 1 :])
     path.write_bytes(data)
     assert b"".join(read(path)) == PAYLOAD
 
 
-def test_a_file_of_any_other_length_is_refused(tmp_path):
+def test_truncated_or_extended_file_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for size in range(len(data)):
-        refuses(path, data[:size])
-    for more in (b"\0", b"x", bytes(FOOTER_BYTES), data[-FOOTER_BYTES:], data, bytes(4096)):
-        refuses(path, data + more)
+        assert_rejected(path, data[:size])
+    for extra in (b"\0", b"x", bytes(FOOTER_BYTES), data[-FOOTER_BYTES:], data, bytes(4096)):
+        assert_rejected(path, data + extra)
 
 
-def test_zeroed_cut_and_doubled_ranges_are_refused(tmp_path):
+def test_zeroed_removed_or_duplicated_range_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for size in (1, 8, FRAME_BYTES + 8, 100):
-        for place in range(0, len(data) - size, 5):
-            old = data[place : place + size]
+        for offset in range(0, len(data) - size, 5):
+            old = data[offset : offset + size]
             if old.strip(b"\0"):
-                refuses(path, data[:place] + bytes(size) + data[place + size :])
-            refuses(path, data[:place] + data[place + size :])
-            refuses(path, data[:place] + old + data[place:])
-    refuses(path, bytes(len(data)))
-    refuses(path, b"")
+                assert_rejected(path, data[:offset] + bytes(size) + data[offset + size :])
+            assert_rejected(path, data[:offset] + data[offset + size :])
+            assert_rejected(path, data[:offset] + old + data[offset:])
+    assert_rejected(path, bytes(len(data)))
+    assert_rejected(path, b"")
 
 
-def frames_of(data):
+def split_frames(data):
     size = FRAME_BYTES + 8
     body = data[HEADER_BYTES:-FOOTER_BYTES]
     return [body[start : start + size] for start in range(0, len(body), size)]
 
 
-def test_a_frame_at_another_place_is_refused_before_it_is_given_out(tmp_path):
+def test_swapped_frames_are_rejected_before_use(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    frames = frames_of(data)
+    frames = split_frames(data)
     for first in range(len(frames)):
         for second in range(first):
             swapped = list(frames)
             swapped[first], swapped[second] = swapped[second], swapped[first]
-            why = refuses(path, data[:HEADER_BYTES] + b"".join(swapped) + data[-FOOTER_BYTES:])
-            assert f"frame {second}," in why
+            reason = assert_rejected(path, data[:HEADER_BYTES] + b"".join(swapped) + data[-FOOTER_BYTES:])
+            assert f"frame {second}," in reason
 
 
-def test_a_frame_of_another_snapshot_is_refused(tmp_path):
+def test_frame_of_another_snapshot_is_rejected(tmp_path):
     """A frame from the previous entry's snapshot, with the same position and length and a checksum that is
     valid there.
     """
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     other = write_snapshot_file(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
-    frames, others = frames_of(data), frames_of(other)
-    for place in range(len(frames)):
-        mixed = [*frames[:place], others[place], *frames[place + 1 :]]
-        assert f"frame {place}," in refuses(path, data[:HEADER_BYTES] + b"".join(mixed) + data[-FOOTER_BYTES:])
-    refuses(path, data[:-FOOTER_BYTES] + other[-FOOTER_BYTES:])
+    frames, others = split_frames(data), split_frames(other)
+    for frame_number in range(len(frames)):
+        mixed = [*frames[:frame_number], others[frame_number], *frames[frame_number + 1 :]]
+        assert f"frame {frame_number}," in assert_rejected(
+            path, data[:HEADER_BYTES] + b"".join(mixed) + data[-FOOTER_BYTES:]
+        )
+    assert_rejected(path, data[:-FOOTER_BYTES] + other[-FOOTER_BYTES:])
 
 
-def test_two_frames_less_with_a_footer_that_says_so_still_fail_by_the_hash(tmp_path):
+def test_shortened_payload_with_valid_footer_fails_sha256(tmp_path):
     """The footer's numbers are adjusted to match, so only the SHA-256 can detect the change."""
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    short = write_snapshot_file(tmp_path, PAYLOAD[:-5]).read_bytes()
-    refuses(path, short[:-32] + data[-32:])
+    shorter_file = write_snapshot_file(tmp_path, PAYLOAD[:-5]).read_bytes()
+    assert_rejected(path, shorter_file[:-32] + data[-32:])
 
 
-def sealed(body, size, frames):
+def with_footer(body, size, frames):
     """`body` with a footer that has valid checksums, whatever its numbers are."""
-    numbers = snapshot_file._FOOTER.pack(size, frames)
-    crc = snapshot_file._frame_crc(numbers, frames, 0, crc32(body[:HEADER_BYTES]))
-    body += snapshot_file._FRAME.pack(0, crc) + numbers
+    footer_fields = snapshot_file._FOOTER.pack(size, frames)
+    crc = snapshot_file._frame_crc(footer_fields, frames, 0, crc32(body[:HEADER_BYTES]))
+    body += snapshot_file._FRAME.pack(0, crc) + footer_fields
     return body + hashlib.sha256(body).digest()
 
 
-@pytest.mark.parametrize(("longer", "more"), [(0, 1), (0, -1), (1, 0), (-1, 0), (1 << 63, 0)])
-def test_a_footer_that_counts_wrong_is_refused(tmp_path, longer, more):
+@pytest.mark.parametrize(("size_error", "frame_error"), [(0, 1), (0, -1), (1, 0), (-1, 0), (1 << 63, 0)])
+def test_footer_with_wrong_size_or_frame_count_is_rejected(tmp_path, size_error, frame_error):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
-    body, frames = data[:-FOOTER_BYTES], len(frames_of(data))
-    assert sealed(body, len(data), frames) == data
-    why = refuses(path, sealed(body, len(data) + longer, frames + more))
-    assert f"frames, expected {len(data) + longer} and {frames + more}" in why
+    body, frames = data[:-FOOTER_BYTES], len(split_frames(data))
+    assert with_footer(body, len(data), frames) == data
+    reason = assert_rejected(path, with_footer(body, len(data) + size_error, frames + frame_error))
+    assert f"frames, expected {len(data) + size_error} and {frames + frame_error}" in reason
 
 
-def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(tmp_path):
+def test_frame_overlapping_footer_is_reported_as_truncation(tmp_path):
     """All checksums are valid, so only the remaining length reveals the corruption."""
     path = write_snapshot_file(tmp_path, b"")
     header = path.read_bytes()[:HEADER_BYTES]
     size = HEADER_BYTES + 11 + FOOTER_BYTES
-    swallowed = sealed(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
-    crc = snapshot_file._frame_crc(b"abc" + swallowed, 0, 11, crc32(header))
-    path.write_bytes(sealed(header + snapshot_file._FRAME.pack(11, crc) + b"abc", size, 1))
+    footer_prefix = with_footer(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
+    crc = snapshot_file._frame_crc(b"abc" + footer_prefix, 0, 11, crc32(header))
+    path.write_bytes(with_footer(header + snapshot_file._FRAME.pack(11, crc) + b"abc", size, 1))
     assert read_meta(path).size == size
     with pytest.raises(Corrupt, match="truncated"):
         verify(path)
 
 
-def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
+def test_read_meta_detects_wrong_file_length(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for middle in (data[HEADER_BYTES + 1 : -FOOTER_BYTES], data[HEADER_BYTES:-FOOTER_BYTES] + b"x"):
@@ -231,20 +233,20 @@ def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
             read_meta(path)
 
 
-def test_another_snapshot_under_this_name_is_refused(tmp_path):
+def test_snapshot_under_wrong_name_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
     other = write_snapshot_file(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
-    assert "has the wrong name: it contains the snapshot at index 1233, term 5" in refuses(path, other)
+    assert "has the wrong name: it contains the snapshot at index 1233, term 5" in assert_rejected(path, other)
 
 
-def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
+def test_snapshot_of_another_cluster_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
-    for refused in (lambda: verify(path, 98), lambda: read_meta(path, 98), lambda: list(read(path, 98))):
+    for attempt in (lambda: verify(path, 98), lambda: read_meta(path, 98), lambda: list(read(path, 98))):
         with pytest.raises(Corrupt, match="belongs to cluster 99, but this node belongs to cluster 98"):
-            refused()
+            attempt()
 
 
-def test_a_newer_format_is_told_apart_from_damage(tmp_path):
+def test_newer_format_raises_newer_format(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = bytearray(path.read_bytes())
     data[8] = 2
@@ -257,23 +259,23 @@ def test_a_newer_format_is_told_apart_from_damage(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_damage_is_refused_with_one_of_our_errors(tmp_path, seed):
+def test_random_corruption_is_rejected(tmp_path, seed):
     rng = random.Random(seed)
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for _ in range(400):
-        broken = bytearray(data)
+        corrupt_data = bytearray(data)
         for _ in range(rng.randrange(1, 5)):
-            place = rng.randrange(len(broken))
+            offset = rng.randrange(len(corrupt_data))
             if rng.random() < 0.5:
-                broken[place : place + rng.randrange(1, 30)] = rng.randbytes(rng.randrange(40))
+                corrupt_data[offset : offset + rng.randrange(1, 30)] = rng.randbytes(rng.randrange(40))
             else:
-                broken[place] = rng.randrange(256)
-        if broken != data:
-            refuses(path, bytes(broken))
+                corrupt_data[offset] = rng.randrange(256)
+        if corrupt_data != data:
+            assert_rejected(path, bytes(corrupt_data))
 
 
-def test_the_smallest_file_is_a_snapshot_of_nothing(tmp_path):
+def test_empty_payload_gives_minimum_file_size(tmp_path):
     path = write_snapshot_file(tmp_path, b"")
     assert path.stat().st_size == MIN_BYTES
     assert list(read(path)) == []

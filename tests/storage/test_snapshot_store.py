@@ -38,25 +38,25 @@ def store(tmp_path):
 # ---------------------------------------------------------------- the set
 
 
-def test_a_fresh_directory_is_made_and_has_none(tmp_path):
+def test_open_creates_empty_directory(tmp_path):
     store = SnapshotDir(tmp_path / "snapshots", CLUSTER)
     assert store.open() == []
     assert store.list_snapshots() == ([], [])
 
 
-def test_the_newest_comes_first_by_term_and_then_by_index(store):
+def test_snapshots_are_listed_newest_first_by_term_and_index(store):
     metas = [
         add_snapshot(store, 10, 2),
         add_snapshot(store, 900, 1),
         add_snapshot(store, 9, 2),
         add_snapshot(store, 8, 10),
     ]
-    found = store.list_snapshots()
-    assert found.candidates == [metas[3], metas[0], metas[2], metas[1]]
-    assert found.skipped == []
+    listing = store.list_snapshots()
+    assert listing.candidates == [metas[3], metas[0], metas[2], metas[1]]
+    assert listing.skipped == []
 
 
-def test_all_that_are_older_go_damaged_or_not_and_no_other(store):
+def test_delete_before_removes_only_older_snapshots(store):
     metas = [add_snapshot(store, index) for index in (1, 2, 3, 4, 5)]
     for meta in (metas[1], metas[4]):
         flip_bit(store.path(meta))
@@ -66,7 +66,7 @@ def test_all_that_are_older_go_damaged_or_not_and_no_other(store):
     assert file_names(store) == [metas[3].name, metas[4].name]
 
 
-def test_a_damaged_one_is_not_proven(store):
+def test_corrupt_frame_is_listed_but_fails_verification(store):
     meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     flip_bit(store.path(other), 63)
     assert store.list_snapshots().candidates == [other, meta]
@@ -75,7 +75,7 @@ def test_a_damaged_one_is_not_proven(store):
         snapshot_file.verify(store.path(other))
 
 
-def test_one_is_found_by_its_entry_or_its_fault_is_told(store):
+def test_find_returns_snapshot_or_raises_its_error(store):
     meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     assert store.find(1, meta.term) == meta
     assert store.find(1, meta.term + 1) is None
@@ -90,16 +90,16 @@ def test_one_is_found_by_its_entry_or_its_fault_is_told(store):
         SnapshotDir(store.directory / "none", CLUSTER).find(1, 1)
 
 
-def test_what_is_passed_over_is_named_with_the_reason(store):
-    good = add_snapshot(store, 1)
-    cut, foreign, renamed, newer = (add_snapshot(store, index) for index in (2, 3, 4, 5))
-    path = store.path(cut)
+def test_skipped_files_are_listed_with_reason(store):
+    intact = add_snapshot(store, 1)
+    truncated, foreign, renamed, newer = (add_snapshot(store, index) for index in (2, 3, 4, 5))
+    path = store.path(truncated)
     path.write_bytes(path.read_bytes()[:-1])
     store.path(foreign).unlink()
     writer = SnapshotWriter(store.directory, foreign._replace(cluster_id=98))
     writer.commit()
-    wrong = SnapshotMeta(7, 1, CLUSTER)
-    store.path(renamed).rename(store.path(wrong))
+    misnamed = SnapshotMeta(7, 1, CLUSTER)
+    store.path(renamed).rename(store.path(misnamed))
     data = bytearray(store.path(newer).read_bytes())
     data[8] = 9
     store.path(newer).write_bytes(data)
@@ -108,13 +108,13 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
     store.path(empty).touch()
     directory = SnapshotMeta(9, 1, CLUSTER)
     store.path(directory).mkdir()
-    found = store.list_snapshots()
-    assert found.candidates == [good]
-    reasons = {name: error.message for name, error in found.skipped}
+    listing = store.list_snapshots()
+    assert listing.candidates == [intact]
+    reasons = {name: error.message for name, error in listing.skipped}
     for name, reason in (
-        (cut.name, "truncated"),
+        (truncated.name, "truncated"),
         (foreign.name, "belongs to cluster 98"),
-        (wrong.name, "has the wrong name: it contains the snapshot at index 4"),
+        (misnamed.name, "has the wrong name: it contains the snapshot at index 4"),
         (newer.name, "format 9"),
         ("notes.txt", "not a valid snapshot file name"),
         (empty.name, "has 0 bytes"),
@@ -122,26 +122,26 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
     ):
         assert reason in reasons.pop(name)
     assert reasons == {}
-    assert [name for name, error in found.skipped if isinstance(error, NewerFormat)] == [newer.name]
+    assert [name for name, error in listing.skipped if isinstance(error, NewerFormat)] == [newer.name]
     assert (store.directory / "notes.txt").exists()
 
 
-def test_what_was_never_finished_is_removed_at_the_next_start(store):
-    good = add_snapshot(store, 1)
-    unfinished = store.writer(2, 1, CHAIN)
-    unfinished.write(payload(2))
-    unfinished.release()
-    receiver = store.start_receiving(good._replace(index=3))
+def test_open_deletes_unfinished_snapshots(store):
+    intact = add_snapshot(store, 1)
+    writer = store.writer(2, 1, CHAIN)
+    writer.write(payload(2))
+    writer.release()
+    receiver = store.start_receiving(intact._replace(index=3))
     receiver.receive(0, b"half")
     receiver.release()
-    assert store.list_snapshots().candidates == [good]
+    assert store.list_snapshots().candidates == [intact]
     assert len(open_store(store.directory).list_snapshots().candidates) == 1
-    assert file_names(store) == [good.name]
+    assert file_names(store) == [intact.name]
     (store.directory / "x.tmp").touch()
     assert SnapshotDir(store.directory, CLUSTER).open() == ["x.tmp"]
 
 
-def test_a_directory_that_cannot_be_used_is_said(tmp_path):
+def test_unusable_directory_raises_disk_failed(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed, match="file"):
         SnapshotDir(tmp_path / "file" / "snapshots", CLUSTER).open()
@@ -152,58 +152,58 @@ def test_a_directory_that_cannot_be_used_is_said(tmp_path):
 # ---------------------------------------------------------------- crashes
 
 
-def every_death(tmp_path, monkeypatch, prepare, act):
-    """Crash at each disk-changing call of `act`. Gives (calls made before the crash, what the next start finds)."""
-    found = []
-    failing, died = 0, True
-    while died:
-        path = tmp_path / str(failing)
+def crash_at_every_call(tmp_path, monkeypatch, prepare, action):
+    """Crash at each disk-changing call of `action`. Gives (calls made before the crash, what the next start finds)."""
+    outcomes = []
+    failing_call, has_crashed = 0, True
+    while has_crashed:
+        path = tmp_path / str(failing_call)
         store = open_store(path)
         prepare(store)
         with monkeypatch.context() as patch:
-            calls = DiskCalls(patch, failing, Crash())
-            died = False
+            calls = DiskCalls(patch, failing_call, Crash())
+            has_crashed = False
             try:
-                act(store)
+                action(store)
             except Crash:
-                died = True
-        found.append((calls.calls[:failing], stored_payloads(path)))
-        failing += 1
-    return found
+                has_crashed = True
+        outcomes.append((calls.calls[:failing_call], stored_payloads(path)))
+        failing_call += 1
+    return outcomes
 
 
-def test_a_death_while_writing_leaves_the_old_set_or_the_new_one(tmp_path, monkeypatch):
+def test_crash_while_writing_leaves_old_or_new_set(tmp_path, monkeypatch):
     def prepare(store):
         add_snapshot(store, 1)
         add_snapshot(store, 2)
 
-    found = every_death(tmp_path, monkeypatch, prepare, lambda store: add_snapshot(store, 3))
-    assert len(found) > 20
+    outcomes = crash_at_every_call(tmp_path, monkeypatch, prepare, lambda store: add_snapshot(store, 3))
+    assert len(outcomes) > 20
     old = [payload(2), payload(1)]
-    for calls, content in found:
+    for calls, content in outcomes:
         assert content == ([payload(3), *old] if "replace" in calls else old), calls
-    assert found[-1][1] == [payload(3), *old]
+    assert outcomes[-1][1] == [payload(3), *old]
 
 
-def test_a_death_while_old_ones_are_deleted_leaves_the_newest(tmp_path, monkeypatch):
+def test_crash_while_deleting_keeps_newest_snapshots(tmp_path, monkeypatch):
     def prepare(store):
         for index in (1, 2, 3, 4):
             add_snapshot(store, index)
 
     newest_two = SnapshotMeta(3, 1, CLUSTER)
-    found = every_death(tmp_path, monkeypatch, prepare, lambda store: store.delete_before(newest_two))
-    all_of_them = [payload(index) for index in (4, 3, 2, 1)]
-    assert [content for _, content in found[:3]] == [all_of_them, all_of_them[:3], all_of_them[:2]]
-    assert all(content == all_of_them[:2] for _, content in found[3:])
+    outcomes = crash_at_every_call(tmp_path, monkeypatch, prepare, lambda store: store.delete_before(newest_two))
+    payloads = [payload(index) for index in (4, 3, 2, 1)]
+    assert [content for _, content in outcomes[:3]] == [payloads, payloads[:3], payloads[:2]]
+    assert all(content == payloads[:2] for _, content in outcomes[3:])
 
 
-def test_a_death_while_receiving_leaves_the_old_set_or_the_new_one(tmp_path, monkeypatch):
+def test_crash_while_receiving_leaves_old_or_new_set(tmp_path, monkeypatch):
     source = open_store(tmp_path / "source")
     meta = add_snapshot(source, 3)
 
-    found = every_death(
+    outcomes = crash_at_every_call(
         tmp_path, monkeypatch, lambda store: add_snapshot(store, 1), lambda store: transfer(source, store, meta)
     )
-    assert len(found) > 10
-    for calls, content in found:
+    assert len(outcomes) > 10
+    for calls, content in outcomes:
         assert content == ([payload(3), payload(1)] if "replace" in calls else [payload(1)]), calls

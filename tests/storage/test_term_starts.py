@@ -13,29 +13,35 @@ from danube_raft.wire.term_starts import MAX_TERM_STARTS, TermStart, pack_term_s
 from tests.simulator.memory_log import MemoryLog
 
 
-def points(terms):
+def positions(terms):
     """The (index, term, chain) of every entry of a log with these terms, from index 0 on."""
-    found = [TermStart(0, 0)]
+    result = [TermStart(0, 0)]
     for index, term in enumerate(terms, 1):
-        found.append(
-            TermStart(index, term, entry_format.chain_hash(entry_format.encode(entry(index, term), found[-1].chain)))
+        result.append(
+            TermStart(index, term, entry_format.chain_hash(entry_format.encode(entry(index, term), result[-1].chain)))
         )
-    return found
+    return result
 
 
 def expected_starts(terms):
-    every = points(terms)
-    return [point for point in every if not point.index or point.term != every[point.index - 1].term]
+    all_positions = positions(terms)
+    return [
+        position
+        for position in all_positions
+        if not position.index or position.term != all_positions[position.index - 1].term
+    ]
 
 
 def entry(index, term):
     return Entry(index, term, KIND_BATCH, 0, 0, NO_ORIGIN, b"")
 
 
-def log_with(terms):
+def build_log(terms):
     log = MemoryLog()
     log.open()
-    log.write([Write(1, 0, tuple(entry(*each) for each in enumerate(terms, 1)), HardState(terms[-1]))])
+    log.write(
+        [Write(1, 0, tuple(entry(*index_and_term) for index_and_term in enumerate(terms, 1)), HardState(terms[-1]))]
+    )
     return log
 
 
@@ -45,54 +51,54 @@ def reopen(log):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_term_starts_match_the_whole_history(seed):
-    source, terms, term, purged_index = random.Random(seed), [1], 1, 0
-    log = log_with(terms)
+def test_term_starts_match_model_across_random_operations(seed):
+    rng, terms, term, purged_index = random.Random(seed), [1], 1, 0
+    log = build_log(terms)
     for _ in range(60):
-        action = source.choice(("append", "append", "replace", "purge", "install", "reopen"))
-        term += action != "append" or source.random() < 0.3
+        action = rng.choice(("append", "append", "replace", "purge", "install", "reopen"))
+        term += action != "append" or rng.random() < 0.3
         if action in ("append", "replace"):
-            first = source.randint(purged_index, len(terms)) + 1 if action == "replace" else len(terms) + 1
+            first = rng.randint(purged_index, len(terms)) + 1 if action == "replace" else len(terms) + 1
             truncate_from = first if first <= len(terms) else 0
             terms[first - 1 :] = [term]
             log.write([Write(1, truncate_from, (entry(first, term),), HardState(term))])
         elif action == "purge":
-            purged_index = source.randint(purged_index, len(terms))
+            purged_index = rng.randint(purged_index, len(terms))
             log.purge(purged_index, LogBase())
         elif action == "install":
-            terms += [term] * source.randint(0, 2)
-            purged_index = source.randint(max(purged_index, 1), len(terms))
+            terms += [term] * rng.randint(0, 2)
+            purged_index = rng.randint(max(purged_index, 1), len(terms))
             if purged_index > log.last.index:
                 del terms[purged_index:]
             else:
                 del terms[log.last.index :]
             log.write([Write(1, 0, (), HardState(term))])
-            log.install_snapshot(*points(terms)[purged_index], LogBase(), expected_starts([*terms, term + 1]))
+            log.install_snapshot(*positions(terms)[purged_index], LogBase(), expected_starts([*terms, term + 1]))
         else:
             reopen(log)
         assert list(log.term_starts) == expected_starts(terms)
 
 
-def test_term_starts_are_unknown_after_a_purge_by_an_older_release(monkeypatch):
+def test_term_starts_are_unknown_after_purge_by_older_release(monkeypatch):
     terms = [1, 2, 2, 3, 3, 4]
-    log = log_with(terms)
+    log = build_log(terms)
     log.purge(2, LogBase())
     with monkeypatch.context() as patch:
         patch.setattr(log, "_put_term_starts", lambda *_: [])
         log.purge(5, LogBase())
     reopen(log)
-    assert list(log.term_starts) == [TermStart(5, 3), points(terms)[6]]
+    assert list(log.term_starts) == [TermStart(5, 3), positions(terms)[6]]
 
 
-def test_term_starts_are_unknown_after_a_snapshot_from_an_older_leader():
-    log = log_with([1, 2])
+def test_term_starts_are_unknown_after_older_leader_snapshot():
+    log = build_log([1, 2])
     log.install_snapshot(9, 2, b"c" * 16, LogBase())
     assert list(log.term_starts) == [TermStart(9, 2)]
 
 
 def test_purge_retains_only_the_newest_term_starts():
     terms = list(range(1, MAX_TERM_STARTS + 10))
-    log = log_with(terms)
+    log = build_log(terms)
     log.purge(len(terms), LogBase())
     reopen(log)
     assert list(log.term_starts) == expected_starts(terms)[-MAX_TERM_STARTS:]

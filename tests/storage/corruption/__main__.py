@@ -24,70 +24,72 @@ PROGRESS_S = 10
 
 
 def main():
-    given = _arguments()
+    args = _parse_args()
     with tempfile.TemporaryDirectory(prefix="corruption-") as directory:
-        return _real(Path(directory), given) if given.real else _stepped(Path(directory), given)
+        return _run_real_trials(Path(directory), args) if args.real else _run_stepped_trials(Path(directory), args)
 
 
-def _stepped(scratch, given):
+def _run_stepped_trials(scratch, args):
     """Run each trial in its own process, with node 1 on a real disk, stepped manually, and the others in memory."""
-    _make_origin(scratch)
-    origin = corruption_baseline.load_baseline(scratch)
-    trials = _plan(origin, given)
+    _build_baseline(scratch)
+    baseline = corruption_baseline.load_baseline(scratch)
+    trials = _plan_trials(baseline, args)
     if not trials:
-        return _nothing(f"{age} {kind}" for age in AGES for kind in corruptions.paths_by_kind(origin.at_age(age)[0]))
-    others = [
-        ClusterNode(number, CONFIG, origin.expected.now, disk)
-        for number, disk in zip((2, 3), origin.disks, strict=True)
+        return _report_no_match(
+            f"{age} {kind}" for age in AGES for kind in corruptions.paths_by_kind(baseline.at_age(age)[0])
+        )
+    other_nodes = [
+        ClusterNode(number, CONFIG, baseline.expected.now, disk)
+        for number, disk in zip((2, 3), baseline.disks, strict=True)
     ]
-    return _tell_all(_run(trials, origin, others, scratch, given.jobs))
+    return _print_summary(_run_forked(trials, baseline, other_nodes, scratch, args.jobs))
 
 
-def _real(scratch, given):
+def _run_real_trials(scratch, args):
     """Run the trials sequentially on three real nodes under load."""
     # Imported late, because a process with threads must not fork.
     from corruption_cluster import REAL, RealTrials
 
     outcomes = {}
-    with RealTrials(scratch, given.seed) as real:
-        planned = real.plan(given.kind, given.damage)
+    with RealTrials(scratch, args.seed) as real_trials:
+        planned = real_trials.plan(args.kind, args.damage)
         if not planned:
-            return _nothing((REAL,))
-        for kind, name in planned[:: given.every]:
-            trial = Trial(REAL, kind, name, f"{given.seed} {REAL} {kind} {name}")
-            result = real.run_trial(trial)
-            _note(outcomes, trial, result)
+            return _report_no_match((REAL,))
+        for kind, name in planned[:: args.every]:
+            trial = Trial(REAL, kind, name, f"{args.seed} {REAL} {kind} {name}")
+            result = real_trials.run_trial(trial)
+            _record_outcome(outcomes, trial, result)
             print(f"{kind}, {name}: {result.outcome}", flush=True)
-        wrong = real.check()
-        if wrong:
+        violation = real_trials.check()
+        if violation:
             outcomes.setdefault(("real, all of them", "any"), Counter())[SILENT_LOSS] += 1
-            print(f"{SILENT_LOSS}: {wrong}", flush=True)
-    return _tell_all(outcomes)
+            print(f"{SILENT_LOSS}: {violation}", flush=True)
+    return _print_summary(outcomes)
 
 
-def _nothing(kinds):
+def _report_no_match(kinds):
     sys.stderr.write(f"error: no such kind or damage; the kinds are: {', '.join(kinds)}\n")
     return 2
 
 
-def _tell_all(outcomes):
-    print(_table(outcomes), flush=True)
-    bad = Counter({name: sum(found[name] for found in outcomes.values()) for name in VIOLATIONS})
-    trials = sum(found.total() for found in outcomes.values())
-    print(f"{trials} trials; " + ", ".join(f"{bad[name]} {name}" for name in VIOLATIONS))
-    return 1 if bad.total() else 0
+def _print_summary(outcomes):
+    print(_format_table(outcomes), flush=True)
+    failures = Counter({name: sum(counts[name] for counts in outcomes.values()) for name in VIOLATIONS})
+    trials = sum(counts.total() for counts in outcomes.values())
+    print(f"{trials} trials; " + ", ".join(f"{failures[name]} {name}" for name in VIOLATIONS))
+    return 1 if failures.total() else 0
 
 
-def _note(outcomes, trial, result):
+def _record_outcome(outcomes, trial, result):
     outcomes.setdefault((f"{trial.age} {trial.kind}", trial.corruption), Counter())[result.outcome] += 1
     if result.outcome in VIOLATIONS:
-        _tell(trial, result)
+        _print_failure(trial, result)
 
 
-def _arguments():
+def _parse_args():
     parser = argparse.ArgumentParser(
         prog="scripts/corruption",
-        description="Corrupt one file on one of three nodes, and check that there is no wrong read or silent data loss.",
+        description="Corrupt one file on one of three nodes, and check for wrong reads and silent data loss.",
     )
     parser.add_argument(
         "--per-kind", type=int, default=3, metavar="N", help="trials per file and corruption (default: 3)"
@@ -104,13 +106,13 @@ def _arguments():
         "--real", action="store_true", help="use three real nodes under load, with one trial per corruption"
     )
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="trials to run in parallel (default: 2)")
-    given = parser.parse_args()
-    if min(given.per_kind, given.every, given.jobs) < 1:
+    args = parser.parse_args()
+    if min(args.per_kind, args.every, args.jobs) < 1:
         parser.error("--per-kind, --every and --jobs must be positive")
-    return given
+    return args
 
 
-def _make_origin(scratch):
+def _build_baseline(scratch):
     """Runs in a child process, because a process that has opened RocksDB must not fork."""
     pid = os.fork()
     if pid == 0:
@@ -125,66 +127,66 @@ def _make_origin(scratch):
     assert status == 0, "failed to build the nodes' initial state"
 
 
-def _plan(origin, given):
+def _plan_trials(baseline, args):
     """Ordered by round, so that an interrupted run still covers every kind of trial."""
-    found = [
+    combinations = [
         (age, kind, name)
         for age in AGES
-        for kind, paths in corruptions.paths_by_kind(origin.at_age(age)[0]).items()
-        for name in corruptions.corruption_names(kind, paths, origin.at_age(age)[0], origin.old_copy)
+        for kind, paths in corruptions.paths_by_kind(baseline.at_age(age)[0]).items()
+        for name in corruptions.corruption_names(kind, paths, baseline.at_age(age)[0], baseline.old_copy)
         # A new node has no history.
         if (age, name) != (YOUNG, corruptions.OLD_COPY)
-        if given.kind.lower() in f"{age} {kind}".lower() and given.damage.lower() in name.lower()
+        if args.kind.lower() in f"{age} {kind}".lower() and args.damage.lower() in name.lower()
     ]
     return [
-        Trial(*each, f"{given.seed + round_} {' '.join(each)}")
-        for round_ in range(given.per_kind)
-        for each in found[:: given.every]
+        Trial(*combination, f"{args.seed + round_} {' '.join(combination)}")
+        for round_ in range(args.per_kind)
+        for combination in combinations[:: args.every]
     ]
 
 
-def _run(trials, origin, others, scratch, jobs):
+def _run_forked(trials, baseline, other_nodes, scratch, jobs):
     outcomes = {}
     running = {}
-    said_at, done, waiting = time.monotonic(), 0, trials[::-1]
-    while waiting or running:
-        while waiting and len(running) < jobs:
-            trial = waiting.pop()
-            own = scratch / f"trial-{len(waiting)}"
-            running[fork_trial(trial, origin, others, own)] = (trial, own)
+    reported_at, done_count, pending = time.monotonic(), 0, trials[::-1]
+    while pending or running:
+        while pending and len(running) < jobs:
+            trial = pending.pop()
+            trial_dir = scratch / f"trial-{len(pending)}"
+            running[fork_trial(trial, baseline, other_nodes, trial_dir)] = (trial, trial_dir)
         pid, status = os.waitpid(-1, 0)
-        trial, own = running.pop(pid)
-        _note(outcomes, trial, collect_result(own, status))
-        done += 1
-        if time.monotonic() - said_at >= PROGRESS_S:
-            said_at = time.monotonic()
-            print(f"{done} of {len(trials)} trials", flush=True)
+        trial, trial_dir = running.pop(pid)
+        _record_outcome(outcomes, trial, collect_result(trial_dir, status))
+        done_count += 1
+        if time.monotonic() - reported_at >= PROGRESS_S:
+            reported_at = time.monotonic()
+            print(f"{done_count} of {len(trials)} trials", flush=True)
     return outcomes
 
 
-def _tell(trial, result):
+def _print_failure(trial, result):
     seed = trial.seed.split(" ", 1)[0]
     file = f"{trial.age} {trial.kind}"
-    how = "--real" if trial.age == "real" else "--per-kind 1"
-    again = f'scripts/corruption --seed {seed} {how} --kind "{file}" --damage "{trial.corruption}"'
+    mode_option = "--real" if trial.age == "real" else "--per-kind 1"
+    repro_command = f'scripts/corruption --seed {seed} {mode_option} --kind "{file}" --damage "{trial.corruption}"'
     print(
-        f"{result.outcome}: {file}, {trial.corruption} ({result.description}): {result.message}\n    {again}",
+        f"{result.outcome}: {file}, {trial.corruption} ({result.description}): {result.message}\n    {repro_command}",
         flush=True,
     )
 
 
-def _table(outcomes):
+def _format_table(outcomes):
     columns = sorted(
-        {name for found in outcomes.values() for name in found}, key=lambda name: (name in VIOLATIONS, name)
+        {name for counts in outcomes.values() for name in counts}, key=lambda name: (name in VIOLATIONS, name)
     )
-    width = max(len(kind) for kind, _ in outcomes) + 2
-    wide = max(len(name) for _, name in outcomes) + 2
-    lines = [f"{'file':{width}}{'damage':{wide}}" + "".join(f"{name:>{len(name) + 2}}" for name in columns)]
-    last = ""
-    for (kind, name), found in sorted(outcomes.items()):
-        cells = "".join(f"{found[column] or '.':>{len(column) + 2}}" for column in columns)
-        lines.append(f"{kind if kind != last else '':{width}}{name:{wide}}{cells}")
-        last = kind
+    kind_width = max(len(kind) for kind, _ in outcomes) + 2
+    name_width = max(len(name) for _, name in outcomes) + 2
+    lines = [f"{'file':{kind_width}}{'damage':{name_width}}" + "".join(f"{name:>{len(name) + 2}}" for name in columns)]
+    last_kind = ""
+    for (kind, name), counts in sorted(outcomes.items()):
+        cells = "".join(f"{counts[column] or '.':>{len(column) + 2}}" for column in columns)
+        lines.append(f"{kind if kind != last_kind else '':{kind_width}}{name:{name_width}}{cells}")
+        last_kind = kind
     return "\n".join(lines)
 
 

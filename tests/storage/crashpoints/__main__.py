@@ -19,12 +19,12 @@ JOBS = 2
 def main():
     parser = argparse.ArgumentParser(
         prog="scripts/crashpoints",
-        description="Crash a fixed workload at every call that makes data durable, and check that no acknowledged write is lost.",
+        description="Crash a fixed workload at every durable call, and check that no acknowledged write is lost.",
     )
     parser.add_argument("--every", type=int, default=1, metavar="N", help="test only every Nth call (default: 1)")
     parser.add_argument("--call", type=int, default=0, metavar="N", help="test only the call with this number")
-    given = parser.parse_args()
-    if given.every < 1:
+    args = parser.parse_args()
+    if args.every < 1:
         parser.error("--every must be positive")
     with tempfile.TemporaryDirectory() as scratch:
         shim = build_shim(Path(scratch))
@@ -32,11 +32,11 @@ def main():
             sys.stderr.write("error: no C compiler (cc) found; it is needed to build the library that counts calls\n")
             return 2
         _, calls = run_workload(shim, Path(scratch) / "whole", None)
-        numbers = [given.call] if given.call else list(range(1, calls + 1, given.every))
+        numbers = [args.call] if args.call else list(range(1, calls + 1, args.every))
         crashes = [Crash(number, when) for number in numbers for when in CRASH_TIMINGS]
         with ThreadPoolExecutor(JOBS) as pool:
-            found = list(pool.map(lambda crash: _try(shim, Path(scratch), crash), crashes))
-    problems = [problem for each in found for problem in each]
+            results = list(pool.map(lambda crash: _run_trial(shim, Path(scratch), crash), crashes))
+    problems = [problem for trial_problems in results for problem in trial_problems]
     for problem in problems:
         print(problem)
     print(
@@ -46,11 +46,11 @@ def main():
     return 1 if problems else 0
 
 
-def _try(shim, scratch, crash):
-    with tempfile.TemporaryDirectory(dir=scratch) as own:
-        work = Path(own) / "work"
-        promised, _ = run_workload(shim, work, crash)
-        return check_crash_states(work, crash, promised)
+def _run_trial(shim, scratch, crash):
+    with tempfile.TemporaryDirectory(dir=scratch) as trial_dir:
+        work_dir = Path(trial_dir) / "work"
+        acked_seq, _ = run_workload(shim, work_dir, crash)
+        return check_crash_states(work_dir, crash, acked_seq)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from danube_raft.wire.user_operations import RoleAddOp, UserCreateOp
 
 
 @pytest.fixture(scope="module")
-def rich():
+def full_snapshot():
     """A snapshot that has items in every section."""
     machine = populated_machine()
     machine.set_feature_level(3)
@@ -31,64 +31,64 @@ def rich():
     return data
 
 
-def changed(data, field, value):
+def with_header_field(data, field, value):
     """Return the same snapshot with a changed header field."""
     fields, *blocks = codec.unpack_stream(data[1:])
     header = snapshot.SnapshotHeader(*fields)._replace(**{field: value})
     return data[:1] + b"".join(map(codec.pack, (header, *blocks)))
 
 
-def test_a_snapshot_that_is_cut_short_anywhere_is_refused(rich):
-    for size in range(0, len(rich), 7):
+def test_truncated_snapshot_is_rejected(full_snapshot):
+    for size in range(0, len(full_snapshot), 7):
         with pytest.raises(Corrupt):
-            restore([rich[:size]])
+            restore([full_snapshot[:size]])
     with pytest.raises(Corrupt, match="corrupt at byte"):
-        restore([rich, b"\xc1"])
+        restore([full_snapshot, b"\xc1"])
 
 
-def test_a_newer_format_is_told_apart_from_damage(rich):
+def test_newer_format_is_distinguished_from_corruption(full_snapshot):
     with pytest.raises(NewerFormat, match="format 2, but this version reads only up to 1"):
-        restore([b"\x02" + rich[1:]])
+        restore([b"\x02" + full_snapshot[1:]])
     with pytest.raises(Corrupt, match="zeroed"):
-        restore([b"\0" + rich[1:]])
+        restore([b"\0" + full_snapshot[1:]])
 
 
 @pytest.mark.parametrize("section", range(len(snapshot.SECTIONS)))
-def test_a_section_with_too_few_or_too_many_items_is_named(rich, section):
-    counts = list(next(codec.unpack_stream(rich[1:]))[-1])
+def test_wrong_item_count_error_names_section(full_snapshot, section):
+    counts = list(next(codec.unpack_stream(full_snapshot[1:]))[-1])
     name = snapshot.SECTIONS[section]
-    for more in (1, -2):
-        counts[section] += more
+    for delta in (1, -2):
+        counts[section] += delta
         with pytest.raises(Corrupt, match=rf"section '{name}' has \d+ items, not {counts[section]}$"):
-            restore([changed(rich, "counts", tuple(counts))])
+            restore([with_header_field(full_snapshot, "counts", tuple(counts))])
 
 
 @pytest.mark.parametrize("field", ["state_bytes", "event_bytes", "cached_result_bytes"])
-def test_a_state_of_another_size_than_the_header_says_is_refused(rich, field):
+def test_state_size_mismatch_is_rejected(full_snapshot, field):
     with pytest.raises(Corrupt, match="the sizes of the state are"):
-        restore([changed(rich, field, 1)])
+        restore([with_header_field(full_snapshot, field, 1)])
 
 
-def test_whatever_else_is_no_state_is_corrupt_and_not_a_crash(rich):
+def test_random_corruption_raises_only_corrupt_or_newer_format(full_snapshot):
     """A node that finds a snapshot corrupt loads the previous snapshot."""
     rng = random.Random(5)
-    refused = 0
+    rejected_count = 0
     for _ in range(500):
-        data = bytearray(rich)
+        data = bytearray(full_snapshot)
         data[rng.randrange(1, len(data))] = rng.randrange(256)
         try:
             restore([bytes(data)])
         except (Corrupt, NewerFormat):
-            refused += 1
-    assert refused > 100
+            rejected_count += 1
+    assert rejected_count > 100
     for body in (b"", b"\x05", b"\x90", b"\x80", b"\x91" * 100_000):
         with pytest.raises(Corrupt):
-            restore([rich[:1], body])
+            restore([full_snapshot[:1], body])
 
 
-def test_nothing_is_built_before_the_last_checksum_has_matched(rich, monkeypatch):
+def test_state_is_not_built_before_final_checksum(full_snapshot, monkeypatch):
     def read():
-        yield rich
+        yield full_snapshot
         raise Corrupt("the file does not match its SHA-256")
 
     monkeypatch.setattr(restorer, "_restore_machine", None)

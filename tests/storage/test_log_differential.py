@@ -20,10 +20,10 @@ from danube_raft.wire.entry import KINDS, Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import MemoryLog
 
-ALL = 1 << 30
+UNLIMITED = 1 << 30
 
 
-class Twins(RuleBasedStateMachine):
+class RocksVersusMemory(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.directory = Path(tempfile.mkdtemp(prefix="danube-twins-"))
@@ -35,20 +35,20 @@ class Twins(RuleBasedStateMachine):
         self.purged_term = 0
         self.hard_state = HardState()
         self.serial = 0
-        self.beginning = LogBase()
+        self.base = LogBase()
 
     def teardown(self):
         self.rocks.close()
         shutil.rmtree(self.directory)
 
     @initialize()
-    def begin(self):
+    def open_stores(self):
         assert self.rocks.open() == self.memory.open()
 
     def last_term(self, index):
         return self.log[index].term if index in self.log else self.purged_term
 
-    def make(self, truncate, sizes, new_term, vote):
+    def build_write(self, truncate, sizes, new_term, vote):
         """Generate a write that consensus could issue, and apply it to the model."""
         first = max(self.purged + 1, self.last + 1 - truncate) if truncate else 0
         if first:
@@ -83,7 +83,7 @@ class Twins(RuleBasedStateMachine):
         )
     )
     def write(self, plans):
-        writes = [self.make(*plan) for plan in plans]
+        writes = [self.build_write(*plan) for plan in plans]
         self.rocks.write(writes)
         self.memory.write(writes)
 
@@ -91,22 +91,22 @@ class Twins(RuleBasedStateMachine):
     @rule(data=st.data())
     def purge(self, data):
         index = data.draw(st.integers(self.purged, self.last))
-        beginning = self.begin_with(index > self.purged)
-        self.rocks.purge(index, beginning)
-        self.memory.purge(index, beginning)
-        self.forget(index, self.last_term(index))
+        base = self.next_base(index > self.purged)
+        self.rocks.purge(index, base)
+        self.memory.purge(index, base)
+        self.purge_model(index, self.last_term(index))
 
-    def begin_with(self, moves=True):
-        """What is kept with the next purge point, if that moves."""
+    def next_base(self, is_advancing=True):
+        """Return a new log base, and record it in the model if the purge point advances."""
         self.serial += 1
-        beginning = LogBase(self.serial, b"%d" % self.serial * (self.serial % 3))
-        if moves:
-            self.beginning = beginning
-        return beginning
+        base = LogBase(self.serial, b"%d" % self.serial * (self.serial % 3))
+        if is_advancing:
+            self.base = base
+        return base
 
-    def forget(self, index, term):
-        for gone in range(self.purged + 1, min(index, self.last) + 1):
-            del self.log[gone]
+    def purge_model(self, index, term):
+        for purged_index in range(self.purged + 1, min(index, self.last) + 1):
+            del self.log[purged_index]
         self.purged, self.purged_term = index, term
 
     @precondition(lambda self: self.last > self.purged)
@@ -114,10 +114,10 @@ class Twins(RuleBasedStateMachine):
     def install_at_a_matching_entry(self, data):
         index = data.draw(st.integers(self.purged + 1, self.last))
         term, chain = self.log[index].term, self.memory.position_at(index).chain
-        beginning = self.begin_with()
-        self.rocks.install_snapshot(index, term, chain, beginning)
-        self.memory.install_snapshot(index, term, chain, beginning)
-        self.forget(index, term)
+        base = self.next_base()
+        self.rocks.install_snapshot(index, term, chain, base)
+        self.memory.install_snapshot(index, term, chain, base)
+        self.purge_model(index, term)
 
     @rule(ahead=st.integers(1, 10), jump=st.integers(-20, 20), chain=st.binary(min_size=16, max_size=16))
     def install_where_the_log_differs(self, ahead, jump, chain):
@@ -125,22 +125,22 @@ class Twins(RuleBasedStateMachine):
         self.hard_state = HardState(self.hard_state.term + 1, 0)
         term = self.hard_state.term
         write = [Write(0, 0, (), self.hard_state)]
-        beginning = self.begin_with()
+        base = self.next_base()
         for store in (self.rocks, self.memory):
             store.write(write)
-            store.install_snapshot(index, term, chain, beginning)
+            store.install_snapshot(index, term, chain, base)
         self.log.clear()
         self.last = self.purged = index
         self.purged_term = term
 
     @rule(data=st.data(), max_bytes=st.integers(1, 2_000))
-    def read_a_part(self, data, max_bytes):
+    def read_range(self, data, max_bytes):
         first = data.draw(st.integers(0, self.last + 2))
         last = data.draw(st.integers(0, self.last + 2))
-        found = self.rocks.read(first, last, max_bytes)
-        assert found == self.memory.read(first, last, max_bytes)
-        assert found == tuple(self.log[first + place] for place in range(len(found)))
-        assert bool(found) == (first in self.log and first <= last)
+        entries = self.rocks.read(first, last, max_bytes)
+        assert entries == self.memory.read(first, last, max_bytes)
+        assert entries == tuple(self.log[first + offset] for offset in range(len(entries)))
+        assert bool(entries) == (first in self.log and first <= last)
 
     @rule()
     def reopen(self):
@@ -148,7 +148,7 @@ class Twins(RuleBasedStateMachine):
         self.restart(self.directory / str(self.generation))
 
     @rule()
-    def kill_the_process(self):
+    def kill_process(self):
         # A copy of the files of an open database is what a SIGKILL leaves, once no compaction moves them meanwhile.
         self.rocks.database._db.cancel_all_background(True)
         image = self.directory / str(self.generation + 1)
@@ -162,26 +162,30 @@ class Twins(RuleBasedStateMachine):
     def restart(self, path):
         self.memory.close()
         self.rocks = RocksLogStore(path)
-        found = self.rocks.open()
-        assert found == self.memory.open()
-        assert (found.hard_state, found.purged.index, found.last.index) == (
+        summary = self.rocks.open()
+        assert summary == self.memory.open()
+        assert (summary.hard_state, summary.purged.index, summary.last.index) == (
             self.hard_state,
             self.purged,
             self.last,
         )
-        assert found.purged.term == self.purged_term
-        configurations = [(e.index, e.payload) for e in self.log.values() if e.kind == 2]
-        if self.beginning.configuration:
-            configurations.insert(0, (self.purged, self.beginning.configuration))
-        assert found.configurations == tuple(configurations)
-        stamps = [self.beginning.stamp_ms, *[e.stamp_ms for e in self.log.values()]]
-        assert found.last_stamp_ms == max(stamps)
+        assert summary.purged.term == self.purged_term
+        configurations = [
+            (log_entry.index, log_entry.payload) for log_entry in self.log.values() if log_entry.kind == 2
+        ]
+        if self.base.configuration:
+            configurations.insert(0, (self.purged, self.base.configuration))
+        assert summary.configurations == tuple(configurations)
+        stamps = [self.base.stamp_ms, *[log_entry.stamp_ms for log_entry in self.log.values()]]
+        assert summary.last_stamp_ms == max(stamps)
 
     @invariant()
-    def both_hold_what_the_model_holds(self):
-        assert self.rocks.read(self.purged + 1, ALL, ALL) == tuple(self.log.values())
-        assert self.memory.read(self.purged + 1, ALL, ALL) == tuple(self.log.values())
+    def stores_match_model(self):
+        assert self.rocks.read(self.purged + 1, UNLIMITED, UNLIMITED) == tuple(self.log.values())
+        assert self.memory.read(self.purged + 1, UNLIMITED, UNLIMITED) == tuple(self.log.values())
 
 
-TestTwins = Twins.TestCase
-TestTwins.settings = settings(max_examples=25, stateful_step_count=25, derandomize=True, deadline=None, database=None)
+TestMemoryLogMatchesRocksDb = RocksVersusMemory.TestCase
+TestMemoryLogMatchesRocksDb.settings = settings(
+    max_examples=25, stateful_step_count=25, derandomize=True, deadline=None, database=None
+)
