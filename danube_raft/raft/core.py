@@ -15,7 +15,8 @@ from __future__ import annotations
 from danube_raft.config import Config
 from danube_raft.raft import candidate, follower, leader, membership_change, transfer
 from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS, adopt_term, reject_stale_term
-from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
+from danube_raft.raft.membership import ConfigurationEntry
+from danube_raft.raft.output import ORIGIN_NODE, Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
 from danube_raft.wire import local, peer
@@ -147,13 +148,12 @@ class Core:
     def read_index(self, read_id: ReadId, now: int, witnessed_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
 
-        `witnessed_term` is the term in which node `read_id[0]` forwarded the read, or 0 if that node must not be
-        counted.
+        `witnessed_term` is the term in which the requesting node forwarded the read, or 0 if it must not be counted.
         """
         state = self._state
         state.advance_time(now)
         if state.role == LEADER:
-            leader.read_index(state, read_id, read_id[0] if witnessed_term == state.term else 0)
+            leader.read_index(state, read_id, read_id[ORIGIN_NODE] if witnessed_term == state.term else 0)
         else:
             state.read_results.append((read_id, NOT_LEADER))
 
@@ -341,7 +341,7 @@ class Core:
         return self._state.membership.configuration
 
     @property
-    def committed_configuration(self) -> tuple[int, Configuration]:
+    def committed_configuration(self) -> ConfigurationEntry:
         """The newest configuration that is known to be committed, with its index."""
         return self._state.membership.latest_up_to(self._state.commit_index)
 
@@ -474,7 +474,7 @@ class Invariants:
     """
 
     def __init__(self) -> None:
-        self._previous = (0, 0, 0)
+        self._term = self._commit_index = self._applied_index = 0
         self._previous_durable = (0, 0)
 
     def check(self, state: RaftState) -> None:
@@ -483,11 +483,10 @@ class Invariants:
         commit, durable, applied = state.commit_index, state.writes.durable_index, delivery.applied_index
         assert log.purged_index <= applied <= delivery.delivered_index <= commit <= log.last_index
         assert delivery.delivered_index <= durable <= log.last_index
-        previous = self._previous
-        assert previous[0] <= state.term, "the term never decreases"
-        assert previous[1] <= commit, "the commit index never decreases"
-        assert previous[2] <= applied, "the applied index never decreases"
-        self._previous = (state.term, commit, applied)
+        assert self._term <= state.term, "the term never decreases"
+        assert self._commit_index <= commit, "the commit index never decreases"
+        assert self._applied_index <= applied, "the applied index never decreases"
+        self._term, self._commit_index, self._applied_index = state.term, commit, applied
         current_durable = (log.truncation_count, durable)
         assert self._previous_durable <= current_durable, "the durable index decreases only by truncation"
         self._previous_durable = current_durable

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from danube_raft.raft.log import Log
+from danube_raft.raft.log import EntrySize, Log
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, Entry
 
 
@@ -34,7 +34,7 @@ class Delivery:
         self.applied_index = index
         self._max_bytes = max_bytes
         self._read_bytes = read_bytes
-        self._unapplied: deque[tuple[int, int]] = deque()
+        self._unapplied: deque[EntrySize] = deque()
         self._unapplied_bytes = 0
         self._prefetched: deque[Entry] = deque()
 
@@ -42,8 +42,8 @@ class Delivery:
         """The state machine has applied everything up to `index`. A duplicate report has no effect."""
         assert index <= self.delivered_index, "only delivered entries can be applied"
         unapplied = self._unapplied
-        while unapplied and unapplied[0][0] <= index:
-            self._unapplied_bytes -= unapplied.popleft()[1]
+        while unapplied and unapplied[0].last_index <= index:
+            self._unapplied_bytes -= unapplied.popleft().size_bytes
         self.applied_index = max(self.applied_index, index)
 
     def skip_to(self, index: int) -> None:
@@ -81,7 +81,7 @@ class Delivery:
                 prefetched.popleft()
             index += 1
             assert entry.index == index
-            self._unapplied.append((index, size))
+            self._unapplied.append(EntrySize(index, size))
             self._unapplied_bytes += size
             entries.append(entry)
         self.delivered_index = index

@@ -14,9 +14,17 @@ This module does not track what is committed or durable, and does no I/O.
 from __future__ import annotations
 
 from bisect import bisect_right
+from typing import NamedTuple
 
 from danube_raft.wire import local
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, Entry
+
+
+class EntrySize(NamedTuple):
+    """What one entry, or a run of entries, that ends at `last_index` counts in a flow-control window."""
+
+    last_index: int
+    size_bytes: int
 
 
 class Log:

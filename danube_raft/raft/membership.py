@@ -13,7 +13,19 @@ This module only tracks the log. `membership_change.py` proposes membership chan
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from danube_raft.wire.entry import Configuration, unpack_configuration
+
+
+class ConfigurationEntry(NamedTuple):
+    """A configuration, and the log index at which it took effect."""
+
+    entry_index: int
+    configuration: Configuration
+
+
+_NO_CONFIGURATION = ConfigurationEntry(0, Configuration())
 
 
 class Membership:
@@ -22,30 +34,30 @@ class Membership:
     __slots__ = ("_history", "_member_ids", "configuration", "outgoing", "voters")
 
     def __init__(self, recovered: tuple[tuple[int, bytes], ...]) -> None:
-        self._history = [(index, unpack_configuration(payload)) for index, payload in recovered]
+        self._history = [ConfigurationEntry(index, unpack_configuration(payload)) for index, payload in recovered]
         self._activate()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Activate `configuration`, which was appended at `index`."""
-        assert not self._history or self._history[-1][0] < index, "configurations are appended in order"
-        self._history.append((index, configuration))
+        assert not self._history or self._history[-1].entry_index < index, "configurations are appended in order"
+        self._history.append(ConfigurationEntry(index, configuration))
         self._activate()
 
     def truncate(self, first_index: int) -> None:
         """Drop the configurations from index `first_index` on."""
-        while self._history and self._history[-1][0] >= first_index:
+        while self._history and self._history[-1].entry_index >= first_index:
             self._history.pop()
         self._activate()
 
     def install_snapshot(self, index: int, configuration: Configuration) -> None:
         """Replace the configurations up to `index` with a snapshot's configuration. Later configurations are kept."""
-        later_configurations = [item for item in self._history if item[0] > index]
-        self._history = [(index, configuration), *later_configurations]
+        later_configurations = [entry for entry in self._history if entry.entry_index > index]
+        self._history = [ConfigurationEntry(index, configuration), *later_configurations]
         self._activate()
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration in force after the entry at `index`."""
-        return self.latest_up_to(index)[1]
+        return self.latest_up_to(index).configuration
 
     def can_campaign(self, node_id: int, commit_index: int) -> bool:
         """Whether `node_id` is a voter in a configuration that is committed or may still be."""
@@ -59,11 +71,11 @@ class Membership:
     @property
     def index(self) -> int:
         """Index of the newest configuration; 0: there is none."""
-        return self._history[-1][0] if self._history else 0
+        return self._history[-1].entry_index if self._history else 0
 
-    def latest_up_to(self, index: int) -> tuple[int, Configuration]:
-        """The newest configuration up to `index`, with its own index; (0, empty): there is none."""
-        return next((item for item in reversed(self._history) if item[0] <= index), (0, Configuration()))
+    def latest_up_to(self, index: int) -> ConfigurationEntry:
+        """The newest configuration up to `index`, or an empty configuration at index 0 if there is none."""
+        return next((entry for entry in reversed(self._history) if entry.entry_index <= index), _NO_CONFIGURATION)
 
     def has_member(self, node_id: int) -> bool:
         """Whether `node_id` is a member or a voter being removed. Always true until there is a configuration."""
@@ -90,7 +102,7 @@ class Membership:
         return tuple([voter for voter in ids if voter != node_id])
 
     def _activate(self) -> None:
-        self.configuration = self._history[-1][1] if self._history else Configuration()
+        self.configuration = self._history[-1].configuration if self._history else Configuration()
         self._member_ids = frozenset([member.node_id for member in self.configuration.members])
         self.voters = self.configuration.voters
         self.outgoing = self.configuration.outgoing

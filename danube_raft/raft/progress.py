@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from danube_raft.raft.log import EntrySize
+
 PROBE = "probe"
 REPLICATE = "replicate"
 SNAPSHOT = "snapshot"
@@ -49,8 +51,8 @@ class PeerProgress:
         self.next_index = term_start_index
         self.paused = False
         """In probe: wait for a reply before the next AppendEntries."""
-        self.inflight: deque[tuple[int, int]] = deque()
-        """In replicate: (last index, bytes) of each AppendEntries without an ack."""
+        self.inflight: deque[EntrySize] = deque()
+        """In replicate: the entries of each AppendEntries without an ack."""
         self.inflight_bytes = 0
         self.sent_commit_index = 0
         """The commit index that the last AppendEntries carried."""
@@ -74,7 +76,7 @@ class PeerProgress:
     def on_sent(self, last_index: int, size_bytes: int) -> None:
         """An AppendEntries with the entries from `next_index` to `last_index` was sent."""
         if self.state == REPLICATE:
-            self.inflight.append((last_index, size_bytes))
+            self.inflight.append(EntrySize(last_index, size_bytes))
             self.inflight_bytes += size_bytes
             self.next_index = last_index + 1
         else:
@@ -90,8 +92,8 @@ class PeerProgress:
         self.next_index = max(self.next_index, self.match_index + 1)
         if counted:
             self.quorum_match_index = max(self.quorum_match_index, match_index)
-        while self.inflight and self.inflight[0][0] <= match_index:
-            self.inflight_bytes -= self.inflight.popleft()[1]
+        while self.inflight and self.inflight[0].last_index <= match_index:
+            self.inflight_bytes -= self.inflight.popleft().size_bytes
 
     def discard_acks(self) -> None:
         """Discard the acks of the peer: it may have lost the entries."""

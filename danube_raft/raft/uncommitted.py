@@ -13,26 +13,28 @@ from __future__ import annotations
 
 from collections import deque
 
+from danube_raft.raft.log import EntrySize
+
 
 class UncommittedSize:
-    """Entries after the commit index, as (index, bytes)."""
+    """The sizes of the entries after the commit index."""
 
     __slots__ = ("_entries", "size_bytes")
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._entries: deque[tuple[int, int]] = deque()
+        self._entries: deque[EntrySize] = deque()
 
     def add(self, index: int, size_bytes: int) -> None:
         """Count the entry at `index`, which was appended."""
-        self._entries.append((index, size_bytes))
+        self._entries.append(EntrySize(index, size_bytes))
         self.size_bytes += size_bytes
 
     def truncate(self, first_index: int) -> None:
         """Stop counting the entries from `first_index` on, which were truncated."""
         entries = self._entries
-        while entries and entries[-1][0] >= first_index:
-            self.size_bytes -= entries.pop()[1]
+        while entries and entries[-1].last_index >= first_index:
+            self.size_bytes -= entries.pop().size_bytes
 
     def reset(self) -> None:
         """Stop counting all entries, because a snapshot has reset the log."""
@@ -42,5 +44,5 @@ class UncommittedSize:
     def commit_to(self, index: int) -> None:
         """Stop counting the entries up to `index`, which are committed."""
         entries = self._entries
-        while entries and entries[0][0] <= index:
-            self.size_bytes -= entries.popleft()[1]
+        while entries and entries[0].last_index <= index:
+            self.size_bytes -= entries.popleft().size_bytes

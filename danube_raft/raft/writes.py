@@ -33,6 +33,13 @@ class InflightWrite(NamedTuple):
     issued_at: int
 
 
+class HeldMessage(NamedTuple):
+    """A message that is sent when write `seq` is durable."""
+
+    seq: int
+    outgoing: PeerMessage
+
+
 class LogWrites:
     """The next write, the writes in progress, and the held messages."""
 
@@ -55,7 +62,7 @@ class LogWrites:
         self.durable_seq = 0
         self.seq = 0
         self.inflight: deque[InflightWrite] = deque()
-        self.held_messages: deque[tuple[int, PeerMessage]] = deque()
+        self.held_messages: deque[HeldMessage] = deque()
         self.unacked_bytes = 0
         self._entries: list[Entry] = []
         self._entries_bytes = 0
@@ -102,10 +109,10 @@ class LogWrites:
         if seq <= self.durable_seq:
             return False
         if self.held_messages:
-            last_seq, previous = self.held_messages[-1]
-            if last_seq == seq and previous.to == outgoing.to and _supersedes(outgoing, previous):
+            last = self.held_messages[-1]
+            if last.seq == seq and last.outgoing.to == outgoing.to and _supersedes(outgoing, last.outgoing):
                 self.held_messages.pop()
-        self.held_messages.append((seq, outgoing))
+        self.held_messages.append(HeldMessage(seq, outgoing))
         return True
 
     def drop_held_messages(self) -> None:
@@ -160,8 +167,8 @@ class LogWrites:
         assert last_index >= self.durable_index, "an ack never lowers the durable index"
         self.durable_index = last_index
         released_messages: list[PeerMessage] = []
-        while self.held_messages and self.held_messages[0][0] <= seq:
-            released_messages.append(self.held_messages.popleft()[1])
+        while self.held_messages and self.held_messages[0].seq <= seq:
+            released_messages.append(self.held_messages.popleft().outgoing)
         return released_messages
 
     def is_stalled(self, now: int, limit_ms: int) -> bool:

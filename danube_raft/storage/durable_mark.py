@@ -54,6 +54,14 @@ class DurableMark(NamedTuple):
     commit_index: int = 0
 
 
+class Slot(NamedTuple):
+    """The decoded content of slot 0 or 1."""
+
+    seq: int
+    slot_index: int
+    mark: DurableMark
+
+
 def encode(seq: int, mark: DurableMark) -> bytes:
     """Pack a mark into the bytes of a slot."""
     fields = _FIELDS.pack(
@@ -79,13 +87,14 @@ def initial_slots(mark: DurableMark) -> tuple[bytes, bytes]:
     return encode(1, mark), encode(0, mark)
 
 
-def newest_slot(slots: tuple[bytes, bytes]) -> tuple[int, int, DurableMark] | None:
-    """Return (seq, slot index, mark) of the current slot, or None if neither slot is readable. Raises NewerFormat."""
-    found = [(*each, slot_index) for slot_index, slot in enumerate(slots) if (each := decode(slot)) is not None]
-    if not found:
-        return None
-    seq, mark, slot_index = max(found, key=lambda each: each[0])
-    return seq, slot_index, mark
+def newest_slot(slots: tuple[bytes, bytes]) -> Slot | None:
+    """Return the current slot, or None if neither slot is readable. Raises NewerFormat."""
+    readable_slots = []
+    for slot_index, data in enumerate(slots):
+        if (decoded := decode(data)) is not None:
+            seq, mark = decoded
+            readable_slots.append(Slot(seq, slot_index, mark))
+    return max(readable_slots, key=lambda slot: slot.seq, default=None)
 
 
 class MarkFile:
@@ -112,8 +121,8 @@ class MarkFile:
     def read_mark(self) -> DurableMark | None:
         """Read the mark; None if it is missing or both slots are corrupt. Raises DiskFailed or NewerFormat."""
         slots = self.read_slots()
-        found = None if slots is None else newest_slot(slots)
-        return None if found is None else found[2]
+        slot = None if slots is None else newest_slot(slots)
+        return None if slot is None else slot.mark
 
     def create(self, slots: tuple[bytes, bytes]) -> None:
         """Create the file with these slots and replace any earlier one; durable on return."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import struct
 from hashlib import blake2b
+from typing import NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import Corrupt, NewerFormat
@@ -42,6 +43,15 @@ MIN_BYTES = _HEADER.size + _CRC.size
 """Size of an entry without payload: the overhead of the format."""
 
 
+class EntryHeader(NamedTuple):
+    """The fields of a stored entry that a scan of the log needs."""
+
+    term: int
+    kind: int
+    stamp_ms: int
+    previous_chain: bytes
+
+
 def encode(entry: Entry, previous_chain: bytes) -> bytes:
     """Pack `entry` for the disk; `previous_chain` is the chain of its predecessor."""
     assert len(previous_chain) == CHAIN_BYTES
@@ -63,8 +73,8 @@ def fingerprint(encoded: bytes) -> bytes:
     return encoded[: _HEADER.size] + encoded[-_CRC.size :]
 
 
-def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
-    """Check a stored entry without decoding it, and return (term, kind, stamp_ms, previous chain).
+def verify(index: int, data: bytes) -> EntryHeader:
+    """Check a stored entry without decoding it, and return its header.
 
     Checks everything except the chain, which requires the predecessor. The payload is not copied, to keep a scan of the
     whole log fast. Raises NewerFormat or Corrupt.
@@ -81,7 +91,7 @@ def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
         raise NewerFormat(
             f"log entry {index} has kind {kind}, which this version does not support; {NEWER_FORMAT_REMEDY}"
         )
-    return term, kind, stamp_ms, previous_chain
+    return EntryHeader(term, kind, stamp_ms, previous_chain)
 
 
 def extract_payload(data: bytes) -> bytes:

@@ -24,7 +24,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
 from rocksdict import WriteBatch
@@ -58,6 +58,20 @@ _META_LAYOUTS = {
 }
 _META_LAYOUTS |= {_PURGED_KEY: _POSITION, _SNAPSHOT_KEY: _POSITION}
 """The fixed fields of each metadata value. In `base` and `term_starts`, variable data follows them."""
+
+
+_MetaT = TypeVar("_MetaT")
+
+
+class _StoredFormat(NamedTuple):
+    version: int
+    trailer: bytes = b""
+    """Data that a newer format may add."""
+
+
+class _StoredTermStarts(NamedTuple):
+    purged_index: int
+    packed_rows: bytes
 
 
 def _entry_key(index: int) -> bytes:
@@ -211,7 +225,7 @@ class LogStore:
                 batch = self.database.batch()
                 self._delete_prefix(batch, index)
                 self._put_meta(batch, _PURGED_KEY, position)
-                self._put_meta(batch, _BASE_KEY, base[:1], base.configuration)
+                self._put_meta(batch, _BASE_KEY, (base.stamp_ms,), base.configuration)
                 purged_starts = self._put_term_starts(batch, position, self._term_starts)
                 self.database.write(batch, synced=False)
                 self._term_starts = purged_starts + [start for start in self._term_starts if start.index > index]
@@ -234,7 +248,7 @@ class LogStore:
             self._delete_prefix(batch, index if keeps_suffix else self._last.index)
             for key in (_PURGED_KEY, _SNAPSHOT_KEY):
                 self._put_meta(batch, key, position)
-            self._put_meta(batch, _BASE_KEY, base[:1], base.configuration)
+            self._put_meta(batch, _BASE_KEY, (base.stamp_ms,), base.configuration)
             starts = self._term_starts if keeps_suffix else term_starts
             purged_starts = self._put_term_starts(batch, position, starts)
             self.database.write(batch, synced=True)
@@ -267,28 +281,29 @@ class LogStore:
     def _load(self) -> tuple[LogSummary, Corrupt | None]:
         with self._convert_errors("open the log"):
             self.database.open()
-            version = self._read_meta(_FORMAT_KEY)
-            if version and version[0] > FORMAT:
-                raise newer_format_error(f"the log in {self.database.path}", version[0], FORMAT)
-            hard_state = HardState(*self._read_meta(_HARD_STATE_KEY))
-            purged, snapshot = LogPosition(*self._read_meta(_PURGED_KEY)), LogPosition(*self._read_meta(_SNAPSHOT_KEY))
-            base = LogBase(*self._read_meta(_BASE_KEY))
+            stored_format = self._read_meta(_FORMAT_KEY, _StoredFormat)
+            if stored_format and stored_format.version > FORMAT:
+                raise newer_format_error(f"the log in {self.database.path}", stored_format.version, FORMAT)
+            hard_state = self._read_meta(_HARD_STATE_KEY, HardState) or HardState()
+            purged = self._read_meta(_PURGED_KEY, LogPosition) or LogPosition()
+            snapshot = self._read_meta(_SNAPSHOT_KEY, LogPosition) or LogPosition()
+            base = self._read_meta(_BASE_KEY, LogBase) or LogBase()
             with closing(self.database.scan(_entry_key(purged.index + 1))) as records:
                 stored_entries = ((int.from_bytes(key, "big"), data) for key, data in records)
                 summary, corruption = scan_log(hard_state, purged, snapshot, base, stored_entries, self._cached_chain)
             self._term_starts = [*self._purged_term_starts(purged), *summary.term_starts]
-            if not version and (summary.last.index or hard_state != HardState()):
+            if not stored_format and (summary.last.index or hard_state != HardState()):
                 raise Corrupt(f"the log in {self.database.path} is corrupt: it has entries but no format number")
-            if version != (FORMAT,):
+            if stored_format != _StoredFormat(FORMAT):
                 batch = self.database.batch()
                 self._put_meta(batch, _FORMAT_KEY, (FORMAT,))
                 self.database.write(batch, synced=True)
             return summary, corruption
 
     def _purged_term_starts(self, purged: LogPosition) -> list[TermStart]:
-        stored = self._read_meta(_TERM_STARTS_KEY)
-        if stored and stored[0] == purged.index:
-            return unpack_term_starts(stored[1])
+        stored = self._read_meta(_TERM_STARTS_KEY, _StoredTermStarts)
+        if stored and stored.purged_index == purged.index:
+            return unpack_term_starts(stored.packed_rows)
         return [TermStart(purged.index, purged.term)]
 
     def _put_term_starts(self, batch: WriteBatch, purged: LogPosition, starts: Sequence[TermStart]) -> list[TermStart]:
@@ -347,16 +362,16 @@ class LogStore:
         data = _META_LAYOUTS[key].pack(*fields) + trailer
         batch.put(key, data + crc32(data).to_bytes(4), self.database.meta_family)
 
-    def _read_meta(self, key: bytes) -> tuple[Any, ...]:
-        """Read a metadata value: its fields, followed by any trailing bytes. Empty if it was never written."""
+    def _read_meta(self, key: bytes, value_type: Callable[..., _MetaT]) -> _MetaT | None:
+        """Build a `value_type` from the fields and any trailing bytes of a metadata value. None if it is absent."""
         value = self.database.get_meta(key)
         if value is None:
-            return ()
+            return None
         data, size = value[:-4], _META_LAYOUTS[key].size
         if crc32(data).to_bytes(4) != value[-4:] or len(data) < size:
             raise Corrupt(f"the {key.decode()} record in the log database is corrupt")
         fields = _META_LAYOUTS[key].unpack_from(data)
-        return (*fields, data[size:]) if len(data) > size else fields
+        return value_type(*fields, data[size:]) if len(data) > size else value_type(*fields)
 
     def _position_at(self, index: int) -> LogPosition:
         if index == self._purged.index:
@@ -364,7 +379,7 @@ class LogStore:
         if index == self._last.index:
             return self._last
         data = self._read_encoded(index)
-        return LogPosition(index, entry_format.verify(index, data)[0], entry_format.chain_hash(data))
+        return LogPosition(index, entry_format.verify(index, data).term, entry_format.chain_hash(data))
 
     def _read_encoded(self, index: int) -> bytes:
         data = self.database.get(_entry_key(index))

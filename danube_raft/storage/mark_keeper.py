@@ -119,11 +119,11 @@ class MarkKeeper:
         slots = self._mark_file.read_slots()
         if slots is None:
             raise RaftStateLost(MARK_MISSING)
-        saved_mark = newest_slot(slots)
-        if saved_mark is None:
+        slot = newest_slot(slots)
+        if slot is None:
             raise RaftStateLost(MARK_UNREADABLE)
-        self._seq, self._slot_index, mark = saved_mark
-        return mark
+        self._seq, self._slot_index = slot.seq, slot.slot_index
+        return slot.mark
 
     def _open_and_verify(self, saved_mark: DurableMark) -> LogSummary:
         """Open the log and check that it has lost nothing that the mark records. Raises RaftStateLost."""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
 from danube_raft.storage import entry_format
-from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.entry_format import ZERO_CHAIN, EntryHeader
 from danube_raft.wire.entry import KIND_CONFIGURATION, HardState
 from danube_raft.wire.term_starts import TermStart
 
@@ -79,11 +79,12 @@ def scan_log(
     corruption = None
     try:
         for index, data in stored_entries:
-            term, kind, stamp_ms = check_next_entry(last, index, data)
-            last_stamp_ms = max(last_stamp_ms, stamp_ms)
+            header = check_next_entry(last, index, data)
+            term = header.term
+            last_stamp_ms = max(last_stamp_ms, header.stamp_ms)
             if term != last.term or not runs:
                 runs.append((index, term))
-            if kind == KIND_CONFIGURATION:
+            if header.kind == KIND_CONFIGURATION:
                 configurations.append((index, entry_format.extract_payload(data)))
             chain = cached_chain(index, data) or entry_format.chain_hash(data)
             if term != last.term:
@@ -109,14 +110,14 @@ def scan_log(
     return summary, corruption
 
 
-def check_next_entry(last: LogPosition, stored_index: int, data: bytes) -> tuple[int, int, int]:
-    """Check the entry that follows `last`, and return its term, kind and stamp. Raises Corrupt or NewerFormat."""
+def check_next_entry(last: LogPosition, stored_index: int, data: bytes) -> EntryHeader:
+    """Check the entry that follows `last`, and return its header. Raises Corrupt or NewerFormat."""
     index = last.index + 1
     if stored_index != index:
         raise Corrupt(f"log entry {index} is missing: the next entry is {stored_index}")
-    term, kind, stamp_ms, previous_chain = entry_format.verify(index, data)
-    if previous_chain != last.chain:
+    header = entry_format.verify(index, data)
+    if header.previous_chain != last.chain:
         raise Corrupt(f"log entry {index} does not follow entry {last.index} (hash chain broken)")
-    if term < last.term:
-        raise Corrupt(f"log entry {index} has term {term} after term {last.term}")
-    return term, kind, stamp_ms
+    if header.term < last.term:
+        raise Corrupt(f"log entry {index} has term {header.term} after term {last.term}")
+    return header
