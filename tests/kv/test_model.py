@@ -345,7 +345,8 @@ class Model:
         ]
         field_index = field_indexes[order]
         records.sort(
-            key=lambda record: key_bytes(record[0]) if field_index == 0 else as_stored(record[field_index]), reverse=descending
+            key=lambda record: key_bytes(record[0]) if field_index == 0 else as_stored(record[field_index]),
+            reverse=descending,
         )
         first = tuple([self.record(record[0], keys_only) for record in records[:limit]])
         more = len(first) < len(records)
@@ -460,7 +461,7 @@ class MachineVersusModel(RuleBasedStateMachine):
                 self.model.run("lease_revoke", lease)
         self.driver.execute("expire", self.proposed_expiry)
 
-    @rule(both=st.booleans())
+    @rule(on_both_replicas=st.booleans())
     def restore_from_snapshot(self, on_both_replicas):
         """A restart or a snapshot installation changes nothing that clients and watches can observe."""
         driver = self.driver
@@ -471,7 +472,7 @@ class MachineVersusModel(RuleBasedStateMachine):
             driver.machine = restore([data])
             driver.watches.attach(driver.machine.history)
 
-    @rule(back=st.integers(0, 12))
+    @rule(revisions_back=st.integers(0, 12))
     def compact(self, revisions_back):
         revision = max(1, self.model.revision - revisions_back)
         if revision >= self.model.compaction:
@@ -485,7 +486,7 @@ class MachineVersusModel(RuleBasedStateMachine):
 
     @rule(
         prefixes=PREFIXES | st.tuples(PREFIXES, PREFIXES),
-        back=st.none() | st.integers(-3, 12),
+        revisions_back=st.none() | st.integers(-3, 12),
         credit=st.sampled_from([0, 1, 400, CREDIT]),
         options=st.builds(
             EventOptions,
@@ -568,7 +569,7 @@ class MachineVersusModel(RuleBasedStateMachine):
         del self.open_watches[key]
         assert self.driver.watches.remove(key)
 
-    @rule(prefixes=PREFIXES, back=st.integers(0, 12), max_bytes=st.sampled_from([1, 300, 1 << 20]))
+    @rule(prefixes=PREFIXES, revisions_back=st.integers(0, 12), max_bytes=st.sampled_from([1, 300, 1 << 20]))
     def poll(self, prefixes, revisions_back, max_bytes):
         after = first = max(self.model.compaction, self.model.revision - revisions_back)
         polled = []
@@ -580,7 +581,7 @@ class MachineVersusModel(RuleBasedStateMachine):
         assert polled == self.expected_events(prefixes, EventOptions(prev=True), first + 1)
 
     @rule(
-        prefix=PREFIXES, back=st.none() | st.integers(0, 12), size=st.integers(1, 4), reverse=st.booleans(),
+        prefix=PREFIXES, revisions_back=st.none() | st.integers(0, 12), size=st.integers(1, 4), reverse=st.booleans(),
         by_bytes=st.booleans(),
     )  # fmt: skip
     def read_pages(self, prefix, revisions_back, size, reverse, by_bytes):

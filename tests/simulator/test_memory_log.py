@@ -1,7 +1,7 @@
 """The in-memory log database as a disk: what a crash loses and what a failed write leaves behind.
 
-`tests/storage/test_log_differential.py` shows that it behaves like RocksDB. This module covers what only the in-memory version
-can do.
+`tests/storage/test_log_differential.py` shows that it behaves like RocksDB. This module covers what only the in-memory
+version can do.
 """
 
 import pytest

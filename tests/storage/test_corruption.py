@@ -26,22 +26,22 @@ from danube_raft.storage.log_store import RocksLogStore
 
 import runpy
 
-real = corruption_trial.run_trial
+original = corruption_trial.run_trial
 
 
-def attempt(*given):
+def run_trial(*args):
     {patch}
-    return real(*given)
+    return original(*args)
 
 
-corruption_trial.run_trial = attempt
+corruption_trial.run_trial = run_trial
 sys.argv[:] = ["corruption", *sys.argv[1:]]
 runpy.run_path("tests/storage/corruption/__main__.py", run_name="__main__")
 """
 DISABLE_MARK_CHECK = "mark_keeper.describe_loss = lambda *_: ''"
 CORRUPT_READS = (
     "read = RocksLogStore.read; "
-    "RocksLogStore.read = lambda *given: tuple(each._replace(payload=each.payload + b'?') for each in read(*given))"
+    "RocksLogStore.read = lambda *args: tuple(entry._replace(payload=entry.payload + b'?') for entry in read(*args))"
 )
 
 

@@ -59,7 +59,7 @@ class DiskVersusMemory(RuleBasedStateMachine):
         assert real == memory
         return real
 
-    @rule(index=st.integers(1, 9), term=st.integers(1, 3), size=st.integers(0, 90), ends=st.booleans())
+    @rule(index=st.integers(1, 9), term=st.integers(1, 3), size=st.integers(0, 90), should_commit=st.booleans())
     def write(self, index, term, size, should_commit):
         def action(store):
             writer = store.writer(index, term, CHAIN)
@@ -80,7 +80,7 @@ class DiskVersusMemory(RuleBasedStateMachine):
             store.writer(index, 1, CHAIN).write(b"x" * size)
 
     @precondition(lambda self: self.metas)
-    @rule(data=st.data(), chunk=st.integers(1, 80), most=st.integers(1, 9), lie=st.booleans())
+    @rule(data=st.data(), chunk_size=st.integers(1, 80), max_chunks=st.integers(1, 9), is_misannounced=st.booleans())
     def receive(self, data, chunk_size, max_chunks, is_misannounced):
         """Receive a snapshot that existed earlier. Partial data is kept, and the next transfer resumes it."""
         meta = data.draw(st.sampled_from(self.metas))
@@ -104,7 +104,7 @@ class DiskVersusMemory(RuleBasedStateMachine):
         self.run_on_both(action)
 
     @precondition(lambda self: self.folder.snapshot_names)
-    @rule(data=st.data(), cut=st.booleans())
+    @rule(data=st.data(), should_truncate=st.booleans())
     def damage(self, data, should_truncate):
         name = data.draw(st.sampled_from(self.folder.snapshot_names))
         size = len(self.folder.files[name])
