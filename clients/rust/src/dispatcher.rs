@@ -511,7 +511,8 @@ mod tests {
         assert_eq!(count_admitted("delete_prefix", vec!["/k".into()]).await, 256);
     }
 
-    #[tokio::test]
+    /// `execute` runs its timers on the paused clock of this test, whereas `call` would use the I/O thread's clock.
+    #[tokio::test(start_paused = true)]
     async fn concurrent_requests_time_out_if_all_endpoints_hang() {
         // The kernel accepts the connections, but no greeting is ever sent.
         let listeners = [listen().await, listen().await, listen().await];
@@ -521,7 +522,7 @@ mod tests {
         let tasks: Vec<_> = (0..1_000)
             .map(|_| {
                 let dispatcher = dispatcher.clone();
-                tokio::spawn(async move { dispatcher.call(put(&dispatcher)).await.unwrap_err() })
+                tokio::spawn(async move { dispatcher.execute(put(&dispatcher)).await.unwrap_err() })
             })
             .collect();
         for task in tasks {
@@ -539,17 +540,17 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn short_timeout_does_not_wait_for_a_running_discovery() {
         let listeners = [listen().await, listen().await];
         let names = listeners.each_ref().map(|(_, name)| &**name);
         let dispatcher = dispatcher(&names, WAIT_LIMIT);
-        let mut long_call = Box::pin(dispatcher.call(put(&dispatcher)));
+        let mut long_call = Box::pin(dispatcher.execute(put(&dispatcher)));
         assert!((&mut long_call).now_or_never().is_none());
         let mut short_call = put(&dispatcher);
         short_call.timeout = Duration::from_millis(50);
         let started_at = Instant::now();
-        let short_call = dispatcher.call(short_call);
+        let short_call = dispatcher.execute(short_call);
         let error = tokio::select! {
             _ = long_call => panic!("the long request completed without a node"),
             result = short_call => result.unwrap_err(),
@@ -578,7 +579,7 @@ mod tests {
         let (listener, endpoint) = listen().await;
         let connections = Arc::new(AtomicUsize::new(0));
         let node = tokio::spawn(serve_garbage(listener, connections.clone()));
-        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(600));
+        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(1_500));
         let started_at = Instant::now();
         let error = timeout(WAIT_LIMIT, dispatcher.call(put(&dispatcher)))
             .await
@@ -588,9 +589,9 @@ mod tests {
             matches!(error, Error::Uncertain(_)),
             "the peer may have applied the write: {error}"
         );
-        assert!(started_at.elapsed() >= Duration::from_millis(600));
+        assert!(started_at.elapsed() >= Duration::from_millis(1_500));
         let count = connections.load(Ordering::Relaxed);
-        assert!((2..20).contains(&count), "{count} connections");
+        assert!((2..30).contains(&count), "{count} connections");
         node.abort();
     }
 

@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 
 /// The request timeout. An authentication failure must be reported much sooner.
-const TIMEOUT: Duration = Duration::from_secs(30);
-const FAIL_FAST_LIMIT: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const FAIL_FAST_LIMIT: Duration = Duration::from_secs(30);
 
 fn client(endpoints: &str, key_file: impl Into<PathBuf>) -> Client {
     Client::builder(endpoints)

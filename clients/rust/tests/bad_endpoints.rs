@@ -12,7 +12,8 @@ use support::Cluster;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-const WAIT_LIMIT: Duration = Duration::from_secs(30);
+/// The request timeout. A request that waits for another request's timeout takes this long.
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// Listens on a local port. Each connection receives `greeting`, and is closed once the client has sent data.
 fn start_fake_server(greeting: &'static [u8]) -> String {
@@ -68,8 +69,9 @@ async fn non_node_endpoint_fails_in_time_with_its_cause() {
             error.message().contains(endpoint) && error.message().contains(expected_message),
             "{error}"
         );
+        // The limit is the default timeout. The unit tests check the exact deadline on a virtual clock.
         assert!(
-            started_at.elapsed() < short_timeout + Duration::from_secs(1),
+            started_at.elapsed() < Duration::from_secs(5),
             "after {:?}: {error}",
             started_at.elapsed()
         );

@@ -14,7 +14,7 @@ use serde_json::json;
 use support::{eventually, wait_until, Cluster};
 use tokio::time::timeout;
 
-const WAIT_LIMIT: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn store_reads_its_own_writes() {

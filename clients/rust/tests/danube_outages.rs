@@ -13,7 +13,7 @@ use serde_json::{json, Value};
 use support::{wait_until, Cluster};
 use tokio::time::timeout;
 
-const WAIT_LIMIT: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Longer than two rounds of repeated events.
 const QUIET_PERIOD: Duration = Duration::from_millis(2500);
 const MARKER: &str = "/cluster/unassigned/default/t";

@@ -423,12 +423,12 @@ pub(crate) mod tests {
     async fn slow_grant_is_followed_by_an_immediate_renewal() {
         let mut node = FakeNode::start().await;
         let store = node.client();
-        let grant_task = tokio::spawn(async move { store.lease(Duration::from_millis(500)).await });
+        let grant_task = tokio::spawn(async move { store.lease(Duration::from_millis(2_500)).await });
         let request = node.expect_request("lease_grant").await;
-        sleep(Duration::from_millis(400)).await;
+        sleep(Duration::from_secs(2)).await;
         node.respond(request.id, vec![LEASE_ID.into()]).await;
         let request = node.expect_request("lease_keep_alive").await;
-        node.respond(request.id, vec![Value::Array(vec![500.into()])]).await;
+        node.respond(request.id, vec![Value::Array(vec![2_500.into()])]).await;
         assert_ne!(grant_task.await.unwrap().unwrap().state(), State::Lost);
     }
 

@@ -43,11 +43,14 @@ async fn mirror_requests_progress_only_while_a_caller_waits() {
     timeout(WAIT_LIMIT, wait_task).await.unwrap().unwrap().unwrap();
     let error = mirror.wait_for(1_000, Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Timeout));
-    while timeout(Duration::from_millis(100), node.next()).await.is_ok() {
-        node.send_progress(watch, 6).await;
-    }
-    let next_request = timeout(Duration::from_millis(300), node.next()).await;
-    assert!(next_request.is_err(), "no caller is waiting: {next_request:?}");
+    // Requests that were sent during the wait may arrive late.
+    let silence = async {
+        while timeout(Duration::from_millis(400), node.next()).await.is_ok() {
+            node.send_progress(watch, 6).await;
+        }
+    };
+    let has_stopped = timeout(WAIT_LIMIT, silence).await.is_ok();
+    assert!(has_stopped, "progress requests continue although no caller is waiting");
 }
 
 #[tokio::test]
