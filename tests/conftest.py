@@ -28,7 +28,7 @@ hypothesis.settings.register_profile("all", deadline=None, derandomize=True, dat
 hypothesis.settings.load_profile("all")
 
 
-COROUTINE_TIMEOUT_S = 60
+COROUTINE_TIMEOUT_S = 180
 
 
 @pytest.hookimpl(tryfirst=True)

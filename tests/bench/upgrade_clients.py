@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 import time
 from collections import Counter
@@ -32,7 +33,11 @@ KEYS = WRITERS + 2
 """Every client except the watcher writes one key."""
 PAUSE_S = 0.05
 """The pause between two iterations of a client."""
-TTL_MS = 10_000
+TIME_SCALE = int(os.environ.get("UPGRADE_TIME_SCALE", "1"))
+"""Multiplies the timeout and the TTL, for a test that shares the machine with other work."""
+TIMEOUT_MS = 5_000 * TIME_SCALE
+"""The clients' default timeout, unless it is scaled."""
+TTL_MS = 10_000 * TIME_SCALE
 """The TTL of the lease and the lock, which are renewed every few seconds."""
 CATCH_UP_LIMIT_S = 30.0
 """How long the watch may take to get the last changes."""
@@ -60,7 +65,7 @@ class UpgradeClients:
 
     async def run(self) -> None:
         """Run the clients until standard input closes."""
-        async with AsyncMetadataStore(self._endpoints) as store:
+        async with AsyncMetadataStore(self._endpoints, timeout_ms=TIMEOUT_MS) as store:
             self._first_revision = await store.revision(consistency="linearizable") + 1
         clients = [self._watch, self._hold_lock, self._keep_lease, *[self._write] * WRITERS]
         async with asyncio.TaskGroup() as group:
@@ -72,8 +77,9 @@ class UpgradeClients:
     async def _run_client(self, number: int, client: Callable[[AsyncMetadataStore, str], Awaitable[None]]) -> None:
         """Run one client, and record its failure. The clients prefer different nodes."""
         first_endpoint = number % len(self._endpoints)
+        endpoints = self._endpoints[first_endpoint:] + self._endpoints[:first_endpoint]
         try:
-            async with AsyncMetadataStore(self._endpoints[first_endpoint:] + self._endpoints[:first_endpoint]) as store:
+            async with AsyncMetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store:
                 await client(store, f"{self._prefix}{number}")
         except (AssertionError, DanubeRaftError) as error:
             self.failures.append(f"{client.__name__.strip('_')} {number}: {error!r}")

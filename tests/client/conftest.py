@@ -12,8 +12,14 @@ from danube_raft.client.core import call
 
 @pytest.fixture(autouse=True)
 def short_attempt_timeout(monkeypatch):
-    """Fail over after 250 ms, which is still enough for a busy machine."""
+    """Fail over after 250 ms. A test that an unexpected retry would break uses `long_attempt_timeout`."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
+
+
+@pytest.fixture
+def long_attempt_timeout(short_attempt_timeout, monkeypatch):
+    """Never retry because of a slow response, so that a test can count requests or hold a response."""
+    monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
 
 
 @pytest.fixture

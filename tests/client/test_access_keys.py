@@ -23,8 +23,8 @@ BROKER_SECRET, UNKNOWN_USER_SECRET = bytes(range(32)), bytes(range(32, 64))
 """User secrets."""
 DEAD_ENDPOINT = "127.0.0.1:1"
 UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
-LIMIT_MS = 20_000
-FAIL_FAST_S = 5.0
+LIMIT_MS = 60_000
+FAIL_FAST_S = 30.0
 """Far less than the request timeout, and still enough for a busy machine."""
 
 
@@ -113,7 +113,7 @@ def test_mismatched_access_key_fails_fast(case, open_store):
             ):
                 store.put("/a", 1)
         with (
-            open_store(node.endpoint, key=key) as store,
+            open_store(node.endpoint, timeout_ms=LIMIT_MS, key=key) as store,
             store.watch("/", from_revision=1) as watch,
             pytest.raises(errors.Unauthenticated, match=expected_message),
         ):

@@ -1,6 +1,7 @@
 """Invalid arguments raise InvalidArgument before anything is sent."""
 
 import pytest
+from blocking_store import set_timeout
 from fake_node import DROP
 
 from danube_raft import MetaOptions, errors
@@ -78,13 +79,16 @@ def test_invalid_arguments_are_rejected_before_sending(node, store, operation):
 
 def test_timeout_without_any_response_hints_at_wrong_port(node, open_store):
     node.script += [DROP] * 99
-    with open_store(node.endpoint, timeout_ms=150) as store:
+    with open_store(node.endpoint, timeout_ms=600) as store:
         with pytest.raises(errors.Timeout, match=r"check that the endpoints are client ports$"):
             store.get("/a")
+        set_timeout(store, 300)
         with pytest.raises(errors.Uncertain, match=r"has a leader and that the endpoints are client ports$"):
             store.put("/a", 1)
         node.script.clear()
+        set_timeout(store, 20_000)
         store.put("/a", 1)
+        set_timeout(store, 300)
         node.script += [DROP] * 99
         with pytest.raises(errors.Timeout) as caught:
             store.get("/a")

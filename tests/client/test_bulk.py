@@ -81,12 +81,14 @@ def test_get_many_yields_large_results_before_batch_ends(node, monkeypatch):
         assert sum(1 for _ in records) == 499
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_bulk_window_is_limited_by_bytes(store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "WINDOW_BYTES", 5_000)
     store.put_many((f"/k/{number}", "x" * 1_000) for number in range(100))
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 4
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 @pytest.mark.parametrize("slow_ms", [0, 10_000])
 def test_bulk_window_grows_only_while_responses_are_fast(open_store, node, monkeypatch, slow_ms):
     monkeypatch.setattr(pipeline, "WINDOW_MIN", 4)
@@ -172,7 +174,7 @@ def test_outage_stops_put_many_despite_on_error(open_store, node, monkeypatch):
 
 
 def test_bulk_put_without_response_is_uncertain(open_store, node):
-    with open_store(node.endpoint, timeout_ms=400) as store:
+    with open_store(node.endpoint, timeout_ms=800) as store:
         node.script += [PROBE, *[DROP] * 9]
         with pytest.raises(errors.Incomplete) as caught:
             store.put_many(generate_pairs(1))
@@ -200,7 +202,7 @@ def test_bulk_window_waits_for_serials_behind_slow_put(open_store, node, monkeyp
 
 def test_bulk_put_without_free_serial_is_overloaded(open_store, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
-    with open_store(node.endpoint, timeout_ms=300) as store:
+    with open_store(node.endpoint, timeout_ms=800) as store:
         assert store._pool.serial_permits.try_acquire()
         with pytest.raises(errors.Incomplete, match="too many writes"):
             store.put_many(generate_pairs(3))
@@ -238,6 +240,7 @@ async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch
     assert set(node.records) == {f"/copy{key}" for key, _ in generate_pairs(10)}
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 @pytest.mark.parametrize("interruption", ["cancel", "close"])
 async def test_interrupted_put_many_releases_serials(node, interruption):
     async with AsyncMetadataStore(node.endpoint) as store:
@@ -272,7 +275,7 @@ def test_quorum_loss_stops_put_many_within_one_window(open_store, node):
         return node._step(OK, None, request)
 
     failures = []
-    with open_store(node.endpoint, timeout_ms=300) as store:
+    with open_store(node.endpoint, timeout_ms=800) as store:
         node.script += [reject_without_leader] * 20_000
         with pytest.raises(errors.Incomplete) as caught:
             store.put_many(generate_pairs(5 * pipeline.WINDOW_MIN), on_error=lambda item, _: failures.append(item))
@@ -287,7 +290,7 @@ def test_on_error_continues_after_timeout_if_cluster_is_up(open_store, node, mon
         return node._step(DROP if "/k/0" in request else OK, None, request)
 
     failures = []
-    with open_store(node.endpoint, timeout_ms=400) as store:
+    with open_store(node.endpoint, timeout_ms=800) as store:
         node.script += [drop_first_key] * 99
         assert store.put_many(generate_pairs(5), on_error=lambda item, error: failures.append((item, type(error)))) == 4
     assert failures == [(("/k/0", 0), errors.Uncertain)]

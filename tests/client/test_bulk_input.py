@@ -73,6 +73,7 @@ async def test_put_many_sends_while_the_input_is_never_idle(node, monkeypatch):
         assert await store.put_many(generate(), on_result=lambda item, _: written_items.append(item)) < 100_000
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_wait_for_reports_puts_in_flight_as_uncertain(node):
     incomplete_reports = []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:

@@ -3,6 +3,7 @@
 import sys
 
 import pytest
+from blocking_store import set_timeout
 from fake_node import CLUSTER_ID, MEMBER, FakeNode
 from real_node import run_command, until
 
@@ -56,19 +57,22 @@ def test_store_fails_over_to_discovered_member(node, monkeypatch):
 def test_discovered_endpoint_of_other_cluster_is_not_used(node, monkeypatch):
     """Members may advertise 127.0.0.1, where the client's host runs a node of another cluster."""
     monkeypatch.setattr(endpoints, "MEMBER_DISCOVERY_INTERVAL_MS", 1)
-    with FakeNode() as foreign_node, MetadataStore(node.endpoint, timeout_ms=500) as store:
+    with FakeNode() as foreign_node, MetadataStore(node.endpoint) as store:
         foreign_node.cluster_id = CLUSTER_ID + 1
         monkeypatch.setattr(node, "_members", lambda: ([{**MEMBER, "client_addr": foreign_node.endpoint}], True))
         until(lambda: store.put("/a", 1) and node.requests_for("members"), "member discovery")
         node.close_port()
+        set_timeout(store, 500)
         for request in (lambda: store.put("/a", 2), lambda: store.get("/a")):
             with pytest.raises(errors.DanubeRaftError):
                 request()
         assert foreign_node.records == {}
         node.open_port()
+        set_timeout(store, 20_000)
         assert store.put("/a", 3)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_mirror_of_stale_store_lists_with_session_consistency(node):
     with (
         MetadataStore(node.endpoint, consistency="stale") as store,

@@ -174,7 +174,7 @@ def test_resolver_thread_failure_leaks_no_descriptors(fake_dns, monkeypatch):
 
 def test_no_connection_error_names_unresolvable_host(open_store, fake_dns):
     with (
-        open_store("10.0.0.256:1,no-such-host:1", timeout_ms=300) as store,
+        open_store("10.0.0.256:1,no-such-host:1", timeout_ms=1_000) as store,
         pytest.raises(errors.NoConnection, match=r"cannot resolve .*'no-such-host' \(.+\): check the spelling"),
     ):
         store.get("/a")

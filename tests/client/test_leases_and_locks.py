@@ -25,13 +25,13 @@ LIMIT_S = 20.0
 
 def test_lease_is_renewed_and_revoked_on_block_exit(danube_store):
     assert danube_store.lease().left_ms == 0
-    with danube_store.lease(ttl_ms=500) as lease:
+    with danube_store.lease(ttl_ms=1_500) as lease:
         danube_store.put("/brokers/b1", "up", lease=lease)
         danube_store.txn(when(Key("/brokers/b1").has(lease=lease.id)).then(Key("/brokers/b1/port").put(1, lease=lease)))
         started_at = time.monotonic()
-        until(lambda: time.monotonic() > started_at + 1.2, "more than twice the TTL")
+        until(lambda: time.monotonic() > started_at + 3.1, "more than twice the TTL")
         assert danube_store.keys("/brokers/") == ["/brokers/b1", "/brokers/b1/port"]
-        assert 0 < lease.left_ms <= 500 == lease.ttl_ms
+        assert 0 < lease.left_ms <= 1_500 == lease.ttl_ms
         lease.check()
         assert danube_store.lease_time_to_live(lease).keys == 2
     assert danube_store.keys("/brokers/") == []
@@ -49,11 +49,11 @@ async def test_closed_lock_leaves_no_task(danube_node):
 
 def test_lease_reports_suspended_and_lost_before_expiry(danube_node, monkeypatch):
     """The client's clock triggers both states before the nodes can expire the lease."""
-    with MetadataStore(danube_node.endpoint, timeout_ms=200) as store:
+    with MetadataStore(danube_node.endpoint, timeout_ms=1_000) as store:
         notifications = []
         with (
-            pytest.raises(errors.LeaseNotFound, match=r"it was not renewed for 0\.6"),
-            store.lease(ttl_ms=900) as lease,
+            pytest.raises(errors.LeaseNotFound, match=r"it was not renewed for 2 s"),
+            store.lease(ttl_ms=3_000) as lease,
         ):
             lease.add_listener(lambda state: notifications.append((state, lease.left_ms)))
             danube_node.stop()
@@ -61,8 +61,8 @@ def test_lease_reports_suspended_and_lost_before_expiry(danube_node, monkeypatch
             with pytest.raises(errors.LeaseNotFound):
                 lease.check()
     assert [state for state, _ in notifications] == [State.SUSPENDED, State.LOST]
-    assert 900 * 0.4 < notifications[0][1] <= 900 * 0.6, "a little more than half of the time is left"
-    assert 0 < notifications[1][1] <= 300, "a third is left to stop everything"
+    assert 3_000 * 0.4 < notifications[0][1] <= 3_000 * 0.6, "a little more than half of the time is left"
+    assert 0 < notifications[1][1] <= 1_000, "a third is left to stop everything"
 
 
 class SlowStore:
@@ -80,7 +80,7 @@ class SlowStore:
         assert cluster_id == 9
         if request.op == "lease_revoke":
             return
-        assert timeout_ms == 1_000, "a later response would be useless"
+        assert timeout_ms == 2_000, "a later response would be useless"
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(select.select, [], [], [], 0.3))])
         self.renewed.set()
 
@@ -88,16 +88,16 @@ class SlowStore:
 async def test_lease_ttl_counts_from_sending_of_renewal():
     """The nodes may count from that moment, so counting from the response would overestimate the remaining time."""
     store = SlowStore()
-    async with async_lease.AsyncLease(store, 1_500) as lease:
+    async with async_lease.AsyncLease(store, 3_000) as lease:
         await store.renewed.wait()
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(int))])
-        assert lease.left_ms <= 1_200
+        assert lease.left_ms <= 2_700
 
 
 def test_revoked_lease_becomes_lost(danube_store):
     with (
         pytest.raises(errors.LeaseNotFound, match="it expired or was revoked"),
-        danube_store.lease(ttl_ms=300) as lease,
+        danube_store.lease(ttl_ms=3_000) as lease,
     ):
         danube_store.lease_revoke(lease)
         until(lambda: lease.state is State.LOST, "the loss of the lease")
@@ -218,7 +218,7 @@ async def test_closing_lock_cancels_owners_block(danube_node):
 async def test_lock_waits_do_not_use_read_permits(danube_node, monkeypatch):
     """Otherwise an application that waits for a thousand locks could not renew the locks that it holds."""
     monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
-    async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=300) as store, store.lock("/locks/a"):
+    async with AsyncMetadataStore(danube_node.endpoint) as store, store.lock("/locks/a"):
         waiter = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:
             pass
@@ -295,7 +295,7 @@ from danube_raft import Key, MetadataStore, errors, when
 
 with MetadataStore(sys.argv[1]) as store:
     try:
-        with store.lock("/locks/plan", ttl_ms=600) as lock:
+        with store.lock("/locks/plan", ttl_ms=1_500) as lock:
             print(lock.token, flush=True)
             sys.stdin.readline()
             # As after a long pause, the application writes before it can detect the loss.

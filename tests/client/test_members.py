@@ -15,6 +15,7 @@ def fast_change_polling(monkeypatch):
     monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_member_change_is_polled_until_done(store, node):
     node.member_change_waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
     progress_reports = []
@@ -29,6 +30,7 @@ def test_member_change_is_polled_until_done(store, node):
     ] * 3
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_member_changes_accept_address_or_node_id(store, node):
     store.promote_member(9)
     store.demote_member("9", force=True)
@@ -39,6 +41,7 @@ def test_member_changes_accept_address_or_node_id(store, node):
     ]  # fmt: skip
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_transfer_keeps_target_chosen_by_leader(store, node):
     """The new leader gets the next request. Without a target, it would choose one and transfer leadership again."""
     node.member_change_waits.append(("host3:7650 to win its election", None, None))
@@ -48,14 +51,14 @@ def test_transfer_keeps_target_chosen_by_leader(store, node):
 
 def test_member_change_timeout_is_uncertain_with_last_reason(store, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)
-    with pytest.raises(errors.Uncertain, match="not done within 100 ms: host3:7650: it does not answer"):
-        store.add_member("h:1", timeout_ms=100)
+    with pytest.raises(errors.Uncertain, match="not done within 800 ms: host3:7650: it does not answer"):
+        store.add_member("h:1", timeout_ms=800)
 
 
 def test_member_change_without_response_is_uncertain(store, node):
     node.script.extend([DROP] * 100)
     with pytest.raises(errors.Uncertain, match="no response to change_members"):
-        store.remove_member("h:1", timeout_ms=100)
+        store.remove_member("h:1", timeout_ms=800)
 
 
 def test_member_change_survives_leader_loss(node, open_store):

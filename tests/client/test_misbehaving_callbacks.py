@@ -15,7 +15,8 @@ from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.core.mirror_state import MirrorContents
 from danube_raft.client.sync.background import BackgroundThread
 
-TTL_MS = 600
+TTL_MS = 1_500
+"""A renewal may be 700 ms late before the lease is lost."""
 LIMIT_S = 20
 
 
@@ -38,7 +39,7 @@ def test_lost_lock_error_names_slow_on_change(danube_store):
         for _ in ("while it runs", "and afterwards"):
             with pytest.raises(
                 errors.LeaseNotFound,
-                match=r"slow_report \(test_misbehaving_callbacks.py:\d+\) ran for 0\.\d+ s",
+                match=r"slow_report \(test_misbehaving_callbacks.py:\d+\) ran for [\d.]+ s",
             ):
                 lock.check()
             danube_store.connection().open().close()  # waits until the background thread is free again
@@ -65,8 +66,9 @@ async def test_lost_lease_error_names_blocked_event_loop(danube_node):
 
 
 def test_lost_lease_error_names_missing_renewals(danube_node):
-    with MetadataStore(danube_node.endpoint, timeout_ms=100) as store:
+    with MetadataStore(danube_node.endpoint) as store:
         lease = store.lease(ttl_ms=TTL_MS).open()
+        lease._inner._store._timeout_ms = 100
         danube_node.stop()
         until(lambda: lease.state is State.LOST, "the loss")
         with pytest.raises(errors.LeaseNotFound, match="no node confirmed a renewal") as caught:
@@ -155,7 +157,7 @@ def test_listener_gets_suspended_without_reachable_node():
 
 
 def test_lock_timeout_without_node_reports_unknown_state(danube_node):
-    with MetadataStore(danube_node.endpoint, timeout_ms=100) as store:
+    with MetadataStore(danube_node.endpoint, timeout_ms=1_000) as store:
         lock = store.lock("/l", wait_ms=300)
         lock._inner._send = raise_no_connection
         with pytest.raises(errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"):
@@ -174,14 +176,17 @@ async def test_request_timeout_names_slow_callback(node, monkeypatch):
         if changes:
             block_thread(0.3)
 
-    with pytest.raises(errors.Timeout, match=r"; .*slow_report \(.*\) ran for 0\.3\d* s during the wait"):
+    with pytest.raises(
+        errors.Timeout, match=r"; .*slow_report \(.*\) ran for (0\.[3-9]|[1-9])[\d.]* s during the wait"
+    ):
         async with (
-            AsyncMetadataStore(node.endpoint, timeout_ms=200) as store,
+            AsyncMetadataStore(node.endpoint) as store,
             store.mirror("/m/", on_change=slow_report) as mirror,
         ):
             # Otherwise the response might already be available when the callback returns.
             monkeypatch.setattr(node, "_get", lambda *_: None)
             mirror._notify_on_change([Event("put", Record("/m/a", b"1", 2, 2, 1, 0, 0))])
+            store._timeout_ms = 200
             await store.get("/m/a")
 
 

@@ -219,6 +219,7 @@ class IdentityCodec:
     encode = decode = staticmethod(lambda value: value)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 @pytest.mark.parametrize("buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"])
 def test_mutable_key_or_codec_result_is_never_sent(open_store, node, buffer):
     """A request keeps its arguments for retries, so it accepts only immutable ones."""

@@ -43,6 +43,7 @@ def wait_for_subscription(node, watch):
         watch.changes(timeout_ms=10)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_two_clusters_with_leaders_raise_cluster_id_mismatch(node, other_node, store):
     other_node.set_leader(NODE_ID, 2)
     expected = f"cluster {CLUSTER_ID} at {node.endpoint}; cluster {OTHER_CLUSTER_ID} at {other_node.endpoint}"

@@ -51,7 +51,9 @@ class PermissionMatrix:
         """Each node allows exactly `ALLOWED`."""
         for name, allowed in ALLOWED.items():
             for node in nodes:
-                with node.store(key_file=str(self._directory / f"{name}.key")) as store:
+                with node.store(
+                    key_file=str(self._directory / f"{name}.key"), timeout_ms=round(1_000 * START_S)
+                ) as store:
                     assert {each for each in REQUESTS if _is_allowed_with_key(store, *each.split())} == allowed, (
                         node.name
                     )

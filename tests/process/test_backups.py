@@ -57,7 +57,7 @@ def test_nodes_share_backup_dir_and_backup_is_restorable(tmp_path):
         for _, path in cluster.until(has_only_new_backups, "two more backups to replace the earlier ones"):
             assert sum(node.count_in_log(f"{path.name} written") for node in cluster.nodes) == 1
         for node in cluster.nodes:
-            assert not cluster.status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
+            assert not cluster.await_status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
         cluster.kill_everything()
     assert foreign_names <= {path.name for path in backup_dir.iterdir()}
     newest = list_backups(backup_dir, cluster_id)[-1][1]

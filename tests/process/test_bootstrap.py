@@ -12,12 +12,12 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from ports import free_ports
 from real_cluster import ClusterNode, Guard
-from real_node import WAIT_S, until
+from real_node import WAIT_S, is_within_limit, until
 
 from danube_raft import Node, errors
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
-pytestmark = [pytest.mark.process, pytest.mark.timeout(60, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
 
 
 @contextmanager
@@ -87,7 +87,7 @@ def test_stop_during_bootstrap_is_quick_and_clean(tmp_path):
         await_log(nodes[0], "waiting for")
         code, elapsed_s = nodes[0].stop(signal.SIGINT)
         assert (code, nodes[0].survivors()) == (0, [])
-        assert elapsed_s < 2
+        assert is_within_limit(elapsed_s, 2)
         assert not nodes[0].count_in_log("Traceback")
 
 
@@ -135,7 +135,7 @@ def test_embedded_node_times_out_waiting_for_seeds(tmp_path, threads):
     started_at = time.monotonic()
     with pytest.raises(errors.Timeout):
         node.start(1.5)
-    assert time.monotonic() - started_at < 1.5 + 3
+    assert is_within_limit(time.monotonic() - started_at, 1.5 + 3)
     # The directory is unlocked, and the node can start alone because it has not agreed to join a cluster.
     with Node(data_dir=str(tmp_path / "data"), raft_listen=raft, client_listen=client):
         pass

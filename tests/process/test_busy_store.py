@@ -16,7 +16,8 @@ pytestmark = pytest.mark.process
 
 PUTS = 60
 """Puts per writer after the kill. A stuck store completes only about 300 puts in total in five seconds."""
-LIMIT_S = 20.0
+LIMIT_S = 90.0
+"""A stuck store would need 200 s."""
 
 
 @pytest.fixture(scope="module")

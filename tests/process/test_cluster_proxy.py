@@ -133,6 +133,7 @@ def test_black_hole_can_block_one_direction(echo, direction, received):
         proxy.black_hole(direction=direction)
         one.sendall(b"y")
         assert is_silent(one)
+        until(lambda: echo.received >= received, "the bytes to reach the server")
         assert echo.received == received
         proxy.heal()
         assert one.recv(1) == b"y"

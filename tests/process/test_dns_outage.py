@@ -18,7 +18,7 @@ from ports import free_ports
 NAMES = ("host1", "host2", "host3")
 PUTS = 20
 PAUSE_S = 0.2
-LIMIT_MS = 1_500
+LIMIT_MS = 4_000
 """An unanswered DNS lookup takes 5 s and more."""
 
 pytestmark = pytest.mark.process
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.process
 
 @needs_namespaces
 def test_dns_timeout_for_dead_node_does_not_delay_writes(tmp_path):
-    output = run_in_namespaces(__file__, tmp_path, 90)
+    output = run_in_namespaces(__file__, tmp_path, 240)
     assert max(map(float, output.split())) < LIMIT_MS, output
 
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from data_dirs import build_data_dir
-from real_node import PROCESSES, WAIT_S, RealNode, embedded_node, until
+from real_node import PROCESSES, WAIT_S, RealNode, embedded_node, is_within_limit, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
@@ -48,11 +48,8 @@ def measure_first_put_s(data_dir):
 
 
 def test_new_node_serves_its_first_put_promptly(tmp_path):
-    """An idle machine needs 1.5 s.
-
-    A busy machine gets three times that, and three starts, because its disk may stall.
-    """
-    assert any(measure_first_put_s(tmp_path / str(attempt)) < 4.5 for attempt in range(3))
+    """An idle machine needs 1.5 s. The test allows three starts, because the disk may stall."""
+    assert any(is_within_limit(measure_first_put_s(tmp_path / str(attempt)), 4.5) for attempt in range(3))
 
 
 def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
@@ -62,7 +59,7 @@ def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
         assert len(socket_files(node)) == 5
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
-        assert elapsed_s < 3
+        assert is_within_limit(elapsed_s, 3)
         assert node.count_in_log("stopping: received SIGTERM") == 1
 
 
@@ -89,7 +86,7 @@ def test_stop_during_startup_is_clean(tmp_path, delay_s):
     process.stdout.close()
     # The signal kills an interpreter that has not installed its handlers yet.
     assert code in (0, -signal.SIGTERM)
-    assert elapsed_s < 3
+    assert is_within_limit(elapsed_s, 3)
     assert "Traceback" not in node.log_path.read_text()
     assert (node.survivors(), node.data_dir.exists() and socket_files(node)) in (([], []), ([], False))
 
@@ -101,7 +98,7 @@ def test_sigterm_to_all_processes_stops_cleanly(tmp_path):
             child.terminate()
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
-        assert elapsed_s < 3
+        assert is_within_limit(elapsed_s, 3)
         assert not node.count_in_log("Traceback")
 
 

@@ -29,13 +29,13 @@ def split_history(cluster, tmp_path):
     copy = shutil.copytree(reverted.data_dir, tmp_path / "copy", ignore=shutil.ignore_patterns("run", "ballast"))
     cluster.restart(first, reverted)
     put_and_record_commit(first, "v1")
-    first_term = cluster.until(lambda: cluster.status(first), "the first node's status")["term"]
+    first_term = cluster.await_status(first)["term"]
     cluster.kill_everything()
     shutil.rmtree(reverted.data_dir)
     copy.rename(reverted.data_dir)
     cluster.restart(second, reverted)
     # With a higher term, the first node would win an election, and the other two would exit instead.
-    while cluster.until(lambda: cluster.status(second), "the second node's status")["term"] < first_term:
+    while cluster.await_status(second)["term"] < first_term:
         cluster.kill_everything()
         cluster.restart(second, reverted)
     put_and_record_commit(second, "v2")

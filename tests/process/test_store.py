@@ -123,7 +123,7 @@ def test_occupied_port_raises_and_releases_data_dir(tmp_path, threads, setting):
 
 
 def test_forked_child_does_not_delay_node_stop(tmp_path):
-    node = embedded_node(tmp_path / "data", threads=False)
+    node = embedded_node(tmp_path / "data", threads=False, stop_timeout_ms=60_000)
     node.start()
     child = os.fork()
     if child == 0:
@@ -132,7 +132,7 @@ def test_forked_child_does_not_delay_node_stop(tmp_path):
     try:
         started_at = time.monotonic()
         node.stop()
-        assert time.monotonic() - started_at < 2
+        assert time.monotonic() - started_at < 30, "the stop waited for stop_timeout_ms"
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)

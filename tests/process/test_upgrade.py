@@ -189,6 +189,8 @@ ALARM = Request("alarm", (1, "nospace", False), tuple)
 """Only the etcd port sends this operation, so the client has no method for it."""
 REMEDY = "use the version that the other nodes run"
 CHANGE_MS = 60_000
+BUSY_TIMEOUT_MS = 30_000
+"""The request timeout while nodes restart under load. An election on a busy machine can outlast the default."""
 INTRUDER_PAUSE_S = 0.5
 """The pause between two rounds of an intruder."""
 COMMAND_LINE = """
@@ -493,7 +495,7 @@ def run_script(release, directory, script, *arguments, stdin="", **variables):
         cwd=directory,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=180,
         check=False,
     )
     assert result.returncode == 0, result.stderr
@@ -503,7 +505,7 @@ def run_script(release, directory, script, *arguments, stdin="", **variables):
 def intrude(endpoints, key_file, stop_event):
     """Repeatedly send requests that this user has no permission for. Returns the number of rounds."""
     rounds = 0
-    with MetadataStore(endpoints, key_file=str(key_file)) as store:
+    with MetadataStore(endpoints, key_file=str(key_file), timeout_ms=BUSY_TIMEOUT_MS) as store:
         while not stop_event.wait(INTRUDER_PAUSE_S):
             for name in ("guest", "greedy"):
                 # As soon as the level has risen, one of them may write there.
@@ -556,6 +558,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     first, *others = cluster.nodes
     late_node.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
+    monkeypatch.setenv("DANUBE_RAFT_TIMEOUT", f"{BUSY_TIMEOUT_MS}ms")
 
     # Below level 2 no etcd port opens.
     has_etcd_ports = old_release.feature_level > 1
@@ -589,7 +592,9 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
             for name, endpoints in {"guest": cluster.endpoints, "greedy": cluster.endpoints[::-1]}.items()
         ]
         broker = str(tmp_path / "broker.key")
-        result = run_under_client_load(cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker)
+        result = run_under_client_load(
+            cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker, UPGRADE_TIME_SCALE="4"
+        )
         check_ids(result.ids)
         stop_event.set()
         assert min(intruder.result(START_S) for intruder in intruders) > 1

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LIMIT_S = 170
+LIMIT_S = 900
 SAMPLE = 9
 """The sampling interval over files and kinds of corruption. The script tests all of them, several times."""
 

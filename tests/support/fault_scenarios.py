@@ -82,7 +82,7 @@ def black_hole_follower(cluster):
     cluster.isolate(follower)
 
     def heal():
-        leader_status, follower_status = cluster.status(leader), cluster.status(follower)
+        leader_status, follower_status = cluster.await_status(leader), cluster.await_status(follower)
         assert follower_status["applied_index"] < leader_status["commit_index"], "the follower was never partitioned"
         cluster.heal()
 

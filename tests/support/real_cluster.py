@@ -181,6 +181,10 @@ class RealCluster:
         except DanubeRaftError:
             return None
 
+    def await_status(self, node):
+        """The status of a running node, which may need several attempts on a busy machine."""
+        return self.until(lambda: self.status(node), f"the status of {node.name}")
+
     def leader(self):
         """The leader, if it and a majority agree on that. The newest term wins."""
         statuses = [(node, status) for node in self.nodes if (status := self.status(node))]
@@ -225,7 +229,9 @@ class RealCluster:
         self.until(lambda: has_voters(endpoints, expected), f"the voters {expected}", wait_s)
 
     def term(self):
-        return max(int(status["term"]) for node in self.nodes if (status := self.status(node)))
+        """The highest term of the nodes that respond."""
+        statuses = self.until(lambda: list(filter(None, map(self.status, self.nodes))), "the status of any node")
+        return max(int(status["term"]) for status in statuses)
 
     def store(self, preferred=0, **settings):
         """A client that prefers that node and fails over to the others."""

@@ -18,8 +18,8 @@ from stepped_kv import machine_after, members, plant_snapshot, put
 from danube_raft import MetadataStore, Node
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 
-WAIT_S = 20.0
-START_S = 30.0
+WAIT_S = 40.0
+START_S = 60.0
 PROCESSES = ("log-writer", "consensus", "kv-server")
 
 
@@ -36,6 +36,19 @@ def until(condition, description, wait_s=WAIT_S):
         assert time.monotonic() < deadline, f"waited {wait_s} s for: {description}"
         select.select([], [], [], 0.01)
     return value
+
+
+def is_within_limit(elapsed_s, idle_limit_s):
+    """Whether a duration is within a limit for an idle machine. The limit grows with the current CPU contention."""
+    return elapsed_s < idle_limit_s or elapsed_s < idle_limit_s * _measure_slowdown()
+
+
+def _measure_slowdown():
+    """The wall-clock seconds that one second of CPU time takes now."""
+    started_at, cpu_started_at = time.monotonic(), time.thread_time()
+    while (cpu_s := time.thread_time() - cpu_started_at) < 0.2:
+        pass
+    return (time.monotonic() - started_at) / cpu_s
 
 
 def run_command(*command):

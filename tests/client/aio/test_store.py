@@ -81,6 +81,7 @@ async def test_concurrent_puts_share_connection_and_frames(node):
     assert len(node.bodies) < 100
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_frames_stay_within_size_limit(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
@@ -88,6 +89,7 @@ async def test_frames_stay_within_size_limit(node):
     assert len(node.bodies) == 4, "two puts fit into one frame"
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_writes_in_flight_are_limited(node):
     async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:
         node.script += [HOLD] * WRITES_MAX
@@ -148,6 +150,7 @@ async def test_request_fails_at_its_deadline(node, endpoint, monkeypatch):
 # ---------------------------------------------------------------- cancelled
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_cancelled_write_frees_serial_and_ignores_late_reply(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
@@ -177,6 +180,7 @@ async def test_request_cancelled_before_send_is_never_sent(node):
         assert [put[wire.ARGS + 1] for put in node.requests_for("put")] == [b"9"]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_cancelled_permit_waiter_does_not_block_others(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
     async with AsyncMetadataStore(node.endpoint) as store:
@@ -251,6 +255,7 @@ def test_stores_in_separate_loops_work_concurrently(node):
 # ---------------------------------------------------------------- the end
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_aclose_awaits_requests_in_flight_and_rejects_new_ones(node):
     store = AsyncMetadataStore(node.endpoint)
     node.script.append(HOLD)
@@ -304,6 +309,7 @@ async def test_watch_starts_when_awaited_entered_or_iterated(node):
         assert (await next_event).value == 2
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_cancelled_watch_read_loses_no_event(node):
     async with AsyncMetadataStore(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         received = []
@@ -402,6 +408,7 @@ async def test_waiting_watch_detects_event_and_disconnect(node):
         await expect_event(watch, 3)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_watch_closed_while_starting_never_subscribes(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
@@ -469,6 +476,7 @@ async def test_sent_write_is_uncertain_at_socket_limit(node, monkeypatch):
         assert has_no_request_state(store)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_large_writes_take_more_permits_and_keep_order(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITES_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:

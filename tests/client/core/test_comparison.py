@@ -133,8 +133,8 @@ def test_swap_times_out_under_constant_contention(node, open_store):
         record = ("/k", NONCANONICAL_JSON + padding, 5, 5, 1, 0, 0)
         return codec.pack(node._reply(request[wire.REQUEST_ID], 0, False, 5, 1, record))
 
-    node.script += [fail_comparison] * 10_000
-    with open_store(node.endpoint, timeout_ms=100) as store, pytest.raises((Rejected, Uncertain)):
+    node.script += [fail_comparison] * 100_000
+    with open_store(node.endpoint, timeout_ms=1_000) as store, pytest.raises((Rejected, Uncertain)):
         store.compare_and_swap("/k", VALUE, "new")
     assert len(node.requests_for("compare_and_swap")) > 1
 

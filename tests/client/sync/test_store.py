@@ -54,6 +54,7 @@ def test_put_returns_previous_record_on_request(store):
     assert store.put_with_ttl("/a", 4, 500, prev=True).previous is not None
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_listing_pages_use_revision_of_first_page(node, store):
     for number in range(8):
         store.put(f"/t/{number}", number)
@@ -133,6 +134,7 @@ def test_write_with_lost_reply_is_retried_and_applied_once(node, store):
     assert node.revision == 2
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_overloaded_node_is_retried_with_same_serial(node, store):
     node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.NoLeader())]
     assert store.put("/a", 1).version == 1
@@ -140,8 +142,8 @@ def test_overloaded_node_is_retried_with_same_serial(node, store):
 
 
 def test_late_reply_to_earlier_request_is_ignored(node, store, open_store, threads):
-    node.script += [HOLD, DROP]
-    with pytest.raises(errors.Timeout), open_store(node.endpoint, timeout_ms=150) as short_timeout_store:
+    node.script += [HOLD, *[DROP] * 9]
+    with pytest.raises(errors.Timeout), open_store(node.endpoint, timeout_ms=600) as short_timeout_store:
         short_timeout_store.get("/a")
     node.script.clear()
     node.script += [HOLD]
@@ -171,6 +173,7 @@ def test_unanswered_write_is_uncertain(node, open_store):
             store.put("/a", 1)
         assert caught.value.details["serial"] == 1
         node.script.clear()
+        set_timeout(store, 20_000)
         store.put("/a", 2)
         assert node.requests[-1][wire.SERIAL : wire.LOW_WATER + 1] == (2, 2)
 
@@ -184,9 +187,10 @@ def test_unreachable_cluster_raises_no_connection(open_store):
 
 
 def test_timed_out_write_is_not_delivered_after_restart(node, open_store):
-    with open_store(node.endpoint, timeout_ms=200) as store:
+    with open_store(node.endpoint) as store:
         store.put("/a", 1)
         node.close_port()
+        set_timeout(store, 200)
         with pytest.raises((errors.NoConnection, errors.Uncertain)):
             store.put("/a", 2)
         node.open_port()
@@ -276,6 +280,7 @@ def test_write_without_free_serial_raises_overloaded(node, open_store, monkeypat
         assert store.put("/a", 2).version == 1
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_close_completes_requests_in_flight_and_rejects_new_ones(node, threads):
     store = MetadataStore(node.endpoint)
     node.script.append(HOLD)
@@ -332,7 +337,7 @@ def test_status_queries_given_endpoint(node, open_store):
 def test_thread_without_free_channel_raises_overloaded(node, monkeypatch, threads):
     monkeypatch.setattr("danube_raft.client.sync.pool.CHANNELS_MAX", 1)
     node.script += [DROP] * 30
-    with MetadataStore(node.endpoint, timeout_ms=400) as store:
+    with MetadataStore(node.endpoint, timeout_ms=1_500) as store:
         first = threads.submit(store.get, "/a")
         node.until(lambda: node.requests_for("get"))
         store._timeout_ms = 50
