@@ -108,15 +108,8 @@ def bench(
     figures["at"] = at.value
     with contextlib.closing(_connect(settings, endpoints, connections)) as load:
         cpu_meter = CpuMeter(processes)
-        benchmark = Benchmark(
-            load,
-            cpu_meter,
-            _random_key_indexes(clients, total, keys),
-            path,
-            keys,
-            _make_value(value_size),
-            settings.timeout_ms,
-        )
+        key_indexes, value = _random_key_indexes(clients, total, keys), _make_value(value_size)
+        benchmark = Benchmark(load, cpu_meter, key_indexes, path, keys, value, settings.timeout_ms)
         with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load, path):
             result, events = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
     figures |= events | summarize(result, cpu_meter) | {"measures": "server-capacity"}
