@@ -130,6 +130,20 @@ class Declaration:
         return values[:count]
 
 
+_ITEM_NAMES = [f"item_{index}" for index in range(16)]
+_Items = namedtuple("_Items", _ITEM_NAMES)  # type: ignore[misc]  # noqa: PYI024
+_ITEM_ACCESSORS = [getattr(_Items, name) for name in _ITEM_NAMES]
+"""The descriptors with which a named tuple reads its items. They are twice as fast as properties."""
+
+
+def _compile_constructor_and_call(cls: Any, *args: Any, **kwargs: Any) -> Any:
+    """The `__new__` of an operation until its first use. Compiling all constructors would slow down every import."""
+    names = [field.name for field in cls.declared_fields]
+    defaults = [field.default for field in cls.declared_fields if field.default is not REQUIRED]
+    cls.__new__ = namedtuple(cls.__name__, names, defaults=defaults).__new__  # noqa: PYI024
+    return cls.__new__(cls, *args, **kwargs)
+
+
 @dataclass_transform()
 class Operation(tuple[object, ...], Generic[ResultT]):
     """The arguments of an operation or transaction step whose result is a `ResultT`.
@@ -148,8 +162,8 @@ class Operation(tuple[object, ...], Generic[ResultT]):
         cls._options = cls._options | options
         for base in vars(cls).get("__orig_bases__", ()):
             (cls._result_type,) = base.__args__
-        if cls.__annotations__:
-            cls._add_fields()
+        cls._add_fields()
+        cls.__new__ = _compile_constructor_and_call  # type: ignore[method-assign]
         if name:
             has_method = cls.required_permissions is not Operation.required_permissions
             assert has_method != ("requires" in cls._options), f"{name} must declare its permissions in exactly one way"
@@ -157,21 +171,24 @@ class Operation(tuple[object, ...], Generic[ResultT]):
 
     @classmethod
     def _add_fields(cls) -> None:
-        """Give the class the constructor and the accessors of a named tuple with its annotated fields."""
-        cls.declared_fields += tuple(
-            Argument(name, annotation.__metadata__[0], vars(cls).get(name, REQUIRED))
-            for name, annotation in cls.__annotations__.items()
-        )
-        names = [field.name for field in cls.declared_fields]
-        defaults = [field.default for field in cls.declared_fields if field.default is not REQUIRED]
-        template = namedtuple(cls.__name__, names, defaults=defaults)  # type: ignore[misc]  # noqa: PYI024
-        for attribute in ("__new__", "__getnewargs__", "__repr__", "_make", "_replace", *names):
-            setattr(cls, attribute, vars(template)[attribute])
+        """Append the annotated fields to the inherited ones, and replace their defaults with accessors."""
+        for name, annotation in cls.__annotations__.items():
+            field = Argument(name, annotation.__metadata__[0], vars(cls).get(name, REQUIRED))
+            setattr(cls, name, _ITEM_ACCESSORS[len(cls.declared_fields)])
+            cls.declared_fields += (field,)
 
-    if TYPE_CHECKING:
+    def _replace(self, **changes: object) -> Self:
+        """Return a copy with some fields changed. The project's mypy plugin checks their names and types."""
+        values = [changes.pop(field.name, value) for field, value in zip(self.declared_fields, self, strict=True)]
+        assert not changes, f"{type(self).__name__} has no field {', '.join(changes)}"
+        return new_tuple(type(self), values)
 
-        def _replace(self, **changes: object) -> Self:
-            """Return a copy with some fields changed. The project's mypy plugin checks their names and types."""
+    def __getnewargs__(self) -> WireArray:
+        return tuple(self)
+
+    def __repr__(self) -> str:
+        items = [f"{field.name}={value!r}" for field, value in zip(self.declared_fields, self, strict=False)]
+        return f"{type(self).__name__}({', '.join(items)})"
 
     def required_permissions(self) -> RequiredPermissions:
         """The permissions that the sender needs.
