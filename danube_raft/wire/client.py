@@ -31,7 +31,6 @@ from danube_raft.errors import InvalidArgument, ProtocolVersion
 from danube_raft.wire import arguments, codec
 from danube_raft.wire.codec import WireArray, new_tuple, read_as
 from danube_raft.wire.declarations import WRITE, Operation
-from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.records import WireEvent
@@ -93,8 +92,6 @@ DELETE_EVENT: Final = 1
 FRAME_EVENTS: Final = 0
 FRAME_PROGRESS: Final = 1
 """The kinds of frames on a watch's stream."""
-
-EMPTY_READ = (EMPTY_RANGE_READ.declaration.name, EMPTY_RANGE_READ.to_wire())
 
 
 class ErrorResult(NamedTuple):

@@ -232,23 +232,6 @@ def count_items(branch: Branch) -> int:
     return count
 
 
-Step = tuple[Any, ...]
-SHORT = SHORT_FORM
-
-
-def full(step: Step) -> Step:
-    """The step with defaults for the arguments that it leaves out."""
-    return (step[0], *parse_step(step))
-
-
-def iter_steps(*branches: tuple[Step, ...]) -> Iterator[Step]:
-    """Like `walk_steps`, without names."""
-    for step in chain.from_iterable(branches):
-        yield step
-        if step[0] == TXN:
-            yield from iter_steps(*step[2:])
-
-
 # ---------------------------------------------------------------- validators, see `arguments`
 
 
