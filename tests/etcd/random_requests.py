@@ -54,7 +54,7 @@ class RandomRequests(Random):
         return self.choice(EXTREMES) if self.random() < 0.25 else self.randrange(5)
 
     def past_revision(self):
-        return self.stream_id() if self.random() < 0.3 else self.revision + 1 - self.randrange(20)
+        return self.number() if self.random() < 0.3 else self.revision + 1 - self.randrange(20)
 
     def lease(self):
         return self.choice((0, *LEASES))
@@ -77,7 +77,7 @@ class RandomRequests(Random):
             **self.span(0.8),
             **self.flags("serializable", "keys_only"),
             **self.flags("count_only", chance=0.1),
-            **self.optional_fields(0.4, limit=self.stream_id(), sort_order=self.option(3), sort_target=self.option(5)),
+            **self.optional_fields(0.4, limit=self.number(), sort_order=self.option(3), sort_target=self.option(5)),
             **self.optional_fields(0.2, revision=self.past_revision()),
             **self.optional_fields(0.08, **{name: self.past_revision() for name in FILTERS}),
         }
@@ -101,7 +101,7 @@ class RandomRequests(Random):
     def compare(self):
         target = self.option(5)
         field = COMPARE_FIELDS[target % 5 if self.random() < 0.9 else self.randrange(5)]
-        expected = {"version": self.stream_id, "value": self.value, "lease": self.lease}.get(field, self.past_revision)
+        expected = {"version": self.number, "value": self.value, "lease": self.lease}.get(field, self.past_revision)
         return {**self.span(0.3), "target": target, "result": self.option(4), field: expected()}
 
     def txn(self, depth=0):
