@@ -88,8 +88,8 @@ REJECTION_CASES = {
         [OLD_SECRET],
         key_line(FOREIGN_SECRET),
         (
-            "failed to authenticate as a node of the cluster that the given key is for: .* danube-raft user key add USER "
-            "HOLDER"
+            "failed to authenticate as a node of the cluster that the given key is for: .* "
+            "danube-raft user key add USER HOLDER"
         ),
     ),
     "missing": ([OLD_SECRET], None, "requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file"),
