@@ -1,4 +1,4 @@
-"""The leader's membership decisions. `raft/membership_change.py` executes them; `member_requests.py` handles operator requests.
+"""The leader's membership decisions, which `raft/membership_change.py` executes. See also `member_requests.py`.
 
 - A node joins automatically by sending Join until it is a member. The leader first lets it catch up outside the
   configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up

@@ -33,16 +33,14 @@ from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
 from danube_raft.wire.watch_operations import WatchCreditOp
 
-Reply = tuple[Any, ...]
-"""A response in the node's wire format; see `wire/client.py`."""
-ReplyCallback = Callable[[Reply], None]
+ReplyCallback = Callable[[WireReply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 _CALLBACK: Final = 0
@@ -74,7 +72,7 @@ OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many re
 log = logging.getLogger("danube_raft.etcd")
 
 
-def _deliver(callback: ReplyCallback, reply: Reply) -> None:
+def _deliver(callback: ReplyCallback, reply: WireReply) -> None:
     """Invoke a response callback. A failure for one client must not prevent the responses to others."""
     try:
         callback(reply)
@@ -96,7 +94,7 @@ def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
         yield frame
 
 
-def _decode_replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
+def _decode_replies(body: bytes, watches: Container[int]) -> Iterator[WireReply]:
     """Yield the replies in a message of the node, and decode a frame only once for all `watches` that get it.
 
     Those replies are adjacent and differ only in the request ID:
@@ -214,7 +212,7 @@ class NodeLink:
         return request_id
 
     def _count_as_poll(self, callback: ReplyCallback) -> ReplyCallback:
-        def on_reply(reply: Reply) -> None:
+        def on_reply(reply: WireReply) -> None:
             self._poll_count -= 1
             callback(reply)
 
