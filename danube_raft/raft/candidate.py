@@ -93,6 +93,7 @@ def become_pre_candidate(state: RaftState) -> None:
 
 
 def become_candidate(state: RaftState, transfer: bool = False) -> None:
+    """Enter the next term, vote for this node, and request the other votes once that vote is durable."""
     state.role = CANDIDATE
     state.leader_id = 0
     state.votes = {}
