@@ -1,4 +1,4 @@
-"""Entry point of the child processes: `python -m danube_raft.node.process_name NAME DATA-DIR`.
+"""Entry point of the child processes: `python -m danube_raft.node.process NAME DATA-DIR`.
 
 The command line identifies the process in `ps`; the directory is there for no other purpose. The child reads its
 `Boot` as one line from standard input. The supervisor keeps that pipe open, and the child shuts down gracefully when

@@ -1,4 +1,4 @@
-"""`danube-raft identity recover`: creates a new single-node cluster from the latest surviving state of an old cluster.
+"""`danube-raft node recover`: creates a new single-node cluster from the latest surviving state of an old cluster.
 
 - The state comes from a stopped node's data directory or from a saved snapshot. In a data directory, it is the newest
   intact snapshot plus all intact log entries that follow it. All of these entries are treated as committed, because it

@@ -1,4 +1,4 @@
-"""The load of Danube brokers. `scripts/bench broker_load` starts ten brokers, and adds more until requests are late.
+"""The load of Danube brokers. `scripts/bench danube` starts ten brokers, and adds more until requests are late.
 
     python -m tests.bench.broker_load FIRST TOPICS SPEED ENDPOINTS     ten brokers
 

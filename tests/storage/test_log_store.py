@@ -119,7 +119,7 @@ def test_info_logs_and_manifest_stay_bounded(path, monkeypatch):
 
 
 def test_permission_error_does_not_blame_disk(path):
-    """An operator has run `node scan_log` as root, and the node cannot open its log."""
+    """An operator has run `node recover` as root, and the node cannot open its log."""
     rocksdb_message = f"IO error: While open a file for appending: {path}/000004.log: Permission denied"
     error = RocksDatabase(path, print).convert_error(Exception(rocksdb_message), "open the log")
     assert isinstance(error, DiskFailed)
