@@ -130,7 +130,7 @@ class AsyncStoreApplication:
             self.counts["mirrors"] += 1
             while self.running:
                 history.sample(mirror)
-                await self._loop.sleep(self._rng.expovariate(1 / MEAN_PAUSE_S))
+                await self._loop.wait_virtual(self._rng.expovariate(1 / MEAN_PAUSE_S))
                 with suppress(errors.DanubeRaftError):
                     await self._rng.choice(
                         (
@@ -157,7 +157,7 @@ class AsyncStoreApplication:
             history.sample(mirror)
             if history.is_fully_reported():
                 return
-            await self._loop.sleep(POLL_INTERVAL_S)
+            await self._loop.wait_virtual(POLL_INTERVAL_S)
         raise Violation(f"a mirror reported {history.reported_contents} but contains {history.samples[-1][1]}")
 
     async def _write_and_await_mirror(self, mirror):
@@ -186,7 +186,7 @@ class AsyncStoreApplication:
             count = self._rng.randrange(*LARGE_DELETE_KEY_RANGE)
             for number in range(count):
                 await self._store.put(f"{prefix}{number}", number)
-            await self._loop.sleep(self._rng.expovariate(1 / MEAN_PAUSE_S))
+            await self._loop.wait_virtual(self._rng.expovariate(1 / MEAN_PAUSE_S))
             deleted_count = await self._store.delete_prefix(prefix)
             if deleted_count != count:
                 raise Violation(f"{deleted_count} of {count} keys below {prefix} were deleted")
@@ -217,7 +217,7 @@ class AsyncStoreApplication:
                 self._loop.pause_for(self._rng.randrange(3 * lock.ttl_ms) * MS)
                 self.counts["lock_holders_paused"] += 1
             await self._write_fenced(name, lock)
-            await self._loop.sleep(self._rng.random() * lock.ttl_ms / 1_000)
+            await self._loop.wait_virtual(self._rng.random() * lock.ttl_ms / 1_000)
 
     async def _write_fenced(self, name, lock):
         outcome = await self._store.txn(when(lock.fence).then(Key(FENCED_PREFIX + name).put(lock.token)))

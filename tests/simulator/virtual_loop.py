@@ -58,7 +58,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         for handle, time in self._pending_handles.items():
             schedule.at(time, self._run, handle)
 
-    async def sleep(self, seconds):
+    async def wait_virtual(self, seconds):
         """Wait for this many virtual seconds."""
         timer = self.create_future()
         self.call_later(seconds, resolve_future, timer)
