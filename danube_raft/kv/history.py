@@ -213,7 +213,8 @@ class History:
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
         """Return `_oldest_stats`, which is cached because a large revision can remain the oldest for a long time."""
         revision = self.events[0][MOD_REVISION]
-        if self._oldest_stats[0] != revision:
+        cached_revision, _, _ = self._oldest_stats
+        if cached_revision != revision:
             event_count = self.event_position(revision + 1)
             self._oldest_stats = revision, event_count, _total_cost(self.events[:event_count])
         return self._oldest_stats

@@ -77,7 +77,14 @@ from danube_raft.wire.commands import (
     unpack_batch,
 )
 from danube_raft.wire.declarations import EmptyResult, Handlers, RemovedResult
-from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
+from danube_raft.wire.entry import (
+    KIND_BATCH,
+    KIND_CONFIGURATION,
+    NO_ORIGIN,
+    ORIGIN_NODE_ID,
+    Entry,
+    unpack_configuration,
+)
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
@@ -156,7 +163,7 @@ class Machine:
         self.applied_term = entry.term
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
         self.wall_ms = entry.wall_ms
-        self._origin_node = entry.origin[0]
+        self._origin_node = entry.origin[ORIGIN_NODE_ID]
         self.sessions.drop_idle(self.cluster_ms)
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:

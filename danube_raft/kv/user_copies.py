@@ -21,9 +21,9 @@ from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
 
 def keys_to_write(history: History, name: str) -> list[AnyKey]:
     """Return the keys that a change of this user writes or deletes while copies are enabled, sorted."""
-    keys: list[AnyKey] = [USERS_PREFIX + name, USER_COPIES_PREFIX + name]
-    is_copied = _has_copy(history, name) if keys[0] in history.records else keys[1] not in history.records
-    return keys if is_copied else keys[:1]
+    user_key, copy_key = USERS_PREFIX + name, USER_COPIES_PREFIX + name
+    is_copied = _has_copy(history, name) if user_key in history.records else copy_key not in history.records
+    return [user_key, copy_key] if is_copied else [user_key]
 
 
 def _has_copy(history: History, name: str) -> bool:

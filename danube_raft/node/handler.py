@@ -131,6 +131,12 @@ def unpack_caller(envelope: Envelope) -> tuple[bytes, bytes]:
     return (user, host) if separator else (b"", b"")
 
 
+def is_from_superuser(envelope: Envelope) -> bool:
+    """Whether the envelope names `SUPERUSER` as its caller. Any client can forge that."""
+    user, _ = unpack_caller(envelope)
+    return user == SUPERUSER
+
+
 class FromClient(NamedTuple):
     """One body of requests, and the address of the replies."""
 

@@ -16,11 +16,18 @@ from danube_raft.config import Config
 from danube_raft.raft import candidate, follower, leader, membership_change, transfer
 from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS, adopt_term, reject_stale_term
 from danube_raft.raft.membership import ConfigurationEntry
-from danube_raft.raft.output import ORIGIN_NODE, Output, RandomSource, ReadId, Rejection
+from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import KIND_CONFIGURATION, NO_ORIGIN, Configuration, Entry, pack_configuration
+from danube_raft.wire.entry import (
+    KIND_CONFIGURATION,
+    NO_ORIGIN,
+    ORIGIN_NODE_ID,
+    Configuration,
+    Entry,
+    pack_configuration,
+)
 
 
 class Core:
@@ -153,7 +160,7 @@ class Core:
         state = self._state
         state.advance_time(now)
         if state.role == LEADER:
-            leader.read_index(state, read_id, read_id[ORIGIN_NODE] if witnessed_term == state.term else 0)
+            leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if witnessed_term == state.term else 0)
         else:
             state.read_results.append((read_id, NOT_LEADER))
 
@@ -278,7 +285,9 @@ class Core:
         is_member = state.membership.has_member(state.node_id)
         if self._reported_role != (current_role := (state.role, state.term, state.leader_id, is_member)):
             self._reported_role = current_role
-            role = local.Role(*current_role[:3], state.clock.time_ms, state.now, state.commit_index, is_member)
+            role = local.Role(
+                state.role, state.term, state.leader_id, state.clock.time_ms, state.now, state.commit_index, is_member
+            )
         new_configuration = None
         if self._reported_configuration is not state.membership.configuration:
             self._reported_configuration = new_configuration = state.membership.configuration

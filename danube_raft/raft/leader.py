@@ -27,12 +27,12 @@ from collections.abc import Container
 
 from danube_raft.config import NEVER
 from danube_raft.raft import membership_change, quorum, transfer
-from danube_raft.raft.output import ORIGIN_NODE, ReadId, Rejection
+from danube_raft.raft.output import ReadId, Rejection
 from danube_raft.raft.progress import PROBE, REPLICATE, SNAPSHOT, PeerProgress
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import LEADER, LeaderState, RaftState
 from danube_raft.wire import peer
-from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, Entry
+from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, ORIGIN_NODE_ID, Entry
 
 OVERLOADED = Rejection("overloaded", 0)
 MAX_DEFER_MS = 5
@@ -76,7 +76,7 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     if unacked_bytes and unacked_bytes + size > config.unacked_write_max_bytes:
         return OVERLOADED
     state.append_as_leader(KIND_BATCH, payload, wall_ms, origin)
-    _record_awaited_index(state.as_leader, origin[ORIGIN_NODE], state.log.last_index)
+    _record_awaited_index(state.as_leader, origin[ORIGIN_NODE_ID], state.log.last_index)
     return None
 
 
@@ -98,7 +98,7 @@ def read_index(state: RaftState, read_id: ReadId, witness: int) -> None:
 
 def _complete_read(state: RaftState, leader_state: LeaderState, read_id: ReadId, index: int) -> None:
     state.read_results.append((read_id, index))
-    _record_awaited_index(leader_state, read_id[ORIGIN_NODE], index)
+    _record_awaited_index(leader_state, read_id[ORIGIN_NODE_ID], index)
 
 
 def tick(state: RaftState) -> None:

@@ -11,15 +11,16 @@ Rules for the caller:
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, Entry
 
 ReadId = tuple[int, int, int]
-"""(node, boot epoch, counter). Each retry has a new ID, because a reply to an earlier attempt may be stale."""
-ORIGIN_NODE: Final = 0
-"""Position of the node ID in a `ReadId` and in the origin of a batch, which both arrive as plain tuples."""
+"""(node ID, boot epoch, counter), indexed like `Entry.origin`.
+
+Each retry has a new ID, because a reply to an earlier attempt may be stale.
+"""
 
 
 class RandomSource(Protocol):

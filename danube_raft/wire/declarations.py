@@ -121,7 +121,11 @@ class Declaration:
         return new_tuple(self.operation_type, values)
 
     def omit_defaults(self, values: WireArray, min_count: int | None = None) -> WireArray:
-        """Drop trailing arguments that have their defaults. See `Operation.to_wire`."""
+        """Drop trailing arguments that have their defaults. See `Operation.to_wire`.
+
+        Values are compared by identity, so that a 0 in place of False is kept and fails validation. The default of an
+        added argument must therefore be None, a bool or 0, which keep their identity when they are decoded.
+        """
         count, defaults = len(values), self.defaults
         if min_count is None:
             min_count = self.max_arguments - self.added_arguments

@@ -10,7 +10,7 @@ none of them. It contains only types and their encodings, and no logic.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from danube_raft.wire import codec
 
@@ -26,6 +26,9 @@ LEAVING = "leaving"
 MEMBER_KINDS = (VOTER, LEARNER, LEAVING)
 
 NO_ORIGIN = (0, 0, 0)
+ORIGIN_NODE_ID: Final = 0
+ORIGIN_SEQ: Final = 2
+"""Indexes in `Entry.origin`, which is a plain tuple. `origin[:ORIGIN_SEQ]` identifies one boot of one kv-server."""
 
 ENTRY_OVERHEAD_BYTES = 64
 """Cost of an entry in addition to its payload, for every window that counts bytes."""

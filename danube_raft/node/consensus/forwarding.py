@@ -15,7 +15,7 @@ Batches are held until the end of the event-loop iteration, so that those that a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from danube_raft.errors import NoLeader
 from danube_raft.node.boot import Identity
@@ -24,12 +24,10 @@ from danube_raft.raft.output import ReadId
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import codec, local, peer
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.entry import ORIGIN_NODE_ID, ORIGIN_SEQ
 
 Origin = tuple[int, int, int]
 """(node ID, boot epoch, batch seq). A `ReadId` has the same layout. Both stay plain tuples, as on the wire."""
-ORIGIN_NODE_ID: Final = 0
-ORIGIN_SEQ: Final = 2
-"""`origin[:ORIGIN_SEQ]` identifies one boot of one kv-server."""
 
 
 class Forwarding:

@@ -29,7 +29,7 @@ from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
 from danube_raft.node.consensus.disk_space import DiskSpace
 from danube_raft.node.consensus.elections import Elections, RoundTrips
-from danube_raft.node.consensus.forwarding import ORIGIN_NODE_ID, Forwarding
+from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.member_changes import MemberChanges
@@ -59,7 +59,7 @@ from danube_raft.raft.output import Output, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
+from danube_raft.wire.entry import ORIGIN_NODE_ID, VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 APPLY_DELAY_MS = 5

@@ -31,8 +31,8 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, WireRecord
 from danube_raft.wire.transactions import DeleteRangeStep, PutStep, TxnOp
 
-SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
-"""The field name of each sort target."""
+ETCD_SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
+"""The field name of each value of etcd's `SortTarget` enum."""
 DESCEND: Final = 2
 
 
@@ -60,7 +60,7 @@ def read_range(request: Any) -> Procedure:
 
 def check_order(request: Any) -> None:
     """Raise EtcdError unless the sort options of a Range request are valid."""
-    if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(SORT_TARGETS):
+    if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(ETCD_SORT_TARGETS):
         raise server_error(Status.INVALID_ARGUMENT, "invalid sort option")
 
 
@@ -95,7 +95,7 @@ def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[N
     )  # fmt: skip
     reverse = request.sort_order == DESCEND and not request.sort_target
     limit = None if needs_sorting or request.count_only else positive_or_none(request.limit)
-    omits_values = request.keys_only and SORT_TARGETS[request.sort_target] != "value"
+    omits_values = request.keys_only and ETCD_SORT_TARGETS[request.sort_target] != "value"
     response, record_count = ChunkedRange(), 0
     unsorted: list[WireRecord] = []
     start, end = key_range(request)
@@ -143,7 +143,7 @@ def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[N
 
 def _filter_and_sort(request: Any, records: list[WireRecord]) -> list[WireRecord]:
     """The records that pass the revision filters, in the requested order."""
-    sort_key = itemgetter(RECORD_FIELDS[SORT_TARGETS[request.sort_target]])
+    sort_key = itemgetter(RECORD_FIELDS[ETCD_SORT_TARGETS[request.sort_target]])
     return sorted(
         (record for record in records if _passes_filters(request, record)),
         key=sort_key if request.sort_target else lambda record: key_bytes(record[KEY]),

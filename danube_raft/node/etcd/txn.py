@@ -10,7 +10,14 @@ from typing import Any, Final
 
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.kv import DESCEND, SORT_TARGETS, check_order, delete_range_step, positive_or_none, put_step
+from danube_raft.node.etcd.kv import (
+    DESCEND,
+    ETCD_SORT_TARGETS,
+    check_order,
+    delete_range_step,
+    positive_or_none,
+    put_step,
+)
 from danube_raft.node.etcd.records import (
     check_key,
     clamp,
@@ -150,7 +157,7 @@ def _range_step(request: Any) -> RangeStep:
         limit=1 if request.count_only else positive_or_none(request.limit),
         keys_only=request.keys_only or request.count_only,
         revision=positive_or_none(request.revision),
-        order=SORT_TARGETS[request.sort_target],
+        order=ETCD_SORT_TARGETS[request.sort_target],
         descending=request.sort_order == DESCEND,
         min_mod_revision=min_mod,
         max_mod_revision=max_mod,

@@ -97,7 +97,8 @@ class Access(Service):
 
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
-        user = unpack_caller(envelope)[0] if not self.has_keys or key == self._replica.identity.key else b""
+        is_trusted = not self.has_keys or key == self._replica.identity.key
+        user, _ = unpack_caller(envelope) if is_trusted else (b"", b"")
         if not user:
             return key
         if user == SUPERUSER:

@@ -132,14 +132,12 @@ class StatusService(Service):
     def record_sample(self, write_latencies: Histogram, now: int) -> None:
         """Record the activity since the last sample, if a new sample is due."""
         if self._samples.is_due(now):
-            previous_totals, self._sampled_totals = (
-                self._sampled_totals,
-                (self._replica.requests, self._replica.replies.errors.total()),
-            )
+            previous_requests, previous_errors = self._sampled_totals
+            requests, errors = self._sampled_totals = self._replica.requests, self._replica.replies.errors.total()
             self._samples.add(
                 now,
-                self._sampled_totals[0] - previous_totals[0],
-                self._sampled_totals[1] - previous_totals[1],
+                requests - previous_requests,
+                errors - previous_errors,
                 *write_latencies.summarize_recent(),
             )
 
@@ -274,8 +272,10 @@ class MemberService(Service):
             return
         to_send = list(self._unsent.values())
         if now >= self._retry_at:
-            pending = self._waiting.keys()
-            to_send += [retry for retry in pending if retry.request[0] != "change_members" and retry not in to_send]
+            for retry in self._waiting.keys():  # noqa: SIM118 -- not a dict
+                name, *_ = retry.request
+                if name != "change_members" and retry not in to_send:
+                    to_send.append(retry)
             self._retry_at = now + QUERY_RETRY_MS
         self._replica.send(*to_send)
         self._unsent.clear()

@@ -100,12 +100,14 @@ def _count_deleted_keys(chunk_result: Result) -> int:
     """
     match chunk_result:
         case (0, _, (True, tuple(steps))):
-            return sum([step[0] for step in steps if type(step) is tuple and step and type(step[0]) is int])
+            # The result of a `delete` step starts with the same field.
+            results = [DeletePrefixOp.read_result(step) for step in steps if type(step) is tuple and step]
+            return sum([result.removed_count for result in results if type(result.removed_count) is int])
     return 0
 
 
 class LargeDelete:
-    """A queued request. `size` is the number of keys that it deletes, according to this node's state."""
+    """A queued request. `key_count` is the number of keys that it deletes, according to this node's state."""
 
     def __init__(self, request: ClientRequest, key_count: int, chunks: DeleteChunks | None) -> None:
         self.request = request
@@ -254,8 +256,8 @@ class DeleteService(Service):
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
-        limits = config.history_max_events, config.history_max_bytes
-        if len(history.events) > HISTORY_OVERFLOW_FACTOR * limits[0] and history.next_compaction(*limits) is not None:
+        is_overflowing = len(history.events) > HISTORY_OVERFLOW_FACTOR * config.history_max_events
+        if is_overflowing and history.next_compaction(config.history_max_events, config.history_max_bytes) is not None:
             self._queue.appendleft(delete)
             self._pacer.ready_at = now + COMPACTION_CHECK_MS
             return

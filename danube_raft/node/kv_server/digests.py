@@ -22,7 +22,7 @@ import hashlib
 import logging
 from collections import deque
 from functools import partial
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
@@ -54,6 +54,13 @@ DIGEST_CHILD = b"dr-digest"
 NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
 
 log = logging.getLogger("danube_raft.kv_server")
+
+
+class _Comparison(NamedTuple):
+    """The verdict on the digest at a log index."""
+
+    entry_index: int
+    verdict: Verdict
 
 
 def hash_state(machine: Machine, encode: Encode) -> Work:
@@ -93,7 +100,7 @@ class DigestService(Service):
         """Indexes of the digests that were requested while this process was serving."""
         self._last_request_at = 0
         """Time at which this node last proposed or applied a digest request."""
-        self._last_comparison: tuple[int, Verdict] = (0, NO_VERDICT)
+        self._last_comparison = _Comparison(0, NO_VERDICT)
         self._difference = ""
         self._computed_count = self._failed_count = 0
         self._has_requested = False
@@ -126,8 +133,8 @@ class DigestService(Service):
             # A new cluster's readiness waits for this digest, so request another immediately.
             self._has_requested = False
             return
-        if self._last_comparison[1].is_majority_possible:
-            self._compare_reports(self._last_comparison[0], wait_for_reports=False)
+        if self._last_comparison.verdict.is_majority_possible:
+            self._compare_reports(self._last_comparison.entry_index, wait_for_reports=False)
         self._comparable_indexes.append(index)
         if self._worker.is_busy:
             log.info(
@@ -188,9 +195,9 @@ class DigestService(Service):
                 index, f"its digest at index {index} differs from the majority of voters ({hashes})"
             )
         previous = self._last_comparison
-        if index < previous[0]:
+        if index < previous.entry_index:
             return
-        self._last_comparison = (index, verdict)
+        self._last_comparison = _Comparison(index, verdict)
         if wait_for_reports and (verdict.is_majority_possible or self._last_comparison == previous):
             return
         if verdict.has_mismatch:
@@ -262,7 +269,7 @@ class DigestService(Service):
 
     def report(self) -> KvStatus:
         return {
-            "digest_index": self._last_comparison[0],
+            "digest_index": self._last_comparison.entry_index,
             "digest_difference": self._difference,
             "digest_pid": self._worker.pid,
             "digests": self._computed_count,

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
@@ -37,6 +38,8 @@ READ_RETRY_MS = 200
 
 ReadBarrier = tuple[int, int]
 """The (revision, round ID) that a read waits for. A component that is 0 does not apply."""
+_REVISION: Final = 0
+_ROUND_ID: Final = 1
 
 ReadHandler = Callable[[ClientRequest, int], None]
 """Serves a request at the given time and reports its cost to `spend`. An error that it raises becomes the response."""
@@ -195,7 +198,7 @@ class ReadService(Service):
             del self._rounds_in_flight[round_id]
 
         def move_to_next_round(barrier: ReadBarrier) -> ReadBarrier:
-            if barrier[1] not in rounds:
+            if barrier[_ROUND_ID] not in rounds:
                 return barrier
             self._unsent_reads += 1
             return 0, self._next_round_id
@@ -232,7 +235,7 @@ class ReadService(Service):
         ready_rounds.add(0)
         revision, slow_log = machine.revision, self._replica.slow_log
         for (_, round_id), request in self._waiting.pop_matching(
-            lambda barrier: barrier[0] <= revision and barrier[1] in ready_rounds
+            lambda barrier: barrier[_REVISION] <= revision and barrier[_ROUND_ID] in ready_rounds
         ):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 stages = (

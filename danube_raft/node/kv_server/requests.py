@@ -14,7 +14,7 @@ import msgpack
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
-from danube_raft.node.handler import CLIENTS, SUPERUSER, Envelope, unpack_caller
+from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
 from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
 from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
@@ -127,7 +127,7 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
     The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own
     behalf.
     """
-    return status == LeaseExists.code and unpack_caller(envelope)[0] == SUPERUSER
+    return status == LeaseExists.code and is_from_superuser(envelope)
 
 
 class Replies:

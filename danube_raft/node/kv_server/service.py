@@ -256,9 +256,9 @@ class PendingRequests(Generic[K]):
         quota.queues.append(self)
         self.waiting_commands = self.waiting_bytes = 0
         self._requests: dict[int, tuple[K, ClientRequest]] = {}
-        """Requests by number, in arrival order."""
+        """Requests by ticket, in arrival order."""
         self._deadlines: list[tuple[int, int]] = []
-        """A heap of (deadline, number). Entries of removed requests are discarded lazily."""
+        """A heap of (deadline, ticket). Entries of removed requests are discarded lazily."""
         self._last_ticket = 0
 
     def __len__(self) -> int:
@@ -286,17 +286,17 @@ class PendingRequests(Generic[K]):
         return [self._pop(ticket) for ticket in tickets]
 
     def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
-        waiter = self._requests.pop(ticket)
+        key, request = self._requests.pop(ticket)
         self.waiting_commands -= 1
-        self.waiting_bytes -= waiter[1].size
+        self.waiting_bytes -= request.size
         self._quota.invalidate()
-        return waiter
+        return key, request
 
     def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose deadline has passed."""
         overdue = []
         while self._deadlines and self._deadlines[0][0] <= now:
-            ticket = heapq.heappop(self._deadlines)[1]
+            _, ticket = heapq.heappop(self._deadlines)
             if ticket in self._requests:
                 overdue.append(self._pop(ticket))
         return overdue

@@ -229,7 +229,7 @@ class Usage:
         if len(self._senders) >= CONNECTIONS_MAX:
             self._senders.clear()
         host, port = self._peer_address(descriptor)
-        forwarded_host = unpack_caller(envelope)[1]
+        _, forwarded_host = unpack_caller(envelope)
         if forwarded_host and not self._is_trusted(key):
             forwarded_host = b""
         if forwarded_host:

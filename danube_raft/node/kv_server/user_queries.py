@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import User
-from danube_raft.node.handler import SUPERUSER, unpack_caller
+from danube_raft.node.handler import is_from_superuser
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import Query
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -68,7 +68,7 @@ class UserQueries:
         return RoleListResult(listing), len(listing) + sum(map(len, listing.values()))
 
     def _login(self, request: ClientRequest) -> tuple[UserLoginResult, int]:
-        if unpack_caller(request.envelope)[0] != SUPERUSER:
+        if not is_from_superuser(request.envelope):
             raise PermissionDenied("user_login is only for the node's etcd port")
         accounts, name = self._replica.machine.users.accounts, request.parse(UserLoginOp).name
         account = accounts.by_name.get(name)

@@ -69,6 +69,12 @@ def _as_watch_key(key: Hashable) -> WatchKey:
     return cast("WatchKey", key)
 
 
+def _connection_id(key: WatchKey) -> bytes:
+    """The identity of a watch's connection, which is the first frame of its envelope."""
+    envelope, _ = key
+    return envelope[0]
+
+
 def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
     """Return the prefixes and options that select the events of a watch or poll."""
     options = EventOptions(prev=op.prev, keys_only=op.keys_only, puts=op.puts, deletes=op.deletes, latest=op.latest)
@@ -226,10 +232,10 @@ class WatchService(Service):
         if self._open_watches.pop(key, None) is not None:
             self._watches.remove(key)
             self._replaying.pop(key, None)
-            connection_watches = self._by_connection[key[0][0]]
+            connection_watches = self._by_connection[_connection_id(key)]
             connection_watches.discard(key)
             if not connection_watches:
-                del self._by_connection[key[0][0]]
+                del self._by_connection[_connection_id(key)]
             if not self._open_watches:
                 self.wake()
 
@@ -237,7 +243,7 @@ class WatchService(Service):
         """Close the watches of a closed connection."""
         for key in list(self._by_connection.get(identity, ())):
             self._drop(key)
-        for key in [key for key in self._overflowed if key[0][0] == identity]:
+        for key in [key for key in self._overflowed if _connection_id(key) == identity]:
             del self._overflowed[key]
         if not self._overflowed:
             self._notify_at = NEVER
@@ -245,7 +251,7 @@ class WatchService(Service):
     def connection_full(self, identity: bytes, now: int) -> None:
         """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
         overflowed = list(self._by_connection.get(identity, ()))
-        overflowed += [key for key in self._notifying if key[0][0] == identity]
+        overflowed += [key for key in self._notifying if _connection_id(key) == identity]
         for key in overflowed:
             self._drop(key)
             self._overflowed[key] = None

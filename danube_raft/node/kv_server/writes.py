@@ -372,7 +372,7 @@ class WriteService(Service):
         self._replica = replica
         self._access = access
         self._queue = queue
-        self._node_and_epoch = (replica.identity.node_id, replica.identity.boot_epoch)
+        self._node_id, self._boot_epoch = replica.identity.node_id, replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
@@ -457,9 +457,9 @@ class WriteService(Service):
         """
         machine = self._replica.machine
         node_id, boot_epoch, seq = entry.origin
-        if (node_id, boot_epoch) != self._node_and_epoch:
+        if node_id != self._node_id or boot_epoch != self._boot_epoch:
             machine.apply(entry)
-            if node_id == self._node_and_epoch[0]:
+            if node_id == self._node_id:
                 self._check_boot_epoch()
             return
         batch = self.batches.pop_applied(seq)
@@ -496,8 +496,8 @@ class WriteService(Service):
         """Respond to the batches that the new state covers, using the results cached in their sessions."""
         self._check_boot_epoch()
         machine = self._replica.machine
-        boot_epoch, seq = machine.origins.get(self._node_and_epoch[0], (0, 0))
-        if boot_epoch == self._node_and_epoch[1]:
+        boot_epoch, seq = machine.origins.get(self._node_id, (0, 0))
+        if boot_epoch == self._boot_epoch:
             covered, retries = self.batches.snapshot_installed(seq, now)
             for batch in covered:
                 self._respond_to_batch(batch, [cached_result(machine, command) for command in batch.commands])
@@ -510,11 +510,11 @@ class WriteService(Service):
         a stale copy, they would discard this process's batches as duplicates. The applied batches are in the log or in
         a snapshot, so the node detects the problem before it creates its first batch.
         """
-        last_applied = self._replica.machine.origins.get(self._node_and_epoch[0], (0, 0))
-        if last_applied > (self._node_and_epoch[1], self.batches.last_seq):
+        applied_epoch, applied_seq = self._replica.machine.origins.get(self._node_id, (0, 0))
+        if (applied_epoch, applied_seq) > (self._boot_epoch, self.batches.last_seq):
             raise RaftStateLost(
-                f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._node_and_epoch[1]}, but "
-                f"a batch from boot epoch {last_applied[0]} is already applied"
+                f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._boot_epoch}, but "
+                f"a batch from boot epoch {applied_epoch} is already applied"
             )
 
     def report(self) -> KvStatus:
