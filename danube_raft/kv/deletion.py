@@ -75,7 +75,7 @@ def next_delete_chunk(
             remaining_keys -= reserved.count_unreserved(history, subprefix, end)
             last_key = next(key for key in history.keys(subprefix, end, True) if not reserved.covers(history, key))
             key = None if end is None else first_key_from(end)
-    assert last_key is not None, "the prefix is not empty"
+    assert last_key is not None, "the prefix must contain a key"
     create_revision = history.records[last_key][CREATE_REVISION]
     return short_condition(field="create_revision", key=last_key, expected=create_revision), tuple(steps)
 

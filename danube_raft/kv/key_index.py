@@ -88,5 +88,5 @@ def _delete_keys(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
         return
     for key in keys:
         position = bisect_left(block, key, position)
-        assert block[position] == key, "only keys that are in the index are removed"
+        assert block[position] == key, "a removed key is missing from the index"
         del block[position]

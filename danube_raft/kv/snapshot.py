@@ -234,6 +234,6 @@ def _encode_blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
 
 
 def _pack_block(section: int, block: list[bytes]) -> bytes:
-    assert len(block) > 1 or len(block[0]) <= MAX_ITEM_BYTES, "the item is larger than any message"
+    assert len(block) > 1 or len(block[0]) <= MAX_ITEM_BYTES, "a snapshot item exceeds MAX_ITEM_BYTES"
     head = (codec.array_header(2), codec.pack(section), codec.array_header(len(block)))
     return b"".join((*head, *block))

@@ -31,7 +31,7 @@ class ClusterClock:
 
     def observe(self, term: int, time_ms: int) -> None:
         """Adopt the time that the leader of `term` reports, in a message or at the end of its snapshot."""
-        assert not self._is_running, "a leader follows no other leader's clock"
+        assert not self._is_running, "a leader must not adopt another leader's clock"
         if term > self._term or time_ms > self.time_ms:
             self.time_ms = time_ms
         self._term = max(self._term, term)

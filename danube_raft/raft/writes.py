@@ -136,7 +136,7 @@ class LogWrites:
 
         The log keeps its last index until the installation is durable.
         """
-        assert not self.is_dirty, "the caller takes the pending write first"
+        assert not self.is_dirty, "the pending write must be issued first"
         self.seq += 1
         self.inflight.append(InflightWrite(self.seq, last_index, 0, 0, now))
         return self.seq
@@ -144,14 +144,14 @@ class LogWrites:
     def reset(self, index: int) -> None:
         """An installed snapshot has replaced the whole log on disk, which now starts after `index`."""
         assert not any(write.size_bytes or write.truncate_from for write in self.inflight), (
-            "no entry overtakes the installation"
+            "no entry may be written during a snapshot installation"
         )
         self.inflight = deque(write._replace(last_index=index) for write in self.inflight)
         self.durable_index = index
 
     def ack(self, seq: int) -> list[PeerMessage]:
         """All writes up to `seq` are durable. Returns the messages that were held for them."""
-        assert self.durable_seq < seq <= self.seq, "acks come once and in order, for writes that were issued"
+        assert self.durable_seq < seq <= self.seq, "each issued write must be acknowledged once, in order"
         inflight = self.inflight
         last_index = self.durable_index
         while inflight and inflight[0].seq <= seq:

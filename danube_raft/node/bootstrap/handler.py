@@ -217,7 +217,7 @@ class Bootstrap(Handler):
         if self._me not in members:
             return f"the configuration does not include {_describe_member(self._me)}, or has different addresses for it"
         if requested.initialiser not in ids or requested.initialiser == self._me.node_id:
-            return f"the initialiser, node {requested.initialiser}, is not another member of the configuration"
+            return f"the bootstrap initiator, node {requested.initialiser}, is not another member of the configuration"
         return None
 
     def _describe_conflict(self, requested: FoundingRecord) -> str | None:

@@ -123,7 +123,7 @@ class Elections:
             self._log_event(
                 "kept",
                 role.term,
-                f"{name} is still the leader, after {_format_seconds(now - lost_at)} in doubt: {cause}",
+                f"{name} is still the leader, after {_format_seconds(now - lost_at)} without a known leader: {cause}",
                 now,
             )
         else:

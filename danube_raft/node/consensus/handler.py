@@ -274,7 +274,7 @@ class Consensus(Handler):
         self._snapshots.on_log_message(self._require_core(), message, now)
 
     def _require_core(self) -> Core:
-        assert self._core is not None, "the log-writer reports first what it has recovered"
+        assert self._core is not None, "the log-writer has not reported the recovered log yet"
         return self._core
 
     def _on_recovered(self, recovered: local.Recovered, now: int) -> None:

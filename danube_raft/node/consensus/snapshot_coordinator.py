@@ -122,7 +122,7 @@ class SnapshotCoordinator:
             self._has_kv_reported = True
             self._local_snapshots = message
         elif isinstance(message, local.SnapshotDone):
-            assert core is not None, "the kv-server loads a snapshot first"
+            assert core is not None, "the kv-server must load a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
             if message.index >= core.purged_index and self._retention.add_snapshot(message):
                 self._should_purge = True

@@ -73,7 +73,7 @@ class Node:
         if self._threads is not None:
             self._threads.start(timeout_s)
             return self
-        assert self._supervisor is None, "a node is started once"
+        assert self._supervisor is None, "the node is already started"
         self._supervisor = SupervisorProcess(self.config)
         try:
             self._await_ready(self._supervisor, timeout_s)
