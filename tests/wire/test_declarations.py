@@ -12,7 +12,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.transaction import Draft
-from danube_raft.wire import client
+from danube_raft.wire import client, codec
 from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operation
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
@@ -50,6 +50,14 @@ def test_every_operation_has_a_sample_and_describes_its_result():
     assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
     undescribed = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
     assert undescribed == [], 'end the docstring with "Result: …"'
+
+
+def test_added_arguments_are_omitted_after_decoding():
+    """Older nodes reject these arguments, and `omit_defaults` compares them with their defaults by identity."""
+    for declaration in (*OPERATIONS.values(), *STEPS.values()):
+        original_count = declaration.max_arguments - declaration.added_arguments
+        values = (None,) * original_count + codec.unpack(codec.pack(declaration.defaults[original_count:]))
+        assert len(declaration.omit_defaults(values)) == original_count, declaration.name
 
 
 @pytest.mark.parametrize("name", CLIENT_WRITES)
