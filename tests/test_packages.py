@@ -27,7 +27,7 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
 OFFLINE_OPTIONS = ("--no-deps", "--no-build-isolation")
 AUTHOR = ("-c", "user.name=tests", "-c", "user.email=tests@localhost")
 FIXTURES = """
-def test_fixtures(danube_store):
+def test_store_fixture_is_available(danube_store):
     danube_store.put("/a", 1)
     assert danube_store.get("/a").value == 1
 """
@@ -118,12 +118,12 @@ def test_sdist_excludes_tests_and_docs(checkout, wheels):
 
 def test_later_commit_builds_higher_version(checkout, wheels):
     """pip relies on this to replace an older build."""
-    built = Version(wheels[0].name.split("-")[1])
+    built_version = Version(wheels[0].name.split("-")[1])
     tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()
     commit = ("git", *AUTHOR, "commit", "--quiet", "--allow-empty", "--message", "Another one")
     run(*commit, cwd=checkout, GIT_COMMITTER_DATE=tomorrow)
     later = Version(run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1])
-    assert Version("0.1.0") < built < later
+    assert Version("0.1.0") < built_version < later
     assert later.local == "g" + run("git", "rev-parse", "--short", "HEAD", cwd=checkout).strip()
     run("git", "tag", "v0.4.0", cwd=checkout)
     assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.4.0"

@@ -1,4 +1,4 @@
-"""The fixtures for tests of other programs: real stores, of each test's own, and quick enough for every test."""
+"""The pytest fixtures for applications: each test gets its own real store, which starts quickly."""
 
 import os
 import random
@@ -19,27 +19,27 @@ from danube_raft import pytest_plugin
 
 gc.callbacks.append(lambda phase, info: None)  # as hypothesis does
 
-def test_one(danube_store):
+def test_first_test_gets_a_store(danube_store):
     assert danube_store.put("/a", 1).revision == 2
 
-def test_another_has_nothing_in_it(danube_store):
+def test_next_test_gets_an_empty_store(danube_store):
     assert danube_store.revision() == 1
 
 def test_first_request_may_need_the_newest_level(danube_store):
     danube_store.create_user("app")
     assert danube_store.disable_user_copies() == 0
 
-def test_it_is_quick():
-    took = []
+def test_node_fixture_starts_quickly():
+    durations_s = []
     for _ in range(50):
-        begun = time.monotonic()
+        started_at = time.monotonic()
         node = pytest_plugin.danube_node.__wrapped__()
         next(node)
-        took.append(time.monotonic() - begun)
+        durations_s.append(time.monotonic() - started_at)
         assert next(node, None) is None
-        if took[-1] < 0.25:
+        if durations_s[-1] < 0.25:
             break
-    assert min(took) < 0.25
+    assert min(durations_s) < 0.25
 """
 """The time limit allows for a busy machine. An idle machine takes 40 ms."""
 

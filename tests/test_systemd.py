@@ -55,8 +55,8 @@ def is_restarted_after(exit_status):
         name, cause = exit_status.name, "clean" if exit_status in CLEAN_SIGNALS else "signal"
     else:
         name, cause = str(exit_status), "code" if exit_status else "clean"
-    prevented = name in settings["RestartPreventExitStatus"].split()
-    return cause in RESTART_CAUSES[settings["Restart"]] and not prevented
+    is_restart_prevented = name in settings["RestartPreventExitStatus"].split()
+    return cause in RESTART_CAUSES[settings["Restart"]] and not is_restart_prevented
 
 
 def test_unit_restarts_crashed_node_but_not_stopped_node():
@@ -90,7 +90,7 @@ def test_unit_waits_for_readiness_without_timeout():
 
 
 def test_unit_keeps_running_after_child_is_oom_killed():
-    """By default systemd would stop the whole node then."""
+    """By default, systemd stops the whole unit if one of its processes is OOM-killed."""
     assert service()["OOMPolicy"] == "continue"
 
 

@@ -37,8 +37,8 @@ def measure_many_keys(directory: Path, scale: Scale) -> Figures:
         baseline = _measure_puts(nodes, PUT_LOAD, scale)
         key_count = max(PUT_LOAD.keys, scale.apply(KEYS))
         fill(nodes, key_count)
-        with_many_keys = _measure_puts(nodes, PUT_LOAD._replace(keys=key_count), scale)
-    return _compare_throughput(baseline, with_many_keys)
+        many_keys_figures = _measure_puts(nodes, PUT_LOAD._replace(keys=key_count), scale)
+    return _compare_throughput(baseline, many_keys_figures)
 
 
 def measure_idle_watchers(directory: Path, scale: Scale) -> Figures:

@@ -60,7 +60,7 @@ def test_progress_lines_continue_after_count_error(capture_stderr):
     assert stderr.getvalue().endswith(" s\n")
 
 
-def test_short_work_shows_no_progress(capture_stderr, monkeypatch):
+def test_short_operation_shows_no_progress_bar(capture_stderr, monkeypatch):
     stderr = capture_stderr(True)
     monkeypatch.setattr(progress, "INITIAL_DELAY_S", 60)
     with ProgressBar("deleting"):

@@ -53,9 +53,9 @@ def test_get_output_is_one_line_and_round_trips(data):
     output = format_value(data)
     assert output.isprintable()
     if data != b"[1e999]":  # out of range, so `put` rejects it
-        stored_again = encode_value_argument(output)
-        assert are_equal(JSON, stored_again, data)
-        assert encode_value_argument(format_value(stored_again)) == stored_again
+        reencoded_value = encode_value_argument(output)
+        assert are_equal(JSON, reencoded_value, data)
+        assert encode_value_argument(format_value(reencoded_value)) == reencoded_value
 
 
 def test_digits_are_preserved_in_deeply_nested_json():

@@ -200,7 +200,7 @@ def test_bulk_window_waits_for_serials_behind_slow_put(open_store, node, monkeyp
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 7
 
 
-def test_bulk_put_without_free_serial_is_overloaded(open_store, node, monkeypatch):
+def test_put_many_without_free_serial_fails_without_sending(open_store, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
     with open_store(node.endpoint, timeout_ms=800) as store:
         assert store._pool.serial_permits.try_acquire()

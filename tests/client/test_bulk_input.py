@@ -74,7 +74,7 @@ async def test_put_many_sends_while_the_input_is_never_idle(node, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-async def test_wait_for_reports_puts_in_flight_as_uncertain(node):
+async def test_cancelled_put_many_reports_puts_in_flight_as_uncertain(node):
     incomplete_reports = []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         node.script += [OK, *[HOLD] * 10_000]
@@ -253,14 +253,14 @@ def test_closed_get_many_releases_its_input(node):
         assert release_calls
 
 
-def test_incomplete_lists_the_items_that_were_read_ahead(store):
+def test_incomplete_error_lists_read_ahead_items_as_unsent(store):
     with pytest.raises(errors.Incomplete) as caught:
         store.put_many([("", 0), *ITEMS])
     error = pickle.loads(pickle.dumps(caught.value))
     assert (error.attempted, error.unsent) == (1, ITEMS)
 
 
-def test_interrupt_without_on_incomplete_gets_a_note(node):
+def test_interrupted_put_many_adds_item_counts_to_the_exception(node):
     @dataclasses.dataclass(frozen=True)
     class FrozenInterrupt(BaseException):
         pass

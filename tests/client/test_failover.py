@@ -58,7 +58,7 @@ def test_writes_in_flight_fail_over_when_node_dies(node, other_node, write, coun
     node.open_port()
 
 
-def test_refusing_endpoints_are_skipped(node, open_store):
+def test_store_skips_endpoints_that_refuse_connections(node, open_store):
     with open_store(["127.0.0.1:1", "127.0.0.1:2", node.endpoint], TIMEOUT_MS) as store:
         assert store.put("/a", 1).version == 1
         with store.watch("/a", from_revision=2) as watch:

@@ -462,11 +462,11 @@ async def test_resource_closed_while_opening_stays_closed(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         tasks_before = asyncio.all_tasks()
         for resource in (store.lease(), store.lock("/locks/a"), store.mirror("/"), store.connection()):
-            opening = asyncio.create_task(resource.open())
-            await asyncio.wait({opening}, timeout=0)  # let the task start
+            open_task = asyncio.create_task(resource.open())
+            await asyncio.wait({open_task}, timeout=0)  # let the task start
             await resource.aclose()
             with pytest.raises(errors.Rejected, match="was closed while it was opening"):
-                await opening
+                await open_task
             assert resource.state is State.LOST
         assert await store.lease_list() == []
         assert asyncio.all_tasks() == tasks_before

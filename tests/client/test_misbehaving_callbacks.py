@@ -87,7 +87,7 @@ def test_lost_lease_names_a_denied_renewal(danube_store, monkeypatch):
         lease.check()
 
 
-def test_short_callbacks_are_not_blamed():
+def test_fast_callback_is_not_reported_as_slow():
     callbacks = CallbackTimer()
     callbacks.run(list, ())
     assert callbacks.find_slowest(0.0) == ("", 0.0)

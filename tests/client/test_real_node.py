@@ -116,7 +116,7 @@ def test_transactions_leases_and_locks_work_on_real_node(tmp_path):
             store.lease_keep_alive(lease)
 
 
-def test_watch_is_counted_from_first_read_and_loses_no_event(danube_store):
+def test_watch_subscribes_at_first_read_and_loses_no_event(danube_store):
     def count_watches():
         return sum(row["watches"] for row in danube_store.usage()["prefixes"] if row["prefix"] == "/counted/")
 

@@ -43,7 +43,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
-def test_values_can_be_copied_and_pickled(value):
+def test_result_objects_can_be_copied_and_pickled(value):
     for clone in (copy.copy(value), copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
         assert clone == value
         assert type(clone) is type(value)
@@ -88,7 +88,7 @@ def test_records_and_events_are_frozen_with_stable_fields():
             setattr(value, field, 0)
 
 
-def test_has_rejects_unknown_or_missing_field():
+def test_key_has_condition_rejects_unknown_or_missing_field():
     with pytest.raises(errors.InvalidArgument, match=r"takes one or more of value, version"):
         Key("/a").has(valu=1)
     with pytest.raises(errors.InvalidArgument):
@@ -99,7 +99,7 @@ def test_has_rejects_unknown_or_missing_field():
     assert [condition.field for condition in Key("/a").has(**fields)] == ["value", "lease"]
 
 
-def test_key_prefix_and_counter_expose_name():
+def test_transaction_builders_expose_their_name():
     assert [builder_class("/a").name for builder_class in (Key, Prefix, Counter)] == ["/a"] * 3
 
 

@@ -81,10 +81,10 @@ def test_lock_with_zero_wait_acquires_or_times_out(danube_store):
 
 def test_polled_leadership_handle_reports_change(node, open_store):
     with open_store(node.endpoint) as store, store.leadership() as leadership:
-        known = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
-        assert leadership.wait(0, known) is None
+        known_state = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
+        assert leadership.wait(0, known_state) is None
         node.set_leader(8, 2)
-        assert until(lambda: leadership.wait(0, known), "the leader change").current_leader == 8
+        assert until(lambda: leadership.wait(0, known_state), "the leader change").current_leader == 8
 
 
 class LeaderlessLink:

@@ -92,7 +92,7 @@ def test_value_is_parsed_identically_from_every_source(source, name, text, value
         ("raft_advertise", "<host>:7650", "expected host:port"),
     ],
 )  # fmt: skip
-def test_invalid_or_ambiguous_value_is_rejected_with_a_fix(source, name, text, message, tmp_path, monkeypatch):
+def test_invalid_or_ambiguous_value_is_rejected_with_remedy(source, name, text, message, tmp_path, monkeypatch):
     with pytest.raises(ConfigInvalid) as caught:
         load_one(source, name, text, tmp_path, monkeypatch)
     assert caught.value.message.startswith(f"{name} = ")

@@ -10,7 +10,7 @@ from tests.etcd.gateway import await_another_leader, post_json, reported_leader,
 
 
 class RealEtcd:
-    """Its nodes are named after their peer addresses, as danube-raft names them."""
+    """An etcd cluster whose members are named after their peer addresses, as in danube-raft."""
 
     def __init__(self, server, directory, nodes):
         self._guard = Guard()

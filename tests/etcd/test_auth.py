@@ -12,7 +12,7 @@ from danube_raft.node.etcd.messages import METHODS
 from danube_raft.wire.passwords import hash_password
 from tests.etcd import calls
 from tests.etcd.gateway import reported_leader
-from tests.etcd.test_front import fetch
+from tests.etcd.test_probes_and_routes import fetch
 
 pytestmark = pytest.mark.process
 

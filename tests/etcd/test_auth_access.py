@@ -17,7 +17,7 @@ from danube_raft.kv.users import INVALID_TOKEN
 from danube_raft.node.etcd.records import translate_error
 from danube_raft.wire.client import UNCONFIRMED_LEVEL
 from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
-from tests.etcd.test_guards import error_reply, send_replies
+from tests.etcd.test_client_isolation import error_reply, send_replies
 from tests.etcd.test_port import FakeNodeCall, reply
 
 ROOT = {"name": "root", "password": "very-secret"}
@@ -129,7 +129,7 @@ def test_plaintext_passwords_are_rejected_unless_enabled(tmp_path):
         assert "etcd_plaintext_passwords" in port.post_json("auth/authenticate", **ROOT)["message"]
 
 
-def test_keyed_remote_port_needs_tls_or_plaintext_setting(tmp_path):
+def test_remote_port_with_cluster_key_needs_tls_or_plaintext_setting(tmp_path):
     assert RealNode(tmp_path / "data").run("key", "new", cwd=tmp_path).returncode == 0
     flags = {
         "cluster_key_file": str(tmp_path / "cluster.key"),

@@ -76,7 +76,7 @@ class AuthRequests(random.Random):
 
 
 def normalize_response(response):
-    """Without what depends on time or has no defined order. A JSON stream nests its error in etcd."""
+    """Remove whatever depends on time or has no defined order. etcd nests the error of a JSON stream."""
     response = response.get("error", response)
     lists = {name: sorted(response[name], key=str) for name in ("keys", "leases", "perm") if name in response}
     return {

@@ -35,6 +35,6 @@ def test_port_passes_h2spec(find_executable, address, tmp_path):
     assert report.exists(), result.stdout + result.stderr
     cases = list(ET.parse(report).iter("testcase"))
     # A case that failed or was skipped has a child element.
-    not_passed = {(case.get("package"), case.get("classname")) for case in cases if len(case)}
-    assert not_passed <= KNOWN_FAILURES, result.stdout.rpartition("Failures:")[2]
+    failed_or_skipped_cases = {(case.get("package"), case.get("classname")) for case in cases if len(case)}
+    assert failed_or_skipped_cases <= KNOWN_FAILURES, result.stdout.rpartition("Failures:")[2]
     assert len(cases) == CASE_COUNT

@@ -17,14 +17,14 @@ from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_AFTER_PAUSE_MS
 from danube_raft.node.transport.node_link import LOST_REPLY
 from tests.etcd.gateway import post_json, reported_leader
-from tests.etcd.test_guards import error_reply
+from tests.etcd.test_client_isolation import error_reply
 from tests.etcd.test_port import FakeLink, FakeNodeCall, reply
 
 KEY = "dw=="
 RESPONSE_TIMEOUT_S = 20
 
 
-@pytest.fixture(params=[False, True], ids=["without keys", "with keys"])
+@pytest.fixture(params=[False, True], ids=["without cluster key", "with cluster key"])
 def node_and_address(tmp_path, request):
     """A node, and the address of its etcd port."""
     address = f"127.0.0.1:{free_ports(1)[0]}"

@@ -45,11 +45,11 @@ class DelayedExecutor(ThreadPoolExecutor):
     """
 
     def submit(self, work):
-        iterated = threading.Event()
-        asyncio.get_running_loop().call_soon(iterated.set)
+        has_loop_iterated = threading.Event()
+        asyncio.get_running_loop().call_soon(has_loop_iterated.set)
 
         def run():
-            assert iterated.wait(WAIT_S)
+            assert has_loop_iterated.wait(WAIT_S)
             return work()
 
         return super().submit(run)

@@ -13,7 +13,7 @@ from danube_raft.node.etcd.records import EtcdError, translate_error
 from danube_raft.wire.cluster_operations import ChangeMembersOp, MembersOp
 from tests.etcd.calls import call
 from tests.etcd.gateway import reported_leader
-from tests.etcd.test_guards import error_reply
+from tests.etcd.test_client_isolation import error_reply
 from tests.etcd.test_port import reply
 
 CALLS = {
@@ -88,7 +88,7 @@ def test_promote_waits_for_the_learner_after_a_long_election(run_change):
     [("add", NO_RESPONSE, "no node responds"), ("promote", LAGGING, "in sync with leader")],
 )
 @pytest.mark.parametrize("timeout_ms", [0, 1_000, ETCDCTL_TIMEOUT_MS])
-def test_change_that_never_started_is_rejected_in_time(run_change, action, state, text, timeout_ms):
+def test_unstarted_member_change_is_rejected_before_client_timeout(run_change, action, state, text, timeout_ms):
     error, _, duration_ms = run_change(action, [state], timeout_ms)
     assert (error.status, text in error.text) == (Status.FAILED_PRECONDITION, True)
     assert duration_ms < (timeout_ms or ETCDCTL_TIMEOUT_MS)

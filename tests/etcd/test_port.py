@@ -227,7 +227,7 @@ def call_with_watches(count=1, **fields):
     return call
 
 
-async def test_watches_close_when_port_fails_their_call():
+async def test_malformed_watch_request_cancels_watches_of_its_stream():
     call = call_with_watches()
     call.send(b"\xff\xff")
     assert call.link.one_way_requests == [("watch_cancel", 1)]

@@ -193,8 +193,8 @@ def test_locks_and_elections_match_etcd(pair):
         assert_same("Election/Leader", name=name)
         assert_same("Lease/LeaseGrant", ID=lease, TTL=10_000)
         assert "key" in assert_same("Lock/Lock", name=name, lease=lease)
-        for each in (key, key, b"", LONGEST_KEY + b"b"):
-            assert_same("Lock/Unlock", key=each)
+        for lock_key in (key, key, b"", LONGEST_KEY + b"b"):
+            assert_same("Lock/Unlock", key=lock_key)
         leader = assert_same("Election/Campaign", name=name, lease=lease, value=b"first")["leader"]
         assert_same("Election/Observe", name=name)
         for revision in (choose(EXTREMES), leader["rev"], leader["rev"]):

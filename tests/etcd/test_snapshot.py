@@ -211,8 +211,8 @@ def test_conversions_run_serially_and_stop_with_their_call(tmp_path):
         )
         assert rejected_call.receive()["message"] == "etcdserver: too many requests"
         assert children() == [converter]
-        for each in (*queued_calls, first_call):
-            each.close()
+        for open_call in (*queued_calls, first_call):
+            open_call.close()
         until(lambda: not children(), "the conversion to be killed")
 
         killed_call = calls.enter_context(start_call(address, "Maintenance/Snapshot", {}))

@@ -236,10 +236,10 @@ def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin
 
     monkeypatch.setattr(os, "pread", bounded_pread)
     for _ in range(FUZZ_ROUNDS):
-        fuzzed = bytearray(data)
+        fuzzed_data = bytearray(data)
         for offset in rng.sample(rng.choice((used_offsets, headers)), rng.choice((1, 1, 4))):
-            fuzzed[offset] = rng.choice((0, 0xFF, fuzzed[offset] ^ 1 << rng.randrange(8)))
-        path.write_bytes(fuzzed)
+            fuzzed_data[offset] = rng.choice((0, 0xFF, fuzzed_data[offset] ^ 1 << rng.randrange(8)))
+        path.write_bytes(fuzzed_data)
         try:
             machine = load_any(path).machine
         except Corrupt:

@@ -51,7 +51,7 @@ OVERSIZED = [put(b"/k", 3, 3, 1), put(b"/k", 3, 4, 2, b"too large")]
         pytest.param(0, [*OVERSIZED, delete(b"/k", 5)], (4,), id="oversized value, then a delete"),
     ],
 )
-def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, items, levels):
+def test_read_in_imported_history_gap_raises_compacted(monkeypatch, compaction_revision, items, levels):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
     reads = (
         lambda store, revision: store.read("get", "/k", revision),
@@ -71,7 +71,7 @@ def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, item
         assert reads[2](store, 5)[3] == len(reads[1](store, 5)[0])
 
 
-def test_write_transaction_rejects_a_gap_from_level_4():
+def test_txn_reading_history_gap_raises_compacted_from_level_4():
     store = imported_store(UPDATE, level=3)
     steps = (("put", "/new", b""), range_step(4))
     assert store.execute("txn", (), steps, ())[0]
@@ -81,7 +81,7 @@ def test_write_transaction_rejects_a_gap_from_level_4():
         store.execute("txn", (), steps, ())
 
 
-def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
+def test_events_in_history_gap_are_served_unless_etcd_dropped_them():
     assert len(imported_store(UPDATE).poll("/", 4)[0]) == 2
     with pytest.raises(Compacted):
         imported_store([]).poll("/", 4)
@@ -89,7 +89,7 @@ def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
 
 @pytest.mark.parametrize("items", [UPDATE, []])
 @pytest.mark.parametrize("revision", [2, 3, 4, 5, 6])
-def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, revision):
+def test_restarted_replica_computes_the_same_history_gap(monkeypatch, items, revision):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
     store = imported_store([*OVERSIZED, *items], 0, level=3)
     store.execute("compact", revision)
@@ -99,7 +99,7 @@ def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, rev
     assert list(encode(restarted)) == list(encode(store.machine))
 
 
-def test_gap_survives_a_backup_in_etcd_format(tmp_path):
+def test_history_gap_survives_backup_in_etcd_format(tmp_path):
     file = etcd_files.write_snapshot_file(tmp_path, imported_store(CREATION).machine)
     assert load_any(file).machine.history.oldest_revision == 5
 

@@ -25,7 +25,7 @@ def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_supplement_contains_no_key_and_no_value(tmp_path, seed):
+def test_supplement_bucket_contains_no_keys_or_values(tmp_path, seed):
     file = EditableFile(write_snapshot_file(tmp_path, RandomStore(seed).driver.machine))
     data = b"".join(file[supplement.BUCKET].values())
     assert KEY_MARK not in data
@@ -57,7 +57,7 @@ def test_delete_that_old_etcd_dropped_counts_as_compacted(tmp_path):
     assert load_any(file).machine.history.oldest_revision == 5
 
 
-def test_gap_of_an_import_counts_as_compacted(tmp_path, monkeypatch):
+def test_imported_history_gap_is_exported_as_compacted(tmp_path, monkeypatch):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 10_000)
     edited_file = EditableFile(extract_real_file(tmp_path))
     for value in (bytes(10_001), b"small", b"last"):

@@ -8,7 +8,7 @@ from tests.fuzz.inputs import ClusterInfo, InputGenerator
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("keys", [(), ("--keys",)], ids=["open", "keys"])
+@pytest.mark.parametrize("keys", [(), ("--keys",)], ids=["without cluster key", "with cluster key"])
 def test_real_node_survives_a_short_fuzz_run(keys, monkeypatch):
     # `main` sets this environment variable. Registering it here restores it after the test.
     monkeypatch.setenv(KEY_FILE_ENV_VAR, "")

@@ -165,7 +165,7 @@ def test_write_only_user_cannot_read_values(store, command):
     assert status(store, APP_KEY, *command) == DENIED
 
 
-def test_range_spans_adjacent_paths_only_from_level_3():
+def test_range_across_adjacent_paths_is_permitted_from_level_3():
     store = Driver(level=2)
     store.execute("user_set", "app", (), ("a*", "b*"))
     command = "txn", (), (("delete_range", "a", "c"),)
@@ -250,7 +250,7 @@ def test_accounts_need_feature_level_3(command):
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])
-def test_retry_from_copied_session_returns_binary_key_record(store, copy):
+def test_cached_result_with_binary_key_survives_session_copy(store, copy):
     add_user(store, "app", (b"/a", b"/b", "readwrite"))
     enable_auth(store)
     store.execute("put", b"/a\xff", b"old")

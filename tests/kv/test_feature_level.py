@@ -60,7 +60,7 @@ def test_snapshot_of_unsupported_level_is_rejected(monkeypatch, later_version):
 
 
 @pytest.mark.parametrize(
-    ("levels", "supported"),
+    ("levels", "supported_level"),
     [
         ({1: 2, 2: 2, 3: 2}, 2),
         ({1: 3, 2: 2, 3: 3}, 2),
@@ -69,14 +69,14 @@ def test_snapshot_of_unsupported_level_is_rejected(monkeypatch, later_version):
         ({1: 2, 2: 2, 3: 2, 4: 1}, 2),
     ],
 )
-def test_supported_level_is_minimum_of_all_members(levels, supported):
+def test_supported_level_is_minimum_of_all_members(levels, supported_level):
     """A node that has not reported yet may have changed its release since the previous digest."""
     digests = Digests()
     for index, level_by_node in ((5, {1: 9, 2: 9, 3: 9}), (7, levels)):
         digests.record_request(index)
         for node_id, level in level_by_node.items():
             digests.record_report(index, node_id, Report(1, bytes(32)), level)
-    assert digests.supported_level(7, (1, 2, 3)) == supported
+    assert digests.supported_level(7, (1, 2, 3)) == supported_level
 
 
 # ---------------------------------------------------------------- from level 1 to 2
@@ -140,7 +140,7 @@ def test_keys_in_reserved_prefixes_block_level_2():
 
 
 def test_danube_broker_keys_do_not_block_level_2():
-    """Its keys are next to the store's internal records."""
+    """The keys of a Danube broker are adjacent to the store's internal records."""
     store = Driver(level=1)
     store.execute("put", "/danube-raft/brokers/leader/1", b"7")
     store.execute("raise_feature_level", 2)

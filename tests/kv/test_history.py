@@ -122,7 +122,7 @@ def test_all_versions_share_one_key_string(store):
     assert len({id(event[0]) for event in store.machine.history.events[:3]}) == 1
 
 
-def test_key_written_at_compaction_revision_keeps_no_chain(store):
+def test_compaction_at_last_write_of_key_drops_its_version_chain(store):
     for _ in range(3):
         store.execute("put", "/a", b"x")
     store.execute("compact", 4)

@@ -32,7 +32,7 @@ def test_bulk_changes_match_set_and_keep_invariants(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_retained_keys_have_a_record_or_a_chain(seed):
+def test_retained_keys_are_those_with_current_or_past_versions(seed):
     rng, store = random.Random(seed), Driver()
     history = store.machine.history
     for _ in range(40):

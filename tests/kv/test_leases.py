@@ -55,7 +55,7 @@ def test_same_value_on_key_without_lease_is_a_write(store):
 
 
 @pytest.mark.parametrize("write", ["put", "cas", "delete", "delete_prefix"])
-def test_other_writes_clear_ttl(store, write):
+def test_write_without_ttl_clears_ttl_of_key(store, write):
     """A TTL index that kept the old deadline would delete the key after it was recreated."""
     store.execute("put_with_ttl", "/t", b"1", 100)
     if write == "put":

@@ -140,7 +140,7 @@ def test_strict_compaction_rejects_repeated_revision():
         store.execute("compact", 3, True)
 
 
-def test_watchable_read_needs_events_of_its_revision():
+def test_watchable_read_at_compaction_revision_raises_compacted():
     store = store_with_keys(5)
     store.execute("compact", 3)
     assert store.read("get", "/k/00000", 3)[0] == store.read("get", "/k/00000", 4, True)[0]
@@ -167,7 +167,7 @@ def test_every_read_shows_counter_mark_as_json(level):
     assert all(json.loads(record[1]) in ({}, 1) for record in records)
 
 
-def test_txn_result_shows_mark_as_json_only_from_level_3():
+def test_txn_shows_counter_mark_as_json_only_from_level_3():
     for level, value in ((2, b""), (3, b"{}")):
         store = Driver(level)
         store.execute("allocate_id", "ids")
@@ -198,7 +198,7 @@ def test_corrupt_alarm_blocks_writes_but_not_renewals():
 
 
 def test_snapshot_header_is_readable_by_release_0_1_0():
-    """That release must get as far as the feature level, and exit because of it."""
+    """Release 0.1.0 must be able to read the feature level, so that it exits with that reason."""
     store = Driver()
     store.execute("announce", "http://host:2379")
     snapshot = encode_snapshot(store.machine)

@@ -127,7 +127,7 @@ def test_denied_keep_alive_renews_none_of_its_leases():
 # ---------------------------------------------------------------- confirmation of the level
 
 
-def test_members_stay_unconfirmed_until_they_confirm_or_leave():
+def test_member_is_unconfirmed_until_it_confirms_level_or_is_removed():
     machine = machine_after(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
     machine.apply(batch(3, payload("confirm_feature_level"), (2, 1, 1)))
     assert machine.unconfirmed_members == restore([encode_snapshot(machine)]).unconfirmed_members == {1, 3}
@@ -136,14 +136,14 @@ def test_members_stay_unconfirmed_until_they_confirm_or_leave():
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_every_rise_to_level_4_needs_confirmation(level):
+def test_raising_level_to_4_marks_all_members_unconfirmed(level):
     rises = (batch(index, payload("raise_feature_level", new_level)) for index, new_level in ((2, level), (3, 4)))
     assert machine_after(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
 @pytest.mark.parametrize("is_held", [False, True])
-def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
+def test_recovery_raises_feature_level_to_latest_unless_held(level, is_held):
     key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
     machine = machine_after(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))

@@ -209,7 +209,7 @@ class Model:
             self.events.append((1, key, None, self.revision + 1, self.live.pop(key)[0]))
         return len(existing_keys)
 
-    def keys_of(self, lease):
+    def attached_keys(self, lease):
         """All keys under a lease."""
         return [key for key, record in self.live.items() if record[4] == lease]
 
@@ -225,7 +225,7 @@ class Model:
         self.next_lease += 1
         return self.next_lease - 1
 
-    def private(self, key, ttl):
+    def ensure_private_lease(self, key, ttl):
         """Return the private lease of a key, creating it if necessary."""
         lease = self.live[key][4] if key in self.live else 0
         if lease and self.leases[lease][2]:
@@ -242,7 +242,7 @@ class Model:
 
     def put_with_ttl(self, key, value, ttl):
         old = self.live.get(key)
-        lease = self.private(key, ttl)
+        lease = self.ensure_private_lease(key, ttl)
         if old is not None and old[0] == value and old[4] == lease:
             return old[2], old[3], None, True
         return (*self.write(key, value, lease), None, False)
@@ -272,23 +272,23 @@ class Model:
         old = self.live.get(key)
         actual = None if old is None else old[0] if isinstance(expected, bytes) else old[2]
         if actual == expected:
-            return (True, *self.write(key, new, 0 if ttl is None else self.private(key, ttl)), None)
+            return (True, *self.write(key, new, 0 if ttl is None else self.ensure_private_lease(key, ttl)), None)
         return (False, 0, 0, None) if old is None else (False, old[2], old[3], self.record(key))
 
-    def txn(self, compare, then, otherwise):
+    def txn(self, compare, then, else_steps):
         self.before = {key: list(record) for key, record in self.live.items()}
         self.attached_leases = []
-        result = self.branch(compare, then, otherwise)
+        result = self.branch(compare, then, else_steps)
         for lease in self.attached_leases:
             self.attachable_lease(lease)
         return result
 
-    def branch(self, compare, then, otherwise):
+    def branch(self, compare, then, else_steps):
         """Execute one of the two branches."""
         succeeded = all(self.satisfies(*condition) for condition in compare)
         steps = {"txn": self.branch, "put": self.put_step}
         return succeeded, tuple(
-            [steps.get(op, getattr(self, op))(*args) for op, *args in (then if succeeded else otherwise)]
+            [steps.get(op, getattr(self, op))(*args) for op, *args in (then if succeeded else else_steps)]
         )
 
     def put_step(self, key, value, _prev, lease, keep_value=False, keep_lease=False):
@@ -365,13 +365,13 @@ class Model:
         if lease not in self.leases:
             raise LeaseNotFound(details=lease)
         del self.leases[lease]
-        return (self.remove(self.keys_of(lease)),)
+        return (self.remove(self.attached_keys(lease)),)
 
     def lease_time_to_live(self, lease):
         if lease not in self.leases:
             raise LeaseNotFound(details=lease)
         ttl, deadline, _ = self.leases[lease]
-        return ttl, max(0, deadline - self.now), len(self.keys_of(lease))
+        return ttl, max(0, deadline - self.now), len(self.attached_keys(lease))
 
     def lock(self, name, lease, _wait, value):
         self.attachable_lease(lease)
@@ -572,13 +572,15 @@ class MachineVersusModel(RuleBasedStateMachine):
     @rule(prefixes=PREFIXES, revisions_back=st.integers(0, 12), max_bytes=st.sampled_from([1, 300, 1 << 20]))
     def poll(self, prefixes, revisions_back, max_bytes):
         after = first = max(self.model.compaction, self.model.revision - revisions_back)
-        polled = []
+        polled_events = []
         more = True
         while more:
             events, after, more = self.driver.poll(prefixes, after, EventOptions(prev=True), max_bytes)
-            polled += [(event[0], event[1][0], event[1][1], event[1][3], event[2] and event[2][1]) for event in events]
+            polled_events += [
+                (event[0], event[1][0], event[1][1], event[1][3], event[2] and event[2][1]) for event in events
+            ]
         assert after == self.model.revision
-        assert polled == self.expected_events(prefixes, EventOptions(prev=True), first + 1)
+        assert polled_events == self.expected_events(prefixes, EventOptions(prev=True), first + 1)
 
     @rule(
         prefix=PREFIXES, revisions_back=st.none() | st.integers(0, 12), size=st.integers(1, 4), reverse=st.booleans(),
@@ -634,7 +636,7 @@ class MachineVersusModel(RuleBasedStateMachine):
         assert {
             lease_state.id: ([lease_state.ttl_ms, lease_state.deadline_ms, lease_state.private], set(lease_state.keys))
             for lease_state in machine.leases.all()
-        } == {lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()}
+        } == {lease: (fields, set(model.attached_keys(lease))) for lease, fields in model.leases.items()}
         assert [record[0] for record in read_queue(machine.history, "/a")] == model.lock_queue("/a")
         deadlines = [deadline for _, deadline, _ in model.leases.values()]
         assert machine.leases.next_deadline() == min(deadlines, default=None)

@@ -24,10 +24,10 @@ def _keys(result):
 
 def _pages(store, op, *args, limit, **options):
     """All pages of a read whose arguments after the first are limit, token, revision, …"""
-    first, *rest = args
+    first, *other_args = args
     pages, token = [], None
     while True:
-        result = store.read(op, first, limit, token, *rest, **options)
+        result = store.read(op, first, limit, token, *other_args, **options)
         pages.append(result[0])
         token = result[1]
         if token is None:
@@ -190,12 +190,12 @@ def test_read_rejects_compacted_and_future_revisions(store):
     store.execute("compact", 4)
     assert store.value("/a", 4) == b"x"
     for op in ("get", "range", "get_children", "get_bulk"):
-        rest = () if op == "get" else (None, None)
+        other_args = () if op == "get" else (None, None)
         with pytest.raises(Compacted) as compacted:
-            store.read(op, "/a", *rest, 3)
+            store.read(op, "/a", *other_args, 3)
         assert compacted.value.details == 4
         with pytest.raises(FutureRevision) as future:
-            store.read(op, "/a", *rest, 7)
+            store.read(op, "/a", *other_args, 7)
         assert future.value.details == 6
 
 

@@ -26,7 +26,7 @@ def clone(machine):
 
 
 def relocated_store(driver):
-    """The same state in a new cluster, on two replicas."""
+    """A copy of the state, relocated to a new cluster with two replicas."""
     new_store = Driver()
     new_store.machine = clone(driver.machine)
     relocate(new_store.machine, NEW_CONFIGURATION)

@@ -163,11 +163,11 @@ def test_cached_results_count_towards_state_size(store):
     store.execute("put", "/a", b"x" * 1_000)
     for serial in (1, 2, 3):
         store.result("put", "/a", b"x" * 1_000, True, client_id=1, serial=serial, low_water=1)
-    cached = store.machine.sessions.cached_bytes
-    assert cached > 3_000 + 3 * limits.CACHED_RESULT_BYTES
-    assert store.machine.state_bytes == store.machine.history.state_bytes + cached
+    cached_bytes = store.machine.sessions.cached_bytes
+    assert cached_bytes > 3_000 + 3 * limits.CACHED_RESULT_BYTES
+    assert store.machine.state_bytes == store.machine.history.state_bytes + cached_bytes
     _put(store, 4, 3)
-    assert store.machine.sessions.cached_bytes == cached // 3 + limits.CACHED_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == cached_bytes // 3 + limits.CACHED_RESULT_BYTES
     _put(store, 50, 50)
     assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
     store.result("put", "/a", b"x", True, client_id=1, serial=51, low_water=51)
@@ -239,6 +239,6 @@ def test_reallocation_preserves_sessions_and_results():
     sessions.reallocate()
     assert (list(sessions.export()), sessions.cached_bytes, sessions._counts_by_key) == before
     for session_id, serial, low_water, result in writes:
-        cached = sessions.deduplicate(session_id, serial, low_water, 10)
-        assert cached == result
-        assert cached is not result
+        cached_result = sessions.deduplicate(session_id, serial, low_water, 10)
+        assert cached_result == result
+        assert cached_result is not result

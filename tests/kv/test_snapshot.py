@@ -281,7 +281,7 @@ def test_watch_works_on_restored_history():
     assert [event[1][3] for event in driver.events()["w"]] == [2, 3, 4]
 
 
-def test_restored_replica_keeps_next_lease_id_and_rejects_alike():
+def test_restored_replica_assigns_same_lease_ids_and_errors():
     driver = Driver()
     driver.machine.leases = Leases.restore(1 << 40, [])
     driver.twin = restore(encode(driver.machine))

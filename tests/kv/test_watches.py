@@ -62,7 +62,7 @@ def test_past_watch_replays_then_follows(store):
 
 
 def test_future_watch_gets_no_older_events(store):
-    """It must not get old events first, as in etcd#20221."""
+    """In etcd#20221, a watch from a future revision first received older events."""
     store.watch("w", "", 5)
     assert store.watches.progress_revision("w") == 1
     for n in range(3):
@@ -410,7 +410,7 @@ def test_watch_without_credit_advances_over_unmatched_events(store):
 
 
 def test_collect_respects_total_byte_budget(store):
-    """The same frame for a thousand watches at once would take a gigabyte."""
+    """Sending one large frame to a thousand watches at once would take a gigabyte."""
     for number in range(20):
         store.watches.add(number, "/", None, 1 << 20)
     store.execute("put", "/a", b"x" * 1_000)

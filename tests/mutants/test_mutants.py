@@ -77,9 +77,9 @@ def test_caught_by_names_an_existing_test_or_a_seed():
     files = {test_id.partition("::")[0] for test_id in test_ids.values()}
     command = [sys.executable, "-m", "pytest", "--collect-only", *(file for file in files if (ROOT / file).is_file())]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    collected = set(output.splitlines())
-    collected |= {test_id.partition("[")[0] for test_id in collected}
-    assert {name: test_id for name, test_id in test_ids.items() if test_id not in collected} == {}
+    collected_tests = set(output.splitlines())
+    collected_tests |= {test_id.partition("[")[0] for test_id in collected_tests}
+    assert {name: test_id for name, test_id in test_ids.items() if test_id not in collected_tests} == {}
 
 
 def test_mutants_are_distinct_and_have_unique_numbers():
@@ -200,13 +200,13 @@ def test_stale_mutant_is_an_error_and_does_not_count_as_caught(options):
         "TypeError: tally() got an unexpected keyword argument 'former_name'",
     ],
 )
-def test_missing_name_is_stale_only_if_the_mutant_uses_it(output):
+def test_undefined_name_makes_mutant_stale_only_if_mutant_uses_it(output):
     reject_if_stale(majority_mutant("other_name"), output)
     with pytest.raises(BadMutant, match="stale"):
         reject_if_stale(majority_mutant("former_name"), output)
 
 
-def test_attribute_error_on_none_is_not_stale():
+def test_attribute_error_on_none_does_not_make_mutant_stale():
     reject_if_stale(majority_mutant("leader.term"), "AttributeError: 'NoneType' object has no attribute 'term'")
 
 

@@ -54,7 +54,7 @@ def test_new_id_is_assigned_and_logged_with_reason(locked_dir, caplog):
     assert line.endswith(f"as node {new_identity.node_id}")
 
 
-def test_boot_carries_earlier_ids(locked_dir):
+def test_boot_record_lists_previous_node_ids_and_round_trips(locked_dir):
     assign_new_id(make_config(locked_dir, SEED), locked_dir, LOSS_REASON)
     boot = next_boot(make_config(locked_dir, SEED), locked_dir)
     assert boot.replaces == (NODE,)

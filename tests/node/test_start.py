@@ -19,7 +19,7 @@ from danube_raft.node.start import _check_port, ensure_cluster, locked_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 
 
-def test_misspelt_environment_variable_logs_warning(tmp_path, monkeypatch, caplog):
+def test_misspelled_environment_variable_logs_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODE", "a:1,b:1")
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])

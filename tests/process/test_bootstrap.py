@@ -56,15 +56,15 @@ def await_serving(node):
 
 def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
     with seeded_nodes(tmp_path) as nodes:
-        one, two, three = nodes
-        one.spawn()
-        await_log(one, f"waiting for {two.raft_endpoint} and {three.raft_endpoint} to respond")
-        two.spawn()
-        await_log(two, f"waiting for {three.raft_endpoint} to respond")
-        await_log(one, f"waiting for {three.raft_endpoint} to respond")
+        node_1, node_2, node_3 = nodes
+        node_1.spawn()
+        await_log(node_1, f"waiting for {node_2.raft_endpoint} and {node_3.raft_endpoint} to respond")
+        node_2.spawn()
+        await_log(node_2, f"waiting for {node_3.raft_endpoint} to respond")
+        await_log(node_1, f"waiting for {node_3.raft_endpoint} to respond")
         assert not any((node.data_dir / "founding.json").exists() for node in nodes)
-        assert [len(node.processes()) for node in (one, two)] == [1, 1]
-        three.spawn()
+        assert [len(node.processes()) for node in (node_1, node_2)] == [1, 1]
+        node_3.spawn()
         for node in nodes:
             await_serving(node)
             assert node.count_in_log("joined cluster") == 1
@@ -75,10 +75,10 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
         assert {identity["cluster_id"] for identity in identities} == {foundings[0]["cluster_id"]}
         assert foundings[0]["initialiser"] == min(identity["node_id"] for identity in identities)
         # With other seeds, the identity on disk still applies.
-        assert one.stop()[0] == 0
-        one.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{one.raft_endpoint}"
-        one.start()
-        assert read_json(one, "identity.json") == identities[0]
+        assert node_1.stop()[0] == 0
+        node_1.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{node_1.raft_endpoint}"
+        node_1.start()
+        assert read_json(node_1, "identity.json") == identities[0]
 
 
 def test_stop_during_bootstrap_is_quick_and_clean(tmp_path):

@@ -58,7 +58,7 @@ class RecoveryTimes(NamedTuple):
     """The recovery times of one round, in seconds."""
 
     next_write: float
-    all_roamers: float
+    all_failover_clients: float
     all_nodes: float
 
 
@@ -163,10 +163,10 @@ def run_round(case, cluster, history):
     new_term = cluster.term()
     assert case.new_term is None or (new_term > term) is case.new_term, f"term {new_term} after {term}"
     first_write_at = history.next_write(injected_at)
-    roamers_wrote_at = history.time_when_all_wrote(history.failover_clients, injected_at)
+    failover_clients_wrote_at = history.time_when_all_wrote(history.failover_clients, injected_at)
     all_nodes_wrote_at = history.time_when_all_wrote(history.pinned_clients, repaired_at)
     return Fault(started_at, repair_started_at, repaired_at), RecoveryTimes(
-        first_write_at - started_at, roamers_wrote_at - started_at, all_nodes_wrote_at - repair_started_at
+        first_write_at - started_at, failover_clients_wrote_at - started_at, all_nodes_wrote_at - repair_started_at
     )
 
 

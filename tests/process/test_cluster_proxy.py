@@ -98,63 +98,63 @@ def is_closed(connection):
         return True
 
 
-def test_cut_resets_old_and_new_connections_until_healed(echo):
+def test_cut_proxy_resets_old_and_new_connections_until_healed(echo):
     with Proxy(echo.endpoint) as proxy:
-        with connect(proxy) as one:
-            assert round_trip(one, b"x") == b"x"
+        with connect(proxy) as connection_1:
+            assert round_trip(connection_1, b"x") == b"x"
             proxy.cut()
-            assert is_closed(one)
-        with connect(proxy) as two:
-            assert is_closed(two)
+            assert is_closed(connection_1)
+        with connect(proxy) as connection_2:
+            assert is_closed(connection_2)
         assert echo.received == 1
         proxy.heal()
-        with connect(proxy) as three:
-            assert round_trip(three, b"x") == b"x"
+        with connect(proxy) as connection_3:
+            assert round_trip(connection_3, b"x") == b"x"
 
 
 def test_black_hole_holds_data_until_healed(echo):
-    with Proxy(echo.endpoint) as proxy, connect(proxy) as one:
-        assert round_trip(one, b"x") == b"x"
+    with Proxy(echo.endpoint) as proxy, connect(proxy) as connection_1:
+        assert round_trip(connection_1, b"x") == b"x"
         proxy.black_hole()
-        one.sendall(b"later")
-        with connect(proxy) as two:
-            two.sendall(b"new")
-            assert is_silent(two)
-            assert is_silent(one)
+        connection_1.sendall(b"later")
+        with connect(proxy) as connection_2:
+            connection_2.sendall(b"new")
+            assert is_silent(connection_2)
+            assert is_silent(connection_1)
             assert echo.received == 1
             proxy.heal()
-            assert (one.recv(5), two.recv(3)) == (b"later", b"new")
+            assert (connection_1.recv(5), connection_2.recv(3)) == (b"later", b"new")
 
 
 @pytest.mark.parametrize(("direction", "received"), [(TO_TARGET, 1), (FROM_TARGET, 2)])
 def test_black_hole_can_block_one_direction(echo, direction, received):
-    with Proxy(echo.endpoint) as proxy, connect(proxy) as one:
-        assert round_trip(one, b"x") == b"x"
+    with Proxy(echo.endpoint) as proxy, connect(proxy) as connection_1:
+        assert round_trip(connection_1, b"x") == b"x"
         proxy.black_hole(direction=direction)
-        one.sendall(b"y")
-        assert is_silent(one)
+        connection_1.sendall(b"y")
+        assert is_silent(connection_1)
         until(lambda: echo.received >= received, "the bytes to reach the server")
         assert echo.received == received
         proxy.heal()
-        assert one.recv(1) == b"y"
+        assert connection_1.recv(1) == b"y"
 
 
 def test_fault_affects_only_its_source(echo):
     ports = {}
 
-    def source_of(port):
+    def resolve_source(port):
         return str(until(lambda: ports.get(port), "the test to name the source"))
 
-    with Proxy(echo.endpoint, source_of) as proxy, connect(proxy) as one, connect(proxy) as two:
-        ports.update({one.getsockname()[1]: "one", two.getsockname()[1]: "two"})
-        assert (round_trip(one, b"1"), round_trip(two, b"2")) == (b"1", b"2")
+    with Proxy(echo.endpoint, resolve_source) as proxy, connect(proxy) as connection_1, connect(proxy) as connection_2:
+        ports.update({connection_1.getsockname()[1]: "one", connection_2.getsockname()[1]: "two"})
+        assert (round_trip(connection_1, b"1"), round_trip(connection_2, b"2")) == (b"1", b"2")
         proxy.black_hole("one")
-        one.sendall(b"held")
-        assert round_trip(two, b"passes") == b"passes"
-        assert is_silent(one)
+        connection_1.sendall(b"held")
+        assert round_trip(connection_2, b"passes") == b"passes"
+        assert is_silent(connection_1)
         assert (proxy.connections("one"), proxy.connections("two")) == (1, 1)
         proxy.cut("one")
-        assert is_closed(one)
-        assert round_trip(two, b"passes") == b"passes"
+        assert is_closed(connection_1)
+        assert round_trip(connection_2, b"passes") == b"passes"
         assert (proxy.connections("one"), proxy.connections("two")) == (0, 1)
         assert proxy.forwarded_bytes(TO_TARGET, "one") == 1

@@ -59,7 +59,7 @@ class Pod(ClusterNode):
         return self._unready_reason() == ""
 
     def is_waiting_for_peers(self):
-        """Whether it is not ready because it cannot find the others."""
+        """Whether the pod is unready because it cannot reach its peers."""
         return "to respond" in (self._unready_reason() or "")
 
     def _unready_reason(self):

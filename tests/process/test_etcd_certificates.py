@@ -69,7 +69,7 @@ def test_client_certificate_gets_its_users_permissions(tmp_path):
             connection.getresponse()
 
 
-def test_admin_certificate_expiry_metric_and_rotation(tmp_path):
+def test_expiring_certificate_is_reported_until_it_is_rotated(tmp_path):
     issue(tmp_path, "ca", is_ca=True)
     issue(tmp_path, "broker", "ca")
     issue(tmp_path, "host1", "ca", days=3)

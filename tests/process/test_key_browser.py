@@ -149,11 +149,11 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
 
 
 def test_saving_changes_only_the_edited_bytes(page, store):
-    irregular = '\ufeff { "z" :1.10,\r\n\t"a":  "\\u00e4\\/",  "a" : 1e400 , "n":[ ] }\r\n'
+    irregular_json = '\ufeff { "z" :1.10,\r\n\t"a":  "\\u00e4\\/",  "a" : 1e400 , "n":[ ] }\r\n'
     pretty = '{\r\n\t"a": 1,\r\n\t"b": 2\r\n}'
     for number, (stored, old, new, expected) in enumerate([
-        (irregular, "1.10", "2.50", irregular.replace("1.10", "2.50")),
-        (irregular, "1e400", "{}", irregular.replace("1e400", "{}")),
+        (irregular_json, "1.10", "2.50", irregular_json.replace("1.10", "2.50")),
+        (irregular_json, "1e400", "{}", irregular_json.replace("1e400", "{}")),
         (pretty, "2", '2, "c": [3]', pretty.replace("2", '2,\r\n\t"c": [\r\n\t\t3\r\n\t]')),
         (pretty, '1,\n  "b": 2', "1", '{\r\n\t"a": 1\r\n}'),
         ("a=1\r\nb=2\nc=3\rd=4\r\n", "2", "5", "a=1\r\nb=5\nc=3\rd=4\r\n"),

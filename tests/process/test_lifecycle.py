@@ -103,7 +103,7 @@ def test_sigterm_to_all_processes_stops_cleanly(tmp_path):
 
 
 def test_processes_have_names_and_default_scheduling(shared_node):
-    """Under another scheduling policy, a put beside a busy program took twice as long."""
+    """Under another scheduling policy, a put beside a busy process took twice as long."""
     processes = [shared_node.process, *map(shared_node.child, PROCESSES)]
     assert {process.name() for process in processes[1:]} == {f"dr-{name}" for name in PROCESSES}
     assert {os.sched_getscheduler(process.pid) for process in processes} == {os.sched_getscheduler(0)}

@@ -52,68 +52,70 @@ def assert_exits_as_removed(node):
 
 def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
     with closing(RealCluster(tmp_path, 5)) as cluster:
-        one, two, three, four, five = cluster.nodes
-        seeds, one.arguments = one.arguments, ()
-        enable_http(two)
-        one.start()
-        two.spawn()
-        three.spawn()
-        advice = until(lambda: "members add" in (reason := unready_reasons(two)) and reason, "the command that adds it")
+        node_1, node_2, node_3, node_4, node_5 = cluster.nodes
+        seeds, node_1.arguments = node_1.arguments, ()
+        enable_http(node_2)
+        node_1.start()
+        node_2.spawn()
+        node_3.spawn()
+        advice = until(
+            lambda: "members add" in (reason := unready_reasons(node_2)) and reason, "the command that adds it"
+        )
         command = advice[advice.index("danube-raft members add") :]
-        assert two.count_in_log(command)
-        with one.store(timeout_ms=CHANGE_MS) as store:
+        assert node_2.count_in_log(command)
+        with node_1.store(timeout_ms=CHANGE_MS) as store:
             with pytest.raises(Rejected, match=r"was started without seed nodes.*Restart it with --seed-nodes"):
-                store.add_member(two.raft_endpoint)
-            one.stop()
-            one.arguments = seeds
-            one.start()
+                store.add_member(node_2.raft_endpoint)
+            node_1.stop()
+            node_1.arguments = seeds
+            node_1.start()
 
-            history = History("members", cluster.endpoints, permanent_endpoints=[one.endpoint])
+            history = History("members", cluster.endpoints, permanent_endpoints=[node_1.endpoint])
             try:
                 history.start()
-                result = two.run(*shlex.split(command)[1:])
+                result = node_2.run(*shlex.split(command)[1:])
                 assert "is a voter now" in result.stdout, result
-                store.add_member(three.raft_endpoint)
-                two.await_ready()
-                three.await_ready()
-                cluster.await_voters([one, two, three])
+                store.add_member(node_3.raft_endpoint)
+                node_2.await_ready()
+                node_3.await_ready()
+                cluster.await_voters([node_1, node_2, node_3])
 
-                for node in (four, five):
+                for node in (node_4, node_5):
                     node.arguments = (*seeds, "--join")
-                cluster.restart(four, five)
+                cluster.restart(node_4, node_5)
                 cluster.await_voters(cluster.nodes)
 
-                store.transfer_leadership(five.raft_endpoint)
-                for node in (five, four, three, two):
+                store.transfer_leadership(node_5.raft_endpoint)
+                for node in (node_5, node_4, node_3, node_2):
                     store.remove_member(node.raft_endpoint)
                     assert_exits_as_removed(node)
-                cluster.await_voters([one])
+                cluster.await_voters([node_1])
                 history.finish()
             finally:
                 history.close()
             check_history(history)
             assert history.errors() == []
 
-            two.spawn()
-            assert_exits_as_removed(two)
-            shutil.rmtree(two.data_dir)
-            two.arguments = (*seeds, "--join")
-            two.start()
-            cluster.await_voters([one, two])
+            node_2.spawn()
+            assert_exits_as_removed(node_2)
+            shutil.rmtree(node_2.data_dir)
+            node_2.arguments = (*seeds, "--join")
+            node_2.start()
+            cluster.await_voters([node_1, node_2])
             assert [change.action for change in store.member_history()].count("removed") == 4
 
 
 def test_node_with_seed_in_another_cluster_is_not_ready(tmp_path):
     with closing(RealCluster(tmp_path, 2)) as cluster:
-        one, two = cluster.nodes
-        seeds, one.arguments, two.arguments = one.arguments, (), ()
-        enable_http(two)
-        cluster.restart(one, two)
-        assert not unready_reasons(two)
-        two.stop()
-        two.arguments = seeds
-        two.start()
-        reason = until(lambda: unready_reasons(two), "the other cluster to be noticed")
-        assert f"the seed node {one.raft_endpoint} belongs to another cluster" in reason
-        with MetadataStore(two.endpoint) as store:
+        node_1, node_2 = cluster.nodes
+        seeds, node_1.arguments, node_2.arguments = node_1.arguments, (), ()
+        enable_http(node_2)
+        cluster.restart(node_1, node_2)
+        assert not unready_reasons(node_2)
+        node_2.stop()
+        node_2.arguments = seeds
+        node_2.start()
+        reason = until(lambda: unready_reasons(node_2), "the other cluster to be noticed")
+        assert f"the seed node {node_1.raft_endpoint} belongs to another cluster" in reason
+        with MetadataStore(node_2.endpoint) as store:
             store.put("/still", "served")

@@ -46,7 +46,7 @@ def expect_conflict(node):
     assert node.count_in_log("error: log conflict: entry .* belongs to another history")
 
 
-def test_node_with_other_history_exits_and_is_restorable(tmp_path):
+def test_node_with_conflicting_log_exits_and_its_keys_are_restorable(tmp_path):
     with RealCluster(tmp_path) as cluster:
         first, second, _ = cluster.nodes
         endpoints = ("--endpoints", second.endpoint)

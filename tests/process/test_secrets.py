@@ -91,11 +91,11 @@ def native_outputs(store, endpoint, accounts):
 
 def etcd_outputs(url, token):
     """Responses and errors of the etcd port."""
-    everything = {"key": "AA==", "range_end": "AA=="}
+    all_keys_range = {"key": "AA==", "range_end": "AA=="}
     for sent_token in (token, token + "0"):
         yield fetch(f"{url}/metrics", sent_token)
         for path, fields in (
-            ("kv/range", everything),
+            ("kv/range", all_keys_range),
             ("auth/user/get", {"name": "app"}),
             ("auth/user/add", {"name": "app", "password": PASSWORDS["app"]}),
             ("auth/user/changepw", {"name": "app", "password": [WRONG_PASSWORD]}),

@@ -355,7 +355,7 @@ def check_restore_of_leased_key(shell, node):
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
-def test_released_clients_read_watch_and_mirror_everything(data, load_release, tmp_path):
+def test_released_clients_read_watch_and_mirror_every_key(data, load_release, tmp_path):
     """Every record that the store or its commands write is JSON. The data of 0.2.0 has an empty counter mark."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = str(keys.write_admin(tmp_path / "admin.key"))

@@ -70,7 +70,7 @@ def run(path):
 
 
 class Script:
-    """One world and the commands on it."""
+    """Runs the commands of a script against a simulated cluster."""
 
     def __init__(self):
         self.world = World()

@@ -96,7 +96,7 @@ def test_heartbeat_commits_only_verified_entries():
 
 
 def test_append_below_purged_index_is_not_a_conflict():
-    """A message that begins below the purged index is no conflict (openraft 71a290cd)."""
+    """A message that starts below the purged index is not a conflict (openraft 71a290cd)."""
     recovered = EMPTY._replace(hard_state=HardState(2, 0), purged_index=5, purged_term=2, last_index=5)
     core = Core(1, Config(), recovered, random.Random(1), 0)
     entries = tuple(entry(index, 2) for index in range(3, 8))
@@ -217,7 +217,7 @@ def test_cache_evicts_only_durable_entries():
 
 
 def test_membership_follows_appends_and_truncations():
-    """Active at append, gone with a truncation, and who may campaign meanwhile (cowsql/raft#150)."""
+    """A configuration takes effect on append and is reverted by truncation (cowsql/raft#150)."""
     membership = Membership(((1, pack_configuration(voters((1, 2, 3)))),))
     membership.append(5, voters((2, 3)))
     assert membership.voters == (2, 3)

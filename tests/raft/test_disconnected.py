@@ -124,7 +124,7 @@ def test_disconnect_from_another_follower_is_ignored():
 
 
 def test_quickly_restarted_leader_returns_as_follower():
-    """Its processes start again within 100 ms, before the others have campaigned."""
+    """The leader restarts within 100 ms, before any follower has campaigned."""
     cluster = cluster_with_leader()
     kill(cluster, 1)
     cluster.tick()

@@ -53,7 +53,7 @@ def test_node_stops_if_leader_lacks_its_committed_entries(new_entry_count):
 
 @pytest.mark.parametrize("new_entry_count", [0, 20], ids=["shorter", "longer"])
 def test_conflicting_match_index_does_not_advance_commit(new_entry_count):
-    """It may report that before it has seen any of the leader's entries, because it replies to a heartbeat first."""
+    """A follower may report its match index in a heartbeat reply, before it has seen any entry of the leader."""
     cluster = cluster_after_majority_loss(0)
     cluster.down_nodes = {1, 3}
     before = cluster[2].commit_index

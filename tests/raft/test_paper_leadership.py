@@ -135,7 +135,7 @@ def test_pre_candidate_with_lower_term_catches_up_and_wins():
 
 
 def run_until_step_down(cluster, has_reads):
-    """Node 1 stops leading within an election timeout. If `has_reads`, more and more reads wait for it meanwhile."""
+    """Node 1 stops leading within an election timeout. If `has_reads`, reads keep arriving in the meantime."""
     started_at = cluster.now
     read_counters = itertools.count(1)
     while cluster[1].role == "leader":

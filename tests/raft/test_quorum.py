@@ -18,14 +18,14 @@ def configurations():
     """(voters, outgoing) of every shape."""
     counts = range(NODES_MAX + 1)
     shapes = [shape for shape in product(counts, repeat=3) if sum(shape) <= NODES_MAX]
-    return [(IDS[: new + both], IDS[new : new + both + old]) for new, both, old in shapes]
+    return [(IDS[: new + overlap], IDS[new : new + overlap + old]) for new, overlap, old in shapes]
 
 
 CONFIGURATIONS = configurations()
 
 
 def is_quorum(voters, outgoing, nodes):
-    """By the definition: more than half of each set that is in force, and none without voters."""
+    """Whether `nodes` are a majority of each active voter set. A configuration without voters has no quorum."""
     voter_sets = [voters, outgoing] if outgoing else [voters]
     return all(2 * len(nodes & set(voter_set)) > len(voter_set) for voter_set in voter_sets)
 

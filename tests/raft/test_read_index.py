@@ -41,7 +41,7 @@ def test_witness_receives_commit_index_of_its_read():
     assert cluster[2].commit_index == index
 
 
-def test_witness_confirms_no_other_read():
+def test_forwarded_read_does_not_confirm_leaders_own_read():
     cluster = cluster_with_leader()
     cluster.isolate(1)
     cluster.read(1, 1)

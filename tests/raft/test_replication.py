@@ -68,7 +68,7 @@ def test_commit_is_sent_immediately_only_to_waiting_node():
 
 
 def append_sizes_to(cluster, node):
-    """How many entries each AppendEntries to this node had."""
+    """The number of entries in each AppendEntries to this node."""
     return [
         len(message.entries)
         for header, message in cluster.sent
@@ -154,7 +154,7 @@ def test_forwarded_read_gets_commit_index_immediately():
 
 
 def test_commit_index_is_piggybacked_under_load():
-    """As long as there is something to send no message is sent for the commit index alone."""
+    """While the leader has entries to send, it sends no separate message for the commit index."""
     cluster = cluster_with_leader()
     node = cluster.world.nodes[1]
     for seq in range(50):
@@ -314,12 +314,12 @@ def test_lagging_follower_is_streamed_from_disk_at_full_window():
     while node.log_reads:
         node.serve_log_read()
         cluster.process_output(node)
-    streamed = [
+    streamed_messages = [
         sent_message
         for sent_header, sent_message in cluster.sent
         if sent_header.receiver == 3 and isinstance(sent_message, peer.AppendEntries)
     ]
-    assert [(sent_message.prev_index, len(sent_message.entries)) for sent_message in streamed] == [
+    assert [(sent_message.prev_index, len(sent_message.entries)) for sent_message in streamed_messages] == [
         (index, 4) for index in range(202, 202 + 8 * 4, 4)
     ], "eight messages left before the first ack"
 
@@ -346,7 +346,7 @@ def test_inflight_window_is_limited_in_bytes():
 
 
 def test_follower_ignores_entries_above_unacked_write_limit():
-    """Its memory stays bounded while its disk is slow. It does not reply, and the leader resends."""
+    """The follower's memory stays bounded while its disk is slow. It does not reply, and the leader resends."""
     cluster = Cluster(3, unacked_write_max_bytes=200)
     cluster.stalled_disks = {1}
     entries = tuple(entry(index, 2) for index in range(2, 6))
@@ -360,7 +360,7 @@ def test_follower_ignores_entries_above_unacked_write_limit():
 
 
 def test_passive_peer_counts_for_no_quorum():
-    """It counts neither for commits, even with its earlier acks, nor for reads or CheckQuorum."""
+    """A passive peer counts neither for commits, even with its earlier acks, nor for reads or CheckQuorum."""
     cluster = cluster_with_leader()
     cluster.isolate(1)
     cluster.stalled_disks = {1}
@@ -522,7 +522,7 @@ def test_new_leader_continues_cluster_time_of_predecessor():
     assert cluster[2].cluster_time(cluster.now) == started_at + 1_000
 
 
-@pytest.mark.parametrize("is_new", [True, False], ids=["fresh", "after a power cut"])
+@pytest.mark.parametrize("is_new", [True, False], ids=["fresh", "after a power loss"])
 @pytest.mark.parametrize("size", [3, 5])
 def test_simultaneous_start_elects_leader_quickly(size, is_new):
     """etcd#15784: whatever they draw, one election timeout and a few retries are enough."""

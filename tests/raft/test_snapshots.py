@@ -218,7 +218,7 @@ def test_node_neither_appends_nor_campaigns_during_install():
 
 
 def test_node_campaigns_after_install_if_leader_was_lost():
-    """Its election timer expired while it could not campaign, and there may be no other node to start an election."""
+    """The election timer expired during the install, and there may be no other node to start an election."""
     cluster = cluster_with_lagging_follower()
     node = cluster.world.nodes[3]
     cluster.stalled_disks = {3}

@@ -61,7 +61,7 @@ def test_failed_transfer_election_is_retried_with_pre_vote():
 
 
 def test_transfer_to_learner_is_rejected():
-    """It would win without being a voter (hashicorp GH-570)."""
+    """The learner would win the election without being a voter (hashicorp GH-570)."""
     members = (Member(1, VOTER, "a", "a"), Member(2, VOTER, "b", "b"), Member(3, LEARNER, "c", "c"))
     cluster = cluster_with_leader(configuration=Configuration(members))
     assert transfer(cluster, 3) == UNFIT
@@ -71,7 +71,7 @@ def test_transfer_to_learner_is_rejected():
 
 
 def test_transfer_to_passive_peer_is_rejected():
-    """Its disk is full: it would not campaign."""
+    """A passive peer would not campaign, because its disk is full."""
     cluster = cluster_with_leader()
     term, last = cluster[1].term, cluster[1].last_index
     cluster.inject(1, 2, term, peer.HeartbeatReply(1, last, 2, counted=False))
@@ -268,7 +268,7 @@ def test_leadership_stays_if_all_nodes_are_low_on_space():
     assert cluster[3].role == "leader"
 
 
-def test_leader_with_space_transfers_before_disk_reports():
+def test_requested_transfer_does_not_wait_for_disk_space_reports():
     """An administrator requests the transfer, and no peer is known to be low on space."""
     cluster = Cluster(3)
     cluster.elect(1)

@@ -152,7 +152,7 @@ def test_coverage_requires_the_effects_possible_at_each_size(nodes):
         check_coverage([report._replace(effects=effects - Counter(boots=1))])
 
 
-def test_keep_going_lists_all_failed_seeds():
+def test_keep_going_option_lists_all_failed_seeds():
     result = run_command("--seed", "1", "--seeds", "2", "--seconds", "0.01", "--nodes", "3", "--keep-going")
     assert result.returncode == 1
     match = re.search(r"FAILED: seeds \[(.*)\]", result.stdout)

@@ -88,5 +88,5 @@ def test_cache_follows_truncations_and_purges(store):
     store.purge(2, LogBase())
     last = store.last
     assert reopen(store).last == last
-    cached = [index for index in range(1, 5) if store.database.get_meta(chain_cache.key(index))]
-    assert cached == [3, 4]
+    cached_indexes = [index for index in range(1, 5) if store.database.get_meta(chain_cache.key(index))]
+    assert cached_indexes == [3, 4]

@@ -74,7 +74,7 @@ def test_corrupt_file_causes_no_wrong_read_or_silent_loss():
         (CORRUPT_READS, "grown lock", "cut to 0", "WRONG READ"),
     ],
 )
-def test_sweep_detects_disabled_integrity_checks(patch, kind, damage, outcome):
+def test_corruption_sweep_detects_disabled_integrity_checks(patch, kind, damage, outcome):
     """Test the sweep itself, by disabling the mark's check and by making the log return wrong bytes."""
     script = PATCHED_SWEEP.format(patch=patch)
     code, output = run_sweep("--per-kind", "1", "--kind", kind, "--damage", damage, script=script)

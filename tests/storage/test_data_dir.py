@@ -313,7 +313,7 @@ def test_log_without_identity_is_rejected(path):
 
 
 def test_pre_release_format_is_rejected(path):
-    """Its log entries would be treated as invalid commands, and their writes would be lost silently."""
+    """Log entries in that format would be treated as invalid commands, and their writes would be lost silently."""
     acquire_dir(path).release()
     (path / "format.json").write_text(with_checksum({"format": 2}))
     with pytest.raises(ConfigInvalid, match="unsupported pre-release format"):

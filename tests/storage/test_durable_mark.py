@@ -174,14 +174,14 @@ def test_crash_keeps_prefix_and_tears_at_most_one_slot():
     mark = MemoryMark()
     mark.create(slots(1, 0))
     mark.folder.syncs_take_time = True
-    two, three, four = (slots(seq, seq)[0] for seq in (2, 3, 4))
-    for slot_index, slot in ((1, two), (0, three), (1, four)):
+    slot_2, slot_3, slot_4 = (slots(seq, seq)[0] for seq in (2, 3, 4))
+    for slot_index, slot in ((1, slot_2), (0, slot_3), (1, slot_4)):
         mark.write(slot_index, slot)
-    assert mark.read_slots() == (three, four)
+    assert mark.read_slots() == (slot_3, slot_4)
     mark.folder.discard_unsynced(2, torn=True)
     torn = mark.read_slots()
     assert newest_slot(torn) == (3, 0, DurableMark(LogPosition(3, 1, bytes(16))))
     assert decode(torn[1]) is None
-    mark.write(1, four)
+    mark.write(1, slot_4)
     mark.folder.discard_unsynced()
     assert mark.read_slots() == torn

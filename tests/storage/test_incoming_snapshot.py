@@ -51,7 +51,7 @@ def test_out_of_order_chunk_returns_expected_offset(source, store):
 
 
 def test_transfer_resumes_from_another_peer(tmp_path, source, store):
-    """The same snapshot is the same file on every node."""
+    """A snapshot of a given state is byte-identical on every node."""
     meta = add_snapshot(source, 5)
     other = open_store(tmp_path / "other")
     assert add_snapshot(other, 5) == meta

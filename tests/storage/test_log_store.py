@@ -275,7 +275,7 @@ def test_install_with_different_chain_raises_history_conflict(store):
         Write(2, 0, (entry(6, 2),), None),
         Write(2, 0, (), HardState(0, 0)),
     ],
-    ids=["gap", "overlap", "cut past the end", "cut into the purged", "term above own", "term falls"],
+    ids=["gap", "overlap", "truncation past the end", "truncation of purged entry", "future term", "term decreases"],
 )
 def test_invalid_write_raises_assertion_and_changes_nothing(store, write):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
@@ -466,7 +466,7 @@ def test_store_rejects_operations_after_failure(store, monkeypatch):
     store.write([Write(1, 0, entries(1, 2), HARD_STATE)])
     database = store.database._db
 
-    class Failing:
+    class FailingDatabase:
         def write(self, batch):
             database.write(batch)
 
@@ -477,7 +477,7 @@ def test_store_rejects_operations_after_failure(store, monkeypatch):
             database.close()
 
     with monkeypatch.context() as patched:
-        patched.setattr(store.database, "_db", Failing())
+        patched.setattr(store.database, "_db", FailingDatabase())
         with pytest.raises(DiskFailed, match=r"cannot write the log in .*check the disk"):
             store.write([Write(2, 0, entries(3, 3), None)])
     for call in (
@@ -492,7 +492,7 @@ def test_store_rejects_operations_after_failure(store, monkeypatch):
 
 @pytest.mark.parametrize("message", ["No space left on device", "Disk quota exceeded"])
 def test_no_space_error_raises_disk_full(store, monkeypatch, message):
-    class Full:
+    class FullDatabase:
         def write(self, batch):
             raise Exception(f"IO error: {message}: While appending to file: 000004.log")  # noqa: TRY002 -- as rocksdict does
 
@@ -500,7 +500,7 @@ def test_no_space_error_raises_disk_full(store, monkeypatch, message):
             pass
 
     with monkeypatch.context() as patched:
-        patched.setattr(store.database, "_db", Full())
+        patched.setattr(store.database, "_db", FullDatabase())
         with pytest.raises(DiskFull, match=r"free up space on that disk$"):
             store.write([Write(1, 0, entries(1, 1), HARD_STATE)])
 

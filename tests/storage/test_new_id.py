@@ -63,7 +63,7 @@ def test_new_id_lists_previous_ids_and_keeps_log(data_dir):
     assert data_dir.next_boot_epoch() == 2
 
 
-def test_new_id_saves_members_but_is_not_the_initializer(data_dir):
+def test_new_id_saves_members_but_is_not_the_initialiser(data_dir):
     """The log may be lost, and only the initialiser may create a new log."""
     assert data_dir.read_founding() is None
     assign_new_id(data_dir)

@@ -108,14 +108,14 @@ def test_recovery_as_root_gives_files_to_directory_owner(path):
 
 
 def test_inherit_owner_does_not_follow_symlinks(public_dir, path):
-    outside = public_dir / "outside"
-    outside.mkdir()
-    (outside / "file").touch()
+    outside_path = public_dir / "outside"
+    outside_path.mkdir()
+    (outside_path / "file").touch()
     for link in (path / "link", path / "log" / "link"):
-        link.symlink_to(outside)
+        link.symlink_to(outside_path)
     ownership.inherit_owner(path / "link")
     ownership.inherit_owner(path / "log")
-    assert (outside.stat().st_uid, (outside / "file").stat().st_uid) == (0, 0)
+    assert (outside_path.stat().st_uid, (outside_path / "file").stat().st_uid) == (0, 0)
 
 
 def test_inherit_owner_skips_hard_linked_file(public_dir, path):
@@ -129,11 +129,11 @@ def test_inherit_owner_skips_hard_linked_file(public_dir, path):
     ("name", "target"), [("lock", "file"), ("recovered", ""), ("recovered.tmp", ""), ("set-aside.tmp", "")]
 )
 def test_recovery_rejects_symlink_and_keeps_its_target(public_dir, path, name, target):
-    outside = public_dir / "outside"
-    outside.mkdir()
-    (outside / "file").write_text("content")
+    outside_path = public_dir / "outside"
+    outside_path.mkdir()
+    (outside_path / "file").write_text("content")
     (path / name).unlink(missing_ok=True)
-    (path / name).symlink_to(outside / target)
+    (path / name).symlink_to(outside_path / target)
     with pytest.raises(ConfigInvalid, match=f"{name} is a symbolic link"):
         RecoveredDir(path).acquire_for_recovery(empty=False)
-    assert (outside / "file").read_text() == "content"
+    assert (outside_path / "file").read_text() == "content"

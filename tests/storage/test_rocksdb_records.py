@@ -159,9 +159,9 @@ def test_scan_skips_block_trailers_and_zeroed_blocks(tmp_path):
     length = block_bytes - 7 - 5
     first = encode_record(bytes(length)) + bytes(5)
     zeroed = encode_record(b"?") + bytes(block_bytes - 8)
-    bad = b"????\xff\xff\x08"
+    bad_header = b"????\xff\xff\x08"
     path = tmp_path / "000001.log"
-    path.write_bytes(first + zeroed + bad)
+    path.write_bytes(first + zeroed + bad_header)
     assert rocksdb_records.find_torn_tails(tmp_path) == [("000001.log", 2 * block_bytes)]
     path.write_bytes(first + zeroed)
     assert rocksdb_records.find_torn_tails(tmp_path) == []

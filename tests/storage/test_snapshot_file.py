@@ -178,9 +178,9 @@ def test_frame_of_another_snapshot_is_rejected(tmp_path):
     other = write_snapshot_file(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
     frames, others = split_frames(data), split_frames(other)
     for frame_number in range(len(frames)):
-        mixed = [*frames[:frame_number], others[frame_number], *frames[frame_number + 1 :]]
+        mixed_frames = [*frames[:frame_number], others[frame_number], *frames[frame_number + 1 :]]
         assert f"frame {frame_number}," in assert_rejected(
-            path, data[:HEADER_BYTES] + b"".join(mixed) + data[-FOOTER_BYTES:]
+            path, data[:HEADER_BYTES] + b"".join(mixed_frames) + data[-FOOTER_BYTES:]
         )
     assert_rejected(path, data[:-FOOTER_BYTES] + other[-FOOTER_BYTES:])
 

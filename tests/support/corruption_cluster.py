@@ -95,7 +95,7 @@ class RealTrials:
         """The file kinds and corruptions whose names contain these strings."""
         node = self._cluster.nodes[0]
         node.kill_all()
-        planned = [
+        planned_trials = [
             (file_kind, name)
             for file_kind, paths in paths_by_kind(node.data_dir).items()
             for name in corruption_names(file_kind, paths, node.data_dir, self._old_copy_path(node))
@@ -104,7 +104,7 @@ class RealTrials:
             if not (name == OLD_COPY and file_kind.startswith(("log: ", "newest", "older")))
         ]
         self._cluster.restart(node)
-        return planned
+        return planned_trials
 
     def run_trial(self, trial):
         node = self._cluster.nodes[self._victim_index % len(self._cluster.nodes)]

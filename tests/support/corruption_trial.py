@@ -8,10 +8,10 @@ For every corruption, the following must hold:
 - Its votes and acknowledgements survive. Its log reaches at least its last acknowledged index, its term and vote have
   not regressed, and its entries are those that were written. Otherwise, it takes a new ID and replaces its former
   member.
-- Alternatively, it refuses to start, with the error's exit code and a message that names the remedy. The trial applies
+- Alternatively, it fails to start, with the error's exit code and a message that names the remedy. The trial applies
   the remedy, after which all of the above must hold.
 
-`node verify` must have reported the corruption whenever the node refuses to start, takes a new ID or skips a snapshot.
+`node verify` must have reported the corruption whenever the node fails to start, takes a new ID or skips a snapshot.
 Each trial runs in its own process, because a crash in a library is also a possible outcome.
 """
 
@@ -49,7 +49,7 @@ NORMAL_START, USED_OLDER_SNAPSHOT, REJOINED, START_FAILED = (
     "new id, caught up",
     "refused",
 )
-"""The acceptable outcomes. A refusal is followed by its exit code."""
+"""The acceptable outcomes. A failed start is followed by its exit code."""
 WRONG_READ, SILENT_LOSS = "WRONG READ", "SILENT LOSS"
 """The violations that the sweep primarily looks for."""
 NO_REMEDY, MISSED_BY_VERIFY, NEVER_CAUGHT_UP, DIED, BUG = (
@@ -59,8 +59,8 @@ NO_REMEDY, MISSED_BY_VERIFY, NEVER_CAUGHT_UP, DIED, BUG = (
     "DIED",
     "BUG",
 )
-"""Other violations: a refusal without a working remedy, corruption that `node verify` misses, a node that never catches
-up, and a process that is killed or exits without a user-facing error.
+"""Other violations: a failed start without a working remedy, corruption that `node verify` misses, a node that never
+catches up, and a process that is killed or exits without a user-facing error.
 """
 VIOLATIONS = (WRONG_READ, SILENT_LOSS, NO_REMEDY, MISSED_BY_VERIFY, NEVER_CAUGHT_UP, DIED, BUG)
 

@@ -46,8 +46,8 @@ class FactStream:
         """The node and one other vote for it. It becomes leader and writes these entries."""
         self.write(node, state=HardState(term, node))
         replicas = self.checks.view.replicas
-        unvoted = [node_id for node_id in (1, 2, 3) if replicas[node_id].hard_state.term < term]
-        for voter in unvoted[:1]:
+        eligible_voters = [node_id for node_id in (1, 2, 3) if replicas[node_id].hard_state.term < term]
+        for voter in eligible_voters[:1]:
             self.write(voter, state=HardState(term, node))
         self.write(node, *entries)
         self.role(node, "leader", term, node)

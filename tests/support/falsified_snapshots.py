@@ -2,11 +2,14 @@
 
 TRUE_VALUE = b'"right"'
 FALSE_VALUE = b'"wrong"'
-"""The same length as RIGHT, so that no size in a snapshot changes."""
+"""Has the same length as `TRUE_VALUE`, so that no size in a snapshot changes."""
 
 
 def falsify(store):
-    """Replace RIGHT with WRONG in every snapshot of this directory. Returns the number of snapshots changed."""
+    """Replace `TRUE_VALUE` with `FALSE_VALUE` in every snapshot of this directory.
+
+    Returns the number of snapshots changed.
+    """
     changed = 0
     for meta in store.list_snapshots().candidates:
         payload = b"".join(store.read(meta))

@@ -142,7 +142,7 @@ def lose_disk(choose_node):
     return inject
 
 
-def change_addresses_in_turn(cluster):
+def change_addresses_one_by_one(cluster):
     """Restart each node in turn with a new address. The other nodes must find it."""
 
     def move():
@@ -209,7 +209,7 @@ SCENARIOS = {
         new_term=False,
     ),
     "leader-disk-lost": FaultScenario(lose_disk(RealCluster.await_leader), round_s=60),
-    "all-moved": FaultScenario(change_addresses_in_turn, new_term=None, round_s=90),
+    "all-moved": FaultScenario(change_addresses_one_by_one, new_term=None, round_s=90),
     "all-moved-at-once": FaultScenario(change_addresses_at_once, next_write_max_s=None, round_s=60),
     # The fault may be too short for any client to notice.
     "leader-transferred": FaultScenario(transfer_leadership, next_write_max_s=1.0, new_term=None),

@@ -82,13 +82,15 @@ def check_events(watcher_changes, first, last, is_only_writer=True):
 def check_writes(operations, applied):
     """No write is duplicated, lost or invented, and a key's version counts its changes."""
     requests = {operation.written: operation for operation in operations if operation.kind in WRITES}
-    revision_of = {}
+    revision_by_value = {}
     for key, changes in applied.by_key.items():
         versions = [version for _, version, _ in changes]
         assert versions == list(range(1, len(versions) + 1)), f"the versions of {key} do not count its changes"
         for revision, _, value in changes:
-            assert value not in revision_of, f"{value} was written twice, at {revision_of[value]} and {revision}"
-            revision_of[value] = revision
+            assert value not in revision_by_value, (
+                f"{value} was written twice, at {revision_by_value[value]} and {revision}"
+            )
+            revision_by_value[value] = revision
             operation = requests.get(value)
             if operation is None:
                 assert value[0] in {"begin", "end"}, f"no client wrote {value}, which is in {key} at {revision}"
@@ -100,9 +102,9 @@ def check_writes(operations, applied):
                 )
     for operation in operations:
         if operation.is_acknowledged_write:
-            assert operation.written in revision_of, f"lost: {operation}"
-            assert revision_of[operation.written] == operation.revision, (
-                f"{operation} was applied at {revision_of[operation.written]}"
+            assert operation.written in revision_by_value, f"lost: {operation}"
+            assert revision_by_value[operation.written] == operation.revision, (
+                f"{operation} was applied at {revision_by_value[operation.written]}"
             )
             assert applied.by_key[operation.key][operation.version - 1][0] == operation.revision, (
                 f"wrong version: {operation}"
@@ -144,7 +146,7 @@ def _running_maximum(operations):
 
 
 def check_registers(operations, applied, faults=()):
-    """Each key is a linearizable register, judged by values alone and without revisions. The search takes quadratic
+    """Each key is a linearizable register, checked by values alone and without revisions. The search takes quadratic
     time, so it covers only the start of the history and the period of each fault.
     """
     values = {revision: value for changes in applied.by_key.values() for revision, _, value in changes}

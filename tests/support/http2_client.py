@@ -50,7 +50,7 @@ class Client:
         """A response's headers, body and trailers, and whether it is complete. A single header block counts as both
         headers and trailers.
         """
-        headers, body, trailers, ended = {}, b"", {}, False
+        headers, body, trailers, has_ended = {}, b"", {}, False
         for event in self.events:
             if getattr(event, "stream_id", None) != stream_id:
                 continue
@@ -62,8 +62,8 @@ class Client:
             elif isinstance(event, TrailersReceived):
                 trailers = dict(event.headers)
             elif isinstance(event, StreamEnded):
-                ended = True
-        return headers, body, trailers, ended
+                has_ended = True
+        return headers, body, trailers, has_ended
 
     def resets(self):
         """The error of each stream that the server has reset."""

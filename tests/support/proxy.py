@@ -1,8 +1,8 @@
 """A fault-injecting TCP proxy in front of one port.
 
-Each proxy has one target. Each connection belongs to a *source*, which `source_of` derives from the connection's source
-port, so one proxy per target can inject faults per directed link. Without `source_of`, all connections have the source
-"". A fault applies to both existing and new connections:
+Each proxy has one target. Each connection belongs to a *source*, which `resolve_source` derives from the connection's
+source port, so one proxy per target can inject faults per directed link. Without `resolve_source`, all connections have
+the source "". A fault applies to both existing and new connections:
 
     cut          connections are reset; new connections are reset as soon as they are accepted
     black_hole   connections stay open but nothing passes; queued data is delivered when the link heals, as in TCP
@@ -66,9 +66,9 @@ class Link:
 class Proxy:
     """Listens on a loopback port and forwards to `target` (`host:port`)."""
 
-    def __init__(self, target, source_of=None, port=0):
+    def __init__(self, target, resolve_source=None, port=0):
         self._target = target
-        self._source_of = source_of or (lambda _port: "")
+        self._resolve_source = resolve_source or (lambda _port: "")
         self._links = {}
         self._default_fault = (False, dict.fromkeys(BOTH, (False, 0.0)))
         self._socket = socket.create_server(("127.0.0.1", port))
@@ -98,11 +98,11 @@ class Proxy:
     # ---------------------------------------------------------------- observation
 
     def connections(self, source=None):
-        return sum(len(link.connections) for link in self._links_of(source))
+        return sum(len(link.connections) for link in self._select_links(source))
 
     def forwarded_bytes(self, direction, source=None):
         """Bytes that went through in that direction since the start."""
-        return sum(link.forwarded_bytes[direction] for link in self._links_of(source))
+        return sum(link.forwarded_bytes[direction] for link in self._select_links(source))
 
     # ---------------------------------------------------------------- shutdown
 
@@ -140,7 +140,7 @@ class Proxy:
     def _call(self, coroutine):
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(CALL_WAIT_S)
 
-    def _links_of(self, source):
+    def _select_links(self, source):
         if source is None:
             return list(self._links.values())
         return [self._links[source]] if source in self._links else []
@@ -153,9 +153,9 @@ class Proxy:
         links = list(self._links.values()) if source is None else [self._link(source)]
         for link in links:
             self._set(link, cut, states)
-        closing = {connection for link in links if cut for connection in link.connections}
-        if closing:
-            await asyncio.wait(closing)
+        connections_to_close = {connection for link in links if cut for connection in link.connections}
+        if connections_to_close:
+            await asyncio.wait(connections_to_close)
 
     def _link(self, source):
         if source not in self._links:
@@ -176,7 +176,7 @@ class Proxy:
         link = None
         try:
             # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
-            link = self._link(await self._loop.run_in_executor(None, self._source_of, port))
+            link = self._link(await self._loop.run_in_executor(None, self._resolve_source, port))
             link.connections.add(connection)
             if not link.cut:
                 await self._serve(reader, writer, link)

@@ -190,10 +190,10 @@ class RealCluster:
         statuses = [(node, status) for node in self.nodes if (status := self.status(node))]
         for node, status in sorted(statuses, key=lambda pair: -pair[1]["term"]):
             if status["role"] == "leader":
-                agreeing = sum(
+                agreeing_count = sum(
                     (other["leader_id"], other["term"]) == (status["node_id"], status["term"]) for _, other in statuses
                 )
-                return node if agreeing > len(self.nodes) // 2 else None
+                return node if agreeing_count > len(self.nodes) // 2 else None
         return None
 
     def await_leader(self, wait_s=BOOTSTRAP_WAIT_S):
@@ -216,11 +216,11 @@ class RealCluster:
         """All nodes must report the same leader and term in one round of queries, because leadership may change."""
         statuses = [status for node in self.nodes if (status := self.status(node))]
         leaders = [(status["node_id"], status["term"]) for status in statuses if status["role"] == "leader"]
-        followed = {(status["leader_id"], status["term"]) for status in statuses}
+        leaders_and_terms = {(status["leader_id"], status["term"]) for status in statuses}
         have_all_applied = len(statuses) == len(self.nodes) and all(
-            reported["applied_index"] >= index for reported in statuses
+            node_status["applied_index"] >= index for node_status in statuses
         )
-        return have_all_applied and len(leaders) == 1 and followed == set(leaders)
+        return have_all_applied and len(leaders) == 1 and leaders_and_terms == set(leaders)
 
     def await_voters(self, nodes, wait_s=BOOTSTRAP_WAIT_S):
         """Wait until exactly these nodes are the members, as healthy voters at their current addresses."""

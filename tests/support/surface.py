@@ -403,7 +403,7 @@ def surface():
 
 
 def format_surface(grouped_items):
-    """As JSON, with a line for each item."""
+    """Format the surface as JSON, with one line per item."""
     groups = []
     for group, items in grouped_items.items():
         lines = [f"    {json.dumps(name)}: {json.dumps(items[name], sort_keys=True)}" for name in sorted(items)]

@@ -1,7 +1,7 @@
 """Client requests and replies: field positions, and the validation of invalid input.
 
 Validation runs on every replica during apply, so any input must deterministically yield a result or one of four errors.
-The exact bytes are in `tests/data/` (see `test_recordings.py`).
+The exact bytes are in `tests/data/` (see `test_compatibility_fixtures.py`).
 """
 
 import random

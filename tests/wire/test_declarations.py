@@ -1,4 +1,4 @@
-"""What is derived from the class of an operation, and that no declared operation lacks a part."""
+"""Everything derived from an operation's declaration is correct, and each operation is fully implemented."""
 
 import copy
 import pickle
@@ -29,8 +29,8 @@ def iter_subclasses(base):
 
 def test_every_declared_class_is_an_operation_or_step():
     declared = {vars(cls).get("declaration") for cls in iter_subclasses(Operation)} - {None}
-    unlisted = declared - {*OPERATIONS.values(), *STEPS.values()}
-    assert [declaration.name for declaration in unlisted] == [], "name the class …Op, or add the step to STEPS"
+    unlisted_classes = declared - {*OPERATIONS.values(), *STEPS.values()}
+    assert [declaration.name for declaration in unlisted_classes] == [], "name the class …Op, or add the step to STEPS"
 
 
 def test_every_write_and_step_has_a_handler():
@@ -48,8 +48,8 @@ def test_every_client_operation_is_routed_to_a_service():
 
 def test_every_operation_has_a_sample_and_describes_its_result():
     assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
-    undescribed = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
-    assert undescribed == [], 'end the docstring with "Result: …"'
+    undescribed_names = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
+    assert undescribed_names == [], 'end the docstring with "Result: …"'
 
 
 def test_added_arguments_are_omitted_after_decoding():
@@ -90,7 +90,7 @@ def test_named_arguments_match_their_wire_positions():
     assert op == RangeOp(prefix="/p", limit=5, revision=9, keys_only=True)
 
 
-def test_to_wire_omits_only_added_defaults_unless_given_a_count():
+def test_to_wire_omits_defaults_of_newer_arguments():
     assert RangeOp("/p").to_wire() == ("/p", None, None, None, False, False, False, None, None)
     assert RangeOp("/p", watchable=True).to_wire()[-2:] == (False, True)
     assert PutOp("/a", b"v").to_wire() == ("/a", b"v", False, 0)

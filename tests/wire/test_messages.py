@@ -1,7 +1,7 @@
 """Messages between processes and between nodes: how decoders handle other versions and garbage.
 
 The golden bytes of local messages are in this file, and the bytes of peer messages in `tests/data/` (see
-`test_recordings.py`). A test fails if any kind of message lacks them.
+`test_compatibility_fixtures.py`). A test fails if any kind of message lacks them.
 """
 
 import random

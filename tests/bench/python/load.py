@@ -29,8 +29,8 @@ async def measure(store, load):
         keys = [key.encode() for key in keys]
     value, is_read = b"v" * load["value_bytes"], load["mode"] == "get"
     await asyncio.gather(*(store.put(key, value) for key in (keys if is_read else keys[:1])))
-    begin = time.monotonic() + load["warm_up_s"]
-    end = begin + load["seconds"]
+    start_time = time.monotonic() + load["warm_up_s"]
+    end = start_time + load["seconds"]
     latencies, requests = [], 0.0
 
     async def run_client(number):
@@ -43,8 +43,8 @@ async def measure(store, load):
             elif await store.get(key) is None:
                 raise KeyError(key)
             now = time.monotonic()
-            requests += max(0, min(now, end) - max(sent_at, begin)) / (now - sent_at)
-            if begin <= now < end:
+            requests += max(0, min(now, end) - max(sent_at, start_time)) / (now - sent_at)
+            if start_time <= now < end:
                 latencies.append(now - sent_at)
             number, sent_at = number + load["clients"], now
 
@@ -53,7 +53,7 @@ async def measure(store, load):
         finished.set()
 
     loop, finished = asyncio.get_running_loop(), asyncio.Event()
-    loop.call_at(begin, lambda: print("begin", flush=True))
+    loop.call_at(start_time, lambda: print("begin", flush=True))
     loop.call_at(end, finish)
     async with asyncio.TaskGroup() as tasks:
         for number in range(load["clients"]):

@@ -104,7 +104,7 @@ def test_run_preserves_other_keys_and_deletes_its_own(run, mode):
         assert {key: record[1] for key, record in node.records.items()} == {"/topics/default/t0": b'"a user\'s"'}
 
 
-def test_keep_option_reuses_the_same_keys(run_fake, node):
+def test_runs_with_keep_option_reuse_the_same_keys(run_fake, node):
     for _ in range(2):
         assert run_bench(run_fake, "get", "--keep").code == 0
         assert sorted(node.records) == sorted(f"/danube-raft-bench/kept/t{number}" for number in range(20))

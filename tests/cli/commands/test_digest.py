@@ -193,12 +193,12 @@ def test_digest_succeeds_during_an_automatic_digest(run_digest, make_timed_store
 def test_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_store):
     store = make_timed_store(3, 3, 3)
 
-    def lose_the_race():
+    def start_competing_digest():
         del store.digest
         store.commit_digest()
         return store.commit_digest()
 
-    store.digest = lose_the_race
+    store.digest = start_competing_digest
     assert run_digest(store).out.splitlines()[-1] == "index 1: all states agree"
     assert store.now < 4
 

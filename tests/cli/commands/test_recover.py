@@ -79,7 +79,9 @@ def assert_state(machine, expected):
 
 @pytest.mark.parametrize("killed", [False, True], ids=["stopped", "killed"])
 @pytest.mark.parametrize(
-    "layout", [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}], ids=["log", "both"]
+    "layout",
+    [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}],
+    ids=["log only", "log and snapshots"],
 )
 def test_recover_applies_every_entry_of_the_data_directory(run, tmp_path, layout, killed):
     """The last entry is applied too, although it may not have been committed."""

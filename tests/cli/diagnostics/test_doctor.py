@@ -46,13 +46,13 @@ def healthy_survey(surveyed_node):
 
 
 def problems_and_warnings(survey):
-    return [each for each in checks.run_checks(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
+    return [finding for finding in checks.run_checks(survey) if finding.level in (checks.PROBLEM, checks.WARNING)]
 
 
 def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
     assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_checks(healthy_survey)
+        finding.text for finding in checks.run_checks(healthy_survey)
     ]
 
 
@@ -135,7 +135,9 @@ def test_quorum_check_escalates_as_voters_fail(healthy_survey):
             False,
         )
         findings += [
-            (each.level, each.text) for each in problems_and_warnings(healthy_survey) if each.check == "majority"
+            (finding.level, finding.text)
+            for finding in problems_and_warnings(healthy_survey)
+            if finding.check == "majority"
         ]
     assert findings == [
         ("warning", "2 of 3 voters are healthy (quorum is 2): one more failure stops writes"),
@@ -147,7 +149,7 @@ def test_quorum_check_escalates_as_voters_fail(healthy_survey):
 def test_learner_becomes_a_warning_after_an_hour(healthy_survey, age_s, count):
     healthy_survey.nodes[2].member["kind"] = "learner"
     healthy_survey.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
-    assert ["members promote host3:7650" in each.step for each in problems_and_warnings(healthy_survey)] == [
+    assert ["members promote host3:7650" in finding.step for finding in problems_and_warnings(healthy_survey)] == [
         True
     ] * count
 
@@ -168,11 +170,11 @@ def test_nodes_of_release_0_1_skip_checks_without_warning(healthy_survey):
         node.diagnostics = {}
         del node.status["version"], node.status["feature_level"]
     assert not problems_and_warnings(healthy_survey)
-    assert "rights" in [each.check for each in checks.run_checks(healthy_survey)]
+    assert "rights" in [finding.check for finding in checks.run_checks(healthy_survey)]
 
 
 def test_doctor_reports_checks_of_a_real_node(run_live):
-    results_by_check = {each["check"]: each for each in run_live("doctor", "--output", "json").json}
+    results_by_check = {finding["check"]: finding for finding in run_live("doctor", "--output", "json").json}
     assert results_by_check["nodes"]["level"] == "ok"
     assert results_by_check["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
     assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= results_by_check.keys()
@@ -203,7 +205,7 @@ def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypa
     assert load["prefixes"][0]["prefix"] == "/top/\x1b[2J/"
     assert load["prefixes"][0]["writes_per_s"] == load["clients"][0]["writes_per_s"] > 0
     assert load["clients"][0]["host"] == "127.0.0.1"
-    assert [each["prefix"] for each in load["prefixes"] if each["watches"]] == ["/top/watched/"]
+    assert [row["prefix"] for row in load["prefixes"] if row["watches"]] == ["/top/watched/"]
     assert "/top/" in output
     assert "\x1b" not in output
 
@@ -229,7 +231,7 @@ def test_endpoint_of_another_cluster_is_reported(run, live_node, tmp_path):
 def test_voter_with_stuck_fsync_is_not_counted_as_healthy(healthy_survey):
     healthy_survey.nodes[1].diagnostics["sync_waits_ms"] = 10_000
     assert "2 of 3 voters are healthy (quorum is 2): one more failure stops writes" in [
-        each.text for each in problems_and_warnings(healthy_survey)
+        finding.text for finding in problems_and_warnings(healthy_survey)
     ]
 
 
@@ -239,8 +241,8 @@ def make_unresponsive(node, probe_result=CONNECTION_REFUSED, raft_port="", reach
 
 
 def assert_no_destructive_advice(survey):
-    for each in checks.run_checks(survey):
-        assert not re.search(r"recover|remove|delete|move the data|compact", f"{each.text} {each.step}"), each
+    for finding in checks.run_checks(survey):
+        assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {finding.step}"), finding
 
 
 @pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
@@ -248,11 +250,11 @@ def assert_no_destructive_advice(survey):
 def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, probe_result, silent_indexes):
     for index in silent_indexes:
         make_unresponsive(healthy_survey.nodes[index], probe_result, reachable=True)
-    assert [(each.check, "client_advertise" in each.step) for each in problems_and_warnings(healthy_survey)] == [
-        ("nodes", True)
-    ] * 2
+    assert [
+        (finding.check, "client_advertise" in finding.step) for finding in problems_and_warnings(healthy_survey)
+    ] == [("nodes", True)] * 2
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
-        each.text for each in checks.run_checks(healthy_survey)
+        finding.text for finding in checks.run_checks(healthy_survey)
     ]
     assert_no_destructive_advice(healthy_survey)
 
@@ -265,7 +267,7 @@ def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, prob
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
-def test_quorum_loss_is_first_and_certain_only_if_voters_are_down(
+def test_quorum_loss_is_listed_first_and_hedged_unless_voters_are_down(
     healthy_survey, probe_result, raft_port, expected_suffix
 ):
     healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
@@ -280,7 +282,7 @@ def test_quorum_loss_is_first_and_certain_only_if_voters_are_down(
 def test_follower_with_leader_rules_out_quorum_loss(healthy_survey):
     for node in healthy_survey.nodes[:2]:
         make_unresponsive(node, UNREACHABLE)
-    (finding,) = [each for each in problems_and_warnings(healthy_survey) if each.check == "majority"]
+    (finding,) = [finding for finding in problems_and_warnings(healthy_survey) if finding.check == "majority"]
     assert finding.level == "warning"
     assert finding.text.endswith("host1:7750 is the leader")
 
@@ -313,7 +315,7 @@ def test_ambiguous_states_get_no_destructive_advice(healthy_survey):
     healthy_survey.nodes[2].member["kind"] = "learner"
     for node in healthy_survey.nodes:
         node.status["feature_level"] = 1
-    advice = " ".join(each.step for each in checks.run_checks(healthy_survey))
+    advice = " ".join(finding.step for finding in checks.run_checks(healthy_survey))
     assert all(
         expected_text in advice for expected_text in ("is mounted", "seed_nodes", "promote", "hold-feature-level")
     )
@@ -347,11 +349,11 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(healthy_survey)
     healthy_survey.nodes[1].diagnostics["history_conflicts"] = [(1_000, 3, 7)]
     assert not problems_and_warnings(healthy_survey)
     healthy_survey.nodes[2].status, healthy_survey.nodes[2].diagnostics = {}, {}
-    (finding,) = [each for each in problems_and_warnings(healthy_survey) if each.check == "data loss"]
+    (finding,) = [finding for finding in problems_and_warnings(healthy_survey) if finding.check == "data loss"]
     assert finding.level == "problem"
     assert "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in finding.text
     assert "start the node with an empty directory" in finding.step
-    assert [each.step for each in problems_and_warnings(healthy_survey) if each.check == "nodes"] == [
+    assert [finding.step for finding in problems_and_warnings(healthy_survey) if finding.check == "nodes"] == [
         "leave it stopped until you have chosen a history"
     ]
 
@@ -360,6 +362,6 @@ def test_conflict_on_majority_does_not_advise_empty_directory(healthy_survey):
     healthy_survey.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
     for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics = {}, {}
-    advice = [each.step for each in problems_and_warnings(healthy_survey) if each.check == "data loss"]
+    advice = [finding.step for finding in problems_and_warnings(healthy_survey) if finding.check == "data loss"]
     assert len(advice) == 2
     assert all("start the exited nodes" in step and "empty directory" not in step for step in advice)

@@ -126,7 +126,7 @@ def test_nothing_is_written_without_confirmation(
     assert ("--yes" in result.err) == (response == b"")
 
 
-def test_only_missing_and_exact_limit_the_changes(run_live, store, prefix):
+def test_only_missing_and_exact_options_narrow_the_restore(run_live, store, prefix):
     revision, _ = modify_keys(store, prefix)
     plan = run_live("restore", prefix, "--revision", revision, "--only-missing", "--dry-run", "-o", "json").json
     assert (len(plan["create"]), plan["change"], plan["delete"]) == (2, [], [])

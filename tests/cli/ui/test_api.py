@@ -150,9 +150,13 @@ def test_folder_pages_list_every_entry_once_with_its_count(api, store, monkeypat
 def test_saving_unedited_value_keeps_bytes_and_lease(api, store, raw):
     lease = store.lease_grant(60_000)
     store.put("/ui/a", raw, lease=lease)
-    displayed = api.key({"key": "/ui/a"})["record"]
-    change = {"key": "/ui/a", "revision": str(displayed["mod_revision"]), "value": displayed["value"]["text"]}
-    assert api.put(change | {"encoding": displayed["value"]["encoding"]}) == {}
+    displayed_record = api.key({"key": "/ui/a"})["record"]
+    change = {
+        "key": "/ui/a",
+        "revision": str(displayed_record["mod_revision"]),
+        "value": displayed_record["value"]["text"],
+    }
+    assert api.put(change | {"encoding": displayed_record["value"]["encoding"]}) == {}
     record = store.get("/ui/a")
     assert (record.raw, record.lease, record.version) == (raw, lease, 2)
 
@@ -246,9 +250,9 @@ def test_deleted_key_is_listed_and_restored_unless_changed(api, store):
     api.restore(change)
     assert store.get(key).raw == long_value
     assert api.deleted({"prefix": "/ui/", "text": "GONE"})["total"] == 0
-    displayed = store.get(key).mod_revision
+    displayed_revision = store.get(key).mod_revision
     store.put(key, b"4")
-    for revision in (0, displayed):
+    for revision in (0, displayed_revision):
         with pytest.raises(DanubeRaftError, match=r"in the meantime|already exists"):
             api.restore(change | {"revision": str(revision)})
     assert store.get(key).raw == b"4"

@@ -223,8 +223,8 @@ def test_store_is_bound_to_first_event_loop(node):
         await store.put("/a", 1)
 
     async def misuse():
-        uses = (store.get("/a"), store.aclose(), store.watch("/a", from_revision=1).changes(1))
-        for use in uses:
+        awaitables = (store.get("/a"), store.aclose(), store.watch("/a", from_revision=1).changes(1))
+        for use in awaitables:
             with pytest.raises(errors.Rejected, match="event loop that first used it"):
                 await use
         with pytest.raises(errors.Rejected, match="event loop that first used it"):
@@ -295,14 +295,14 @@ async def test_cancelled_aclose_fails_requests_in_flight(node):
 
 async def test_watch_starts_when_awaited_entered_or_iterated(node):
     async with AsyncMetadataStore(node.endpoint) as store:
-        awaited, entered, iterated = (store.watch("/a/") for _ in range(3))
-        assert awaited.revision == 0
-        assert (await awaited) is awaited
+        awaited_watch, entered_watch, iterated_watch = (store.watch("/a/") for _ in range(3))
+        assert awaited_watch.revision == 0
+        assert (await awaited_watch) is awaited_watch
         await store.put("/a/1", 1)
-        async with entered:
-            assert (awaited.revision, entered.revision, iterated.revision) == (1, 2, 0)
+        async with entered_watch:
+            assert (awaited_watch.revision, entered_watch.revision, iterated_watch.revision) == (1, 2, 0)
         assert store.watch("/a/", from_revision=9).revision == 8
-        next_event = asyncio.create_task(anext(aiter(iterated)))
+        next_event = asyncio.create_task(anext(aiter(iterated_watch)))
         await until(node, lambda: node.streams)
         event = put_event("/a/2", b"2", 3)
         await asyncio.to_thread(node.send_frame, wire.FRAME_EVENTS, (event,), 3, False)

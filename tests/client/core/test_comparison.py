@@ -145,7 +145,7 @@ KEY, OTHER_KEY = Key("/k"), Key("/other")
 ELSE_BRANCHES = [(), (KEY.get(),), (OTHER_KEY.put("else"),)]
 
 
-@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["nothing", "reads", "writes"])
+@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["empty else", "else reads", "else writes"])
 def test_txn_compares_json_values(driver, else_steps):
     driver.execute("put", "/k", NONCANONICAL_JSON)
     other_conditions = (KEY.exists(), KEY.has(version=1), OTHER_KEY.is_absent(), Prefix("/none/").is_empty())
@@ -155,7 +155,7 @@ def test_txn_compares_json_values(driver, else_steps):
     assert (driver.value("/k"), driver.value("/other")) == (None, None)
 
 
-@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["nothing", "reads", "writes"])
+@pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["empty else", "else reads", "else writes"])
 @pytest.mark.parametrize(
     "failing_condition",
     [

@@ -271,7 +271,7 @@ def inline_finalizers(monkeypatch):
     monkeypatch.setattr(shield, "prepare_cleanup", lambda function: lambda _: function())
 
 
-def test_dropping_a_reference_to_exit_keeps_the_lock(real_client, inline_finalizers):
+def test_lock_stays_held_when_its_exit_method_is_dropped(real_client, inline_finalizers):
     lock = real_client.lock("/held")
     references = [lock.__exit__]
     lock.__enter__()
@@ -281,7 +281,7 @@ def test_dropping_a_reference_to_exit_keeps_the_lock(real_client, inline_finaliz
     assert real_client.keys("/held/") == []
 
 
-def test_rejected_with_block_of_another_thread_keeps_the_lock(real_client, threads, inline_finalizers):
+def test_lock_stays_held_when_another_thread_fails_to_enter_it(real_client, threads, inline_finalizers):
     has_looked_up, is_held = threading.Event(), threading.Event()
 
     class RacingLock(Lock):
@@ -335,7 +335,7 @@ def test_permit_check_does_not_visit_the_waiters():
     assert len(visits) == 4
 
 
-def test_looking_up_exit_does_not_close_a_held_lock(real_client, inline_finalizers):
+def test_lock_stays_held_after_lookup_of_its_exit_method(real_client, inline_finalizers):
     with real_client.lock("/held") as lock:
         assert hasattr(lock, "__exit__")
         with pytest.raises(errors.Rejected, match="opened before"), lock:

@@ -22,8 +22,8 @@ from danube_raft.wire import limits
 LIMIT_S = 60
 
 
-def run_with_handler(work, handler, every=1, path_filter=""):
-    """Run `work` in a thread, call `handler` at each `every`th line, and return the number of lines.
+def run_with_handler(work, handler, line_interval=1, path_filter=""):
+    """Run `work` in a thread, call `handler` every `line_interval` lines, and return the number of lines.
 
     Only lines in files whose path contains `path_filter` count.
     """
@@ -41,7 +41,7 @@ def run_with_handler(work, handler, every=1, path_filter=""):
         if event == "return" and frame.f_back.f_code is run.__code__:
             return trace
         count += 1
-        if count % every == 0:
+        if count % line_interval == 0:
             handler()
         return trace
 
@@ -85,7 +85,7 @@ def test_signal_handler_can_write_during_bulk_write(node):
         def handler():
             results.append(store.put("/handler", 1).version)
 
-        count = run_with_handler(lambda: store.put_many({"/a": 1, "/b": 2, "/c": 3}), handler, every=7)
+        count = run_with_handler(lambda: store.put_many({"/a": 1, "/b": 2, "/c": 3}), handler, line_interval=7)
         assert count > 100
         assert node.revision == 1 + 3 + len(results), "each write was applied exactly once"
         session = store._pool.session
@@ -119,7 +119,7 @@ def test_signal_handler_can_use_store_during_any_operation(danube_store):
                 use(danube_store.leadership()),
             )
             for work in operations:
-                assert run_with_handler(work, handler, every=5) > 10
+                assert run_with_handler(work, handler, line_interval=5) > 10
 
 
 @pytest.mark.parametrize("target_line", range(10, 400, 30))

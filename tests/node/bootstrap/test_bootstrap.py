@@ -1,6 +1,7 @@
 """Bootstrapping from seeds in virtual time: every start order, crashes at every point, wiped and lost nodes.
 
-The simulated world checks the invariant on every ledger change: two completed clusters never share a member.
+The simulated world checks the invariant on every write to a data directory: two completed clusters never share a
+member.
 """
 
 import contextlib
@@ -56,9 +57,9 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     world = BootstrapWorld(size, size)
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
-    founding = world.hosts[0].ledger.read_founding()
+    founding = world.hosts[0].data_dir.read_founding()
     assert founding.initialiser == min(host.node_id for host in world.hosts)
-    assert all(host.ledger.read_founding() == founding for host in world.hosts)
+    assert all(host.data_dir.read_founding() == founding for host in world.hosts)
     members = unpack_configuration(founding.configuration).members
     assert [member.node_id for member in members] == sorted(host.node_id for host in world.hosts)
     assert {(member.kind, member.raft_addr, member.client_addr) for member in members} == {
@@ -98,9 +99,9 @@ def test_nodes_started_minutes_apart_wait_for_each_other(order):
 
 def test_unreachable_seed_is_logged_repeatedly(caplog):
     world = BootstrapWorld(2)
-    one, two, three = world.hosts
+    host_1, host_2, host_3 = world.hosts
     caplog.set_level(logging.INFO, "danube_raft.forming")
-    one.start()
+    host_1.start()
     world.run_for(1_000)
     caplog.clear()
     world.run_for(10 * MINUTE_MS)
@@ -109,12 +110,12 @@ def test_unreachable_seed_is_logged_repeatedly(caplog):
     # Every 5 s for a minute, then every 10 s.
     assert 60 <= len(messages) <= 70
     caplog.clear()
-    two.start()
+    host_2.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert "waiting for h3:1 to respond" in [record.getMessage() for record in caplog.records]
-    three.start()
+    host_3.start()
     await_single_cluster(world)
-    assert one.waiting == ""
+    assert host_1.waiting == ""
 
 
 # ---------------------------------------------------------------- lists
@@ -122,40 +123,44 @@ def test_unreachable_seed_is_logged_repeatedly(caplog):
 
 def test_seed_list_mismatch_is_reported_with_both_lists():
     world = BootstrapWorld(3)
-    one, two, three = world.hosts
-    one.start()
-    two.start()
-    three.start(("h2:1", "h3:1"))
+    host_1, host_2, host_3 = world.hosts
+    host_1.start()
+    host_2.start()
+    host_3.start(("h2:1", "h3:1"))
     world.run_for(MINUTE_MS)
     assert not world.completed_clusters
-    assert f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1" in one.waiting
-    assert f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1" in three.waiting
-    three.crash()
-    three.start(("h3:1", "h2:1", "h1:1"))
+    assert (
+        f"h3:1 (node {host_3.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1" in host_1.waiting
+    )
+    assert (
+        f"h2:1 (node {host_2.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1" in host_3.waiting
+    )
+    host_3.crash()
+    host_3.start(("h3:1", "h2:1", "h1:1"))
     await_single_cluster(world)
 
 
 def test_node_missing_from_own_seed_list_never_joins():
     world = BootstrapWorld(5)
-    one, two, three = world.hosts
-    for host in (one, two, three):
+    host_1, host_2, host_3 = world.hosts
+    for host in (host_1, host_2, host_3):
         host.start(("h2:1", "h3:1"))
-    assert world.run(lambda: bool(two.cluster_id and three.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    assert world.completed_clusters[two.cluster_id] == {two.node_id, three.node_id}
+    assert world.run(lambda: bool(host_2.cluster_id and host_3.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert world.completed_clusters[host_2.cluster_id] == {host_2.node_id, host_3.node_id}
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert not one.cluster_id
-    assert f"cluster {two.cluster_id} is already running at" in one.waiting
-    assert "danube-raft members add h1:1 --endpoints" in one.waiting
+    assert not host_1.cluster_id
+    assert f"cluster {host_2.cluster_id} is already running at" in host_1.waiting
+    assert "danube-raft members add h1:1 --endpoints" in host_1.waiting
 
 
 def test_node_missing_from_own_seed_list_reports_it():
     world = BootstrapWorld(5)
-    one, two, three = world.hosts
-    one.start(("h2:1", "h3:1"))
-    two.start(("h2:1", "h3:1", "h9:1"))
-    three.start(("h2:1", "h3:1", "h9:1"))
+    host_1, host_2, host_3 = world.hosts
+    host_1.start(("h2:1", "h3:1"))
+    host_2.start(("h2:1", "h3:1", "h9:1"))
+    host_3.start(("h2:1", "h3:1", "h9:1"))
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert "this node, h1:1, is not among its own seed nodes h2:1,h3:1" in one.waiting
+    assert "this node, h1:1, is not among its own seed nodes h2:1,h3:1" in host_1.waiting
 
 
 class HostAlias:
@@ -175,44 +180,45 @@ def test_seed_alias_of_own_node_is_recognized():
 
 def test_two_seeds_for_one_node_block_bootstrap():
     world = BootstrapWorld(7, 2)
-    one, two = world.hosts
-    HostAlias(world, "name1:1", one)
+    host_1, host_2 = world.hosts
+    HostAlias(world, "name1:1", host_1)
     seeds = ("name1:1", "h1:1", "h2:1")
-    one.start(seeds)
-    two.start(seeds)
+    host_1.start(seeds)
+    host_2.start(seeds)
     world.run_for(MINUTE_MS)
     assert not world.completed_clusters
     for host in world.hosts:
-        assert f"the seed nodes name1:1 and h1:1 are the same node ({one.node_id})" in host.waiting
+        assert f"the seed nodes name1:1 and h1:1 are the same node ({host_1.node_id})" in host.waiting
 
 
 def test_duplicate_raft_address_blocks_bootstrap():
     world = BootstrapWorld(8)
-    _, two, three = world.hosts
-    HostAlias(world, "name2:1", two)
-    two.config = replace(two.config, raft_advertise="h1:1")
+    _, host_2, host_3 = world.hosts
+    HostAlias(world, "name2:1", host_2)
+    host_2.config = replace(host_2.config, raft_advertise="h1:1")
     for host in world.hosts:
         host.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert not world.completed_clusters
-    assert "all advertise h1:1" in three.waiting
-    two.crash()
-    two.config = replace(two.config, raft_advertise="")
-    two.start()
+    assert "all advertise h1:1" in host_3.waiting
+    host_2.crash()
+    host_2.config = replace(host_2.config, raft_advertise="")
+    host_2.start()
     await_single_cluster(world)
 
 
 def test_duplicate_client_address_blocks_bootstrap():
     """A setting copied from host to host must be caught before the cluster is created with these addresses."""
     world = BootstrapWorld(8)
-    one, two, three = world.hosts
-    two.config = replace(two.config, client_advertise=one.config.client_address)
+    host_1, host_2, host_3 = world.hosts
+    host_2.config = replace(host_2.config, client_advertise=host_1.config.client_address)
     for host in world.hosts:
         host.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert not world.completed_clusters
     assert (
-        f"all advertise {one.config.client_address}: waiting for each to have its own client_advertise" in three.waiting
+        f"all advertise {host_1.config.client_address}: waiting for each to have its own client_advertise"
+        in host_3.waiting
     )
 
 
@@ -259,12 +265,12 @@ def start_with_partition(seed, partitioned_index):
     world = BootstrapWorld(seed, node_ids=[10, 20, 30])
     initialiser, target = world.hosts[0], world.hosts[partitioned_index]
 
-    def partition_after_promise(change):
+    def partition_after_agreement(change):
         if change == "after promise":
             world.cut_links.add((initialiser.address, target.address))
         return False
 
-    initialiser.should_crash_at = partition_after_promise
+    initialiser.should_crash_at = partition_after_agreement
     start_all(world)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     return world
@@ -278,41 +284,41 @@ def heal(world):
 
 def test_restarted_initialiser_resumes_its_bootstrap():
     world = start_with_partition(9, partitioned_index=2)
-    one, two, three = world.hosts
-    founding = one.ledger.read_founding()
+    host_1, host_2, host_3 = world.hosts
+    founding = host_1.data_dir.read_founding()
     assert founding is not None
-    assert two.ledger.read_founding() == founding
-    assert three.ledger.read_founding() is None
+    assert host_2.data_dir.read_founding() == founding
+    assert host_3.data_dir.read_founding() is None
     assert not world.completed_clusters
-    assert one.waiting == "waiting for h3:1 (node 30) to respond"
-    one.crash()
+    assert host_1.waiting == "waiting for h3:1 (node 30) to respond"
+    host_1.crash()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert two.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
-    one.start()
+    assert host_2.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
+    host_1.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert one.ledger.read_founding() == founding
+    assert host_1.data_dir.read_founding() == founding
     world.cut_links = set()
     await_single_cluster(world)
-    assert one.ledger.read_founding() == founding
+    assert host_1.data_dir.read_founding() == founding
 
 
 def test_member_down_during_bootstrap_joins_later():
     world = BootstrapWorld(10, node_ids=[10, 20, 30])
-    one, _, three = world.hosts
+    host_1, _, host_3 = world.hosts
     start_all(world)
-    assert world.run(lambda: bool(one.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    assert not three.cluster_id
-    three.crash()
+    assert world.run(lambda: bool(host_1.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert not host_3.cluster_id
+    host_3.crash()
     world.run_for(MINUTE_MS)
-    three.start()
+    host_3.start()
     assert await_single_cluster(world) == {10, 20, 30}
 
 
 def test_member_joins_without_reaching_the_initialiser():
     world = BootstrapWorld(11, node_ids=[10, 20, 30])
-    one = world.hosts[0]
+    host_1 = world.hosts[0]
     start_all(world)
-    assert world.run(lambda: bool(one.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert world.run(lambda: bool(host_1.cluster_id), BOOTSTRAP_TIMEOUT_MS)
     world.cut_links = {("h3:1", "h1:1"), ("h1:1", "h3:1")}
     assert await_single_cluster(world) == {10, 20, 30}
 
@@ -322,94 +328,94 @@ def test_member_joins_without_reaching_the_initialiser():
 
 def test_member_wiped_before_agreeing_restarts_bootstrap():
     world = BootstrapWorld(12, node_ids=[10, 20, 30])
-    one, two, three = world.hosts
+    host_1, host_2, host_3 = world.hosts
     start_all(world)
-    assert world.run(lambda: one.ledger.read_founding() is not None, BOOTSTRAP_TIMEOUT_MS)
-    first = one.ledger.read_founding()
-    assert three.ledger.read_founding() is None
-    three.crash()
-    three.wipe(25)
+    assert world.run(lambda: host_1.data_dir.read_founding() is not None, BOOTSTRAP_TIMEOUT_MS)
+    first = host_1.data_dir.read_founding()
+    assert host_3.data_dir.read_founding() is None
+    host_3.crash()
+    host_3.wipe(25)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert two.ledger.read_founding() == first
+    assert host_2.data_dir.read_founding() == first
     assert not world.completed_clusters
-    three.start()
+    host_3.start()
     assert await_single_cluster(world) == {10, 20, 25}
-    assert one.ledger.read_founding() != first
+    assert host_1.data_dir.read_founding() != first
 
 
 def test_member_wiped_after_agreeing_restarts_bootstrap():
     world = start_with_partition(13, partitioned_index=1)
-    one, two, three = world.hosts
-    first = one.ledger.read_founding()
+    host_1, host_2, host_3 = world.hosts
+    first = host_1.data_dir.read_founding()
     assert first is not None
-    assert three.ledger.read_founding() == first
-    assert two.ledger.read_founding() is None
-    three.crash()
-    three.wipe(5)
-    three.start()
+    assert host_3.data_dir.read_founding() == first
+    assert host_2.data_dir.read_founding() is None
+    host_3.crash()
+    host_3.wipe(5)
+    host_3.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     # The newcomer has the lowest ID, but the plan in progress continues once it can.
-    assert three.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster"
-    assert one.waiting == "waiting for h2:1 to respond"
+    assert host_3.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster"
+    assert host_1.waiting == "waiting for h2:1 to respond"
     heal(world)
     assert await_single_cluster(world) == {5, 10, 20}
-    founding = one.ledger.read_founding()
+    founding = host_1.data_dir.read_founding()
     assert founding != first
     assert founding.initialiser == 10
 
 
 def test_restarted_initialiser_detects_replaced_member():
     world = start_with_partition(16, partitioned_index=1)
-    one, two, three = world.hosts
+    host_1, host_2, host_3 = world.hosts
     for host in world.hosts:
         host.crash()
-    three.wipe(35)
-    one.start()
-    three.start()
+    host_3.wipe(35)
+    host_1.start()
+    host_3.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert one.waiting == "waiting for h2:1 to respond"
+    assert host_1.waiting == "waiting for h2:1 to respond"
     heal(world)
-    two.start()
+    host_2.start()
     assert await_single_cluster(world) == {10, 20, 35}
 
 
 def test_initialiser_with_shorter_seed_list_omits_others():
     world = start_with_partition(17, partitioned_index=2)
-    one, two, three = world.hosts
-    assert two.ledger.read_founding() == one.ledger.read_founding() is not None
-    three.crash()
-    for host in (one, two):
+    host_1, host_2, host_3 = world.hosts
+    assert host_2.data_dir.read_founding() == host_1.data_dir.read_founding() is not None
+    host_3.crash()
+    for host in (host_1, host_2):
         host.crash()
         host.should_crash_at = lambda _change: False
         host.start(("h1:1", "h2:1"))
-    assert world.run(lambda: bool(one.cluster_id and two.cluster_id), BOOTSTRAP_TIMEOUT_MS)
-    assert world.completed_clusters == {one.cluster_id: {10, 20}}
-    three.start()
+    assert world.run(lambda: bool(host_1.cluster_id and host_2.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert world.completed_clusters == {host_1.cluster_id: {10, 20}}
+    host_3.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert "danube-raft members add h3:1" in three.waiting
+    assert "danube-raft members add h3:1" in host_3.waiting
 
 
 def test_lost_initialiser_blocks_members_until_wiped():
     world = BootstrapWorld(14, node_ids=[10, 20, 30])
-    one, two, three = world.hosts
+    host_1, host_2, host_3 = world.hosts
     start_all(world)
     assert world.run(
-        lambda: two.ledger.read_founding() is not None and three.ledger.read_founding() is not None,
+        lambda: host_2.data_dir.read_founding() is not None and host_3.data_dir.read_founding() is not None,
         BOOTSTRAP_TIMEOUT_MS,
     )
-    one.crash()
-    assert not one.cluster_id
-    one.wipe(40)
-    one.start()
+    host_1.crash()
+    assert not host_1.cluster_id
+    host_1.wipe(40)
+    host_1.start()
     world.run_for(MINUTE_MS)
     assert not world.completed_clusters
-    for host in (two, three):
+    for host in (host_2, host_3):
         assert (
             "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address" in host.waiting
         )
         assert "empty this node's data directory" in host.waiting
-    assert one.waiting == "waiting for node 10 to bootstrap the cluster"
-    for host, node_id in ((two, 50), (three, 60)):
+    assert host_1.waiting == "waiting for node 10 to bootstrap the cluster"
+    for host, node_id in ((host_2, 50), (host_3, 60)):
         host.crash()
         host.wipe(node_id)
         host.start()
@@ -420,7 +426,7 @@ def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
-    host.ledger.save_founding(FoundingRecord(cluster_id, host.node_id, packed, 1))
+    host.data_dir.save_founding(FoundingRecord(cluster_id, host.node_id, packed, 1))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -435,7 +441,7 @@ def test_lowest_id_wins_among_racing_initialisers(seed):
         host.start()
     assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
-    founding = world.hosts[0].ledger.read_founding()
+    founding = world.hosts[0].data_dir.read_founding()
     assert founding.initialiser == min(host.node_id for host in initialisers)
 
 
@@ -443,13 +449,13 @@ def test_wiped_member_rejoins_its_running_cluster():
     world = BootstrapWorld(15, node_ids=[10, 20, 30])
     start_all(world)
     await_single_cluster(world)
-    three = world.hosts[2]
-    three.crash()
-    three.wipe(5)
-    three.start()
-    assert world.run(lambda: three.cluster_id == world.hosts[0].cluster_id, BOOTSTRAP_TIMEOUT_MS)
-    assert three.node_id == 5
-    assert not three.initialised, "a joining node must not write the first entry"
+    host_3 = world.hosts[2]
+    host_3.crash()
+    host_3.wipe(5)
+    host_3.start()
+    assert world.run(lambda: host_3.cluster_id == world.hosts[0].cluster_id, BOOTSTRAP_TIMEOUT_MS)
+    assert host_3.node_id == 5
+    assert not host_3.initialised, "a joining node must not write the first entry"
 
 
 # ---------------------------------------------------------------- anything, in any order
@@ -473,7 +479,7 @@ def inject_faults(world, steps):
             had_other_seed_lists = True
             host.start(tuple(rng.sample(world.addresses, rng.randint(1, len(world.addresses)))))
         elif kind == "plan" and not host.up and not host.cluster_id:
-            founding = host.ledger.read_founding()
+            founding = host.data_dir.read_founding()
             if founding is None or founding.initialiser == host.node_id:
                 with contextlib.suppress(CrashError):
                     bind_to_own_plan(world, host, world.new_id())
@@ -536,13 +542,13 @@ def heal_and_converge(world, seed, had_other_seed_lists):
 
 
 CONFIG = Config(raft_listen="h1:1", client_listen="h1:2", seed_nodes=("h1:1", "h2:1"))
-ME = Member(10, VOTER, "h1:1", "h1:2")
-OTHER = Member(20, VOTER, "h2:1", "h2:2")
-VALID_CONFIGURATION = pack_configuration(Configuration((ME, OTHER)))
+OWN_MEMBER = Member(10, VOTER, "h1:1", "h1:2")
+OTHER_MEMBER = Member(20, VOTER, "h2:1", "h2:2")
+VALID_CONFIGURATION = pack_configuration(Configuration((OWN_MEMBER, OTHER_MEMBER)))
 
 
-def start_bootstrap(ledger):
-    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+def start_bootstrap(data_dir):
+    node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     node.start(0)
     node.tick(0)
     node.outbox.clear()
@@ -565,54 +571,56 @@ def send_prepare_init(node, sender, message):
     [
         (20, b"\xc1", "cannot be read"),
         (20, b"x" * 9_000, "bootstrap request is invalid"),
-        (20, pack_configuration(Configuration((OTHER,))), "does not include h1:1 (node 10)"),
+        (20, pack_configuration(Configuration((OTHER_MEMBER,))), "does not include h1:1 (node 10)"),
         (
             20,
-            pack_configuration(Configuration((ME._replace(raft_addr="h9:1"), OTHER))),
+            pack_configuration(Configuration((OWN_MEMBER._replace(raft_addr="h9:1"), OTHER_MEMBER))),
             "does not include h1:1 (node 10)",
         ),
         (
             20,
-            pack_configuration(Configuration((ME._replace(client_addr="h9:1"), OTHER))),
+            pack_configuration(Configuration((OWN_MEMBER._replace(client_addr="h9:1"), OTHER_MEMBER))),
             "does not include h1:1 (node 10)",
         ),
         (30, VALID_CONFIGURATION, "node 30, is not another member"),
         (10, VALID_CONFIGURATION, "node 10, is not another member"),
         (
             20,
-            pack_configuration(Configuration((ME, OTHER._replace(kind=LEARNER)))),
+            pack_configuration(Configuration((OWN_MEMBER, OTHER_MEMBER._replace(kind=LEARNER)))),
             "must contain only voters",
         ),
-        (20, pack_configuration(Configuration((ME, OTHER, OTHER))), "must contain only voters"),
-        (20, pack_configuration(Configuration((ME, OTHER), (10,))), "must contain only voters"),
+        (20, pack_configuration(Configuration((OWN_MEMBER, OTHER_MEMBER, OTHER_MEMBER))), "must contain only voters"),
+        (20, pack_configuration(Configuration((OWN_MEMBER, OTHER_MEMBER), (10,))), "must contain only voters"),
         (
             20,
-            pack_configuration(Configuration((ME, OTHER, *[Member(n, VOTER, f"h{n}:1", "") for n in range(21, 27)]))),
+            pack_configuration(
+                Configuration((OWN_MEMBER, OTHER_MEMBER, *[Member(n, VOTER, f"h{n}:1", "") for n in range(21, 27)]))
+            ),
             "must contain only voters",
         ),
     ],
 )
 def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
-    ledger = MemoryDataDir(10)
-    reply = send_prepare_init(start_bootstrap(ledger), sender, peer.PrepareInit(77, configuration, 1))
+    data_dir = MemoryDataDir(10)
+    reply = send_prepare_init(start_bootstrap(data_dir), sender, peer.PrepareInit(77, configuration, 1))
     assert not reply.promised
     assert expected_text in reply.reason
-    assert ledger.read_founding() is None
+    assert data_dir.read_founding() is None
 
 
 def test_prepare_init_is_idempotent_and_exclusive():
-    ledger = MemoryDataDir(10)
-    node = start_bootstrap(ledger)
+    data_dir = MemoryDataDir(10)
+    node = start_bootstrap(data_dir)
     for _ in range(2):
         assert send_prepare_init(node, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)) == peer.PrepareInitReply(
             True, "", 77
         )
-    assert ledger.read_founding() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
+    assert data_dir.read_founding() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
     for message in (peer.PrepareInit(78, VALID_CONFIGURATION, 1), peer.PrepareInit(77, VALID_CONFIGURATION, 2)):
         reply = send_prepare_init(node, 20, message)
         assert not reply.promised
         assert "node 10 has already agreed to join cluster 77, which node 20 is bootstrapping" in reply.reason
-    restarted = start_bootstrap(ledger)
+    restarted = start_bootstrap(data_dir)
     assert not send_prepare_init(restarted, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     assert send_prepare_init(restarted, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)).promised
     assert not send_prepare_init(
@@ -652,10 +660,10 @@ def take_probe_nonce(node, now):
 
 
 def test_reply_to_earlier_start_does_not_release_agreement():
-    ledger = MemoryDataDir(10)
-    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir = MemoryDataDir(10)
+    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
-    earlier_start, later_start = (Bootstrap(CONFIG, ledger, rng.randrange, lambda: 5) for _ in range(2))
+    earlier_start, later_start = (Bootstrap(CONFIG, data_dir, rng.randrange, lambda: 5) for _ in range(2))
     old_nonce, new_nonce = take_probe_nonce(earlier_start, 0), take_probe_nonce(later_start, 0)
     for nonce, is_released in ((old_nonce, False), (new_nonce, True)):
         info = peer.NodeInfo(20, 66, "h2:1", "h2:2", CONFIG.seed_nodes, False, 20, nonce)
@@ -674,9 +682,9 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
-    ledger = MemoryDataDir(10)
-    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
-    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    data_dir = MemoryDataDir(10)
+    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 77)
     assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     deliver_node_info(node, take_probe_nonce(node, 300), cluster_id)
@@ -685,14 +693,14 @@ def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
         assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     else:
         # No node is bound, and this one has the lowest ID.
-        founding = ledger.read_founding()
+        founding = data_dir.read_founding()
         assert founding.initialiser == 10
 
 
 def test_node_joins_only_agreed_cluster_once_it_runs():
-    ledger = MemoryDataDir(10)
-    ledger.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
-    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    data_dir = MemoryDataDir(10)
+    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         deliver_node_info(
             node, take_probe_nonce(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id
@@ -702,14 +710,14 @@ def test_node_joins_only_agreed_cluster_once_it_runs():
         assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     deliver_node_info(node, take_probe_nonce(node, 900), 77, initialised=True, node_id=30)
     assert node.done
-    assert ledger.read_identity().cluster_id == 77
+    assert data_dir.read_identity().cluster_id == 77
 
 
 def test_agreements_count_only_for_same_cluster_and_member():
-    ledger = MemoryDataDir(10)
-    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    data_dir = MemoryDataDir(10)
+    node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
-    founding = ledger.read_founding()
+    founding = data_dir.read_founding()
     ((edge, request),) = node.outbox
     assert (edge, request.header.receiver) == (SEED_EDGE, 20)
     assert request.message == peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)
@@ -726,7 +734,7 @@ def test_agreements_count_only_for_same_cluster_and_member():
     assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
     deliver_prepare_reply(20, True, founding.cluster_id)
     assert node.done
-    assert ledger.read_identity().cluster_id == founding.cluster_id
+    assert data_dir.read_identity().cluster_id == founding.cluster_id
 
 
 def test_member_accepts_only_its_original_prepare_init():

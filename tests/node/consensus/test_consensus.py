@@ -162,7 +162,7 @@ def test_status_is_served_during_log_recovery():
 @pytest.mark.parametrize(
     "header",
     [{"cluster_id": 8}, {"receiver": 3}, {"sender": 4}, {"sender": 2}],
-    ids=["cluster", "receiver", "stranger", "self"],
+    ids=["other cluster", "other receiver", "non-member sender", "own sender ID"],
 )
 def test_misaddressed_or_non_member_message_is_rejected(header):
     node = SteppedConsensus()
@@ -200,8 +200,8 @@ def test_entries_are_resent_after_send_failure():
     node.sent.clear()
     node.now += 100
     node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True))
-    resent = [message.entries for to, message in node.pop_peer_messages(peer.AppendEntries) if to == 3]
-    assert [entry.payload for entry in resent[0]] == [b"x"]
+    resent_entries = [message.entries for to, message in node.pop_peer_messages(peer.AppendEntries) if to == 3]
+    assert [entry.payload for entry in resent_entries[0]] == [b"x"]
 
 
 def test_follower_campaigns_soon_after_leader_disconnects():
@@ -226,7 +226,7 @@ def test_stopping_leader_transfers_to_responsive_member():
     assert [to for to, _ in node.pop_peer_messages(peer.TimeoutNow)] == [3]
 
 
-def test_member_status_on_leader_and_follower():
+def test_member_status_reports_leader_reachability_and_lag():
     node = SteppedConsensus()
     node.win_election()
     node.receive_from_peer(3, peer.AppendReply(True, 1, 0, 0, True))

@@ -49,7 +49,7 @@ from danube_raft.wire.entry import NO_ORIGIN, Entry
         (((8, 2), (4, 1)), (4, 1)),
         (((12, 1),), (0, 0)),
     ],
-    ids=["none", "newest", "ahead of the log", "of another history", "none of the log"],
+    ids=["no snapshot", "newest matches", "newest is ahead of the log", "newest conflicts", "no snapshot matches"],
 )
 def test_startup_loads_newest_snapshot_matching_the_log(points, expected_point):
     """A snapshot whose installation was prevented by a crash may be ahead of the log."""

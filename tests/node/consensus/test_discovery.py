@@ -10,18 +10,18 @@ from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_confi
 
 
 def test_restarted_removed_node_exits_without_commit_index():
-    """Its log has the configuration that includes it, and no leader sends it the next configuration."""
+    """The node's log has a configuration that includes the node, and no leader sends it the next configuration."""
     node = SteppedConsensus(recovered=recovered(last=9))
-    one, two, three, _ = MEMBERS
-    removal = MemberChangeRecord(1, "removed", two.node_id, two.raft_addr, "by an operator")
-    members = pack_configuration(Configuration((one, three), (), (removal,)))
-    info = peer.NodeInfo(1, CLUSTER, one.raft_addr, one.client_addr, (), True, 1, 1, members, 20)
+    member_1, member_2, member_3, _ = MEMBERS
+    removal = MemberChangeRecord(1, "removed", member_2.node_id, member_2.raft_addr, "by an operator")
+    members = pack_configuration(Configuration((member_1, member_3), (), (removal,)))
+    info = peer.NodeInfo(1, CLUSTER, member_1.raft_addr, member_1.client_addr, (), True, 1, 1, members, 20)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:2 \(node 2\) was removed"):
-        node.receive(PROBES, FromPeer((one.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
+        node.receive(PROBES, FromPeer((member_1.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
 
 
-def test_removed_node_in_another_cluster_is_no_rival():
-    """It is still a seed of the other nodes, which does not indicate a problem with their cluster."""
+def test_removed_seed_is_not_reported_as_another_cluster():
+    """The removed node is still a seed of the other nodes, which does not indicate a problem with their cluster."""
     *members, removed_member = MEMBERS
     removal = MemberChangeRecord(1, "removed", removed_member.node_id, removed_member.raft_addr, "by an operator")
     configuration = pack_configuration(Configuration(tuple(members), (), (removal,)))

@@ -51,7 +51,7 @@ def diagnostics(node):
     return node.pop_sent(local.StatusReply)[0].status
 
 
-def test_follower_accepts_nothing_until_the_check_passes():
+def test_follower_accepts_nothing_until_history_check_passes():
     node = follower()
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
         node.receive_raw_from_peer(1, message)
@@ -106,7 +106,7 @@ def test_follower_retries_the_request_and_ignores_other_replies():
     ],
     ids=["same leader", "second leader of the term", "reverted disk", "reverted memory"],
 )
-def test_check_is_repeated_if_the_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
+def test_history_check_is_repeated_if_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
     node = verified_follower()
     node.now += silence_ms
     node.receive_raw_from_peer(sender, APPEND._replace(boot_nonce=nonce))
@@ -193,7 +193,7 @@ def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
     assert diagnostics(leader)["history_conflicts"] == []
 
 
-def test_leader_wakes_for_the_outline_while_its_write_is_pending():
+def test_leader_with_pending_write_unmutes_log_writer_for_comparison():
     """The leader normally ignores its disk until a follower acknowledges, but here the follower is waiting for it."""
     leader = SteppedConsensus()
     leader.win_election()

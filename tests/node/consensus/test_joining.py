@@ -31,11 +31,11 @@ def appended_configurations(node):
 def test_joining_node_finds_moved_leader():
     """Only the leader can admit the node, and only the other members have the leader's new address."""
     node = SteppedConsensus(4)
-    one, two, three, _ = MEMBERS
-    members = pack_configuration(Configuration((one, two, three._replace(raft_addr=NEW_ADDRESS))))
+    member_1, member_2, member_3, _ = MEMBERS
+    members = pack_configuration(Configuration((member_1, member_2, member_3._replace(raft_addr=NEW_ADDRESS))))
     for probed_address, sender, member in (
-        (one.raft_addr, 1, one),
-        (NEW_ADDRESS, 3, three._replace(raft_addr=NEW_ADDRESS)),
+        (member_1.raft_addr, 1, member_1),
+        (NEW_ADDRESS, 3, member_3._replace(raft_addr=NEW_ADDRESS)),
     ):
         node.advance(PROBE_INTERVAL_MS)
         assert probed_address in {probe.address for probe in node.pop_sent(PeerProbe)}

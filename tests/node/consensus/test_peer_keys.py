@@ -131,7 +131,7 @@ def port(node, keys):
         yield port
 
 
-def test_raft_port_rejects_strangers_and_users(port, keys, tmp_path):
+def test_raft_port_rejects_unknown_keys_and_access_keys(port, keys, tmp_path):
     other_keys = ClusterKeys(tmp_path / "other.key")
     clients = [
         port.connect(None),
@@ -252,7 +252,7 @@ def test_joining_node_must_respond_at_member_address(node, keys):
 
 
 def test_joining_node_replaces_only_member_at_its_address(node, keys):
-    """It claims to have been node 1, which responds, and has the address of node 3, which does not."""
+    """The joining node claims to replace node 1, which responds, and has the address of node 3, which does not."""
     node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)

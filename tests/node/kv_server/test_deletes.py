@@ -286,7 +286,7 @@ def test_partly_applied_delete_fails_as_uncertain(tmp_path):
     assert (reply[0], reply[3]) == (Uncertain.code, CHUNK_KEYS)
 
 
-def test_lagging_node_that_sees_small_delete_returns_total(cluster):
+def test_unchunked_retry_of_chunked_delete_returns_total(cluster):
     """The node considers the delete small. Other nodes have deleted most of the keys by the time it is applied."""
     leader = cluster.await_leader()
     lagging_node = next(node for node in cluster.nodes.values() if node is not leader)

@@ -128,12 +128,12 @@ def test_digest_request_joins_digest_in_progress(tmp_path):
 
 
 def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
-    class Unkillable(SlicedJob):
+    class UnkillableJob(SlicedJob):
         def poll(self):
             return None
 
     node = serving_node(tmp_path)
-    digest_service(node)._worker._start_job = Unkillable
+    digest_service(node)._worker._start_job = UnkillableJob
     node.commit(digest_entry(2))
     plant_snapshot(tmp_path, machine_after(members(1, 1, 2, 3), *puts(2, 9)))
     node.receive_from_consensus(local.SnapshotInstalled(9, 1))
@@ -162,12 +162,12 @@ def test_hash_of_evicted_digest_is_logged_but_not_reported(tmp_path, caplog):
 
 
 def test_failed_hash_is_logged_but_not_reported(tmp_path, caplog):
-    class Failing(SlicedJob):
+    class FailingJob(SlicedJob):
         def poll(self):
             return JobFailure("no process can be started")
 
     node = serving_node(tmp_path)
-    digest_service(node)._worker._start_job = Failing
+    digest_service(node)._worker._start_job = FailingJob
     node.commit(digest_entry(2))
     node.advance(20)
     assert take_proposed_commands(node) == []
@@ -176,12 +176,12 @@ def test_failed_hash_is_logged_but_not_reported(tmp_path, caplog):
 
 
 def test_hash_job_fails_after_timeout(tmp_path):
-    class Endless(SlicedJob):
+    class EndlessJob(SlicedJob):
         def poll(self):
             return self._outcome
 
     node = serving_node(tmp_path, replace(CONFIG, snapshot_max_ms=5_000))
-    digest_service(node)._worker._start_job = Endless
+    digest_service(node)._worker._start_job = EndlessJob
     node.commit(digest_entry(2))
     node.advance(4_990)
     assert status(node)["digests_failed"] == 0

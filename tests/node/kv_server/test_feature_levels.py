@@ -118,9 +118,9 @@ def test_node_is_ready_at_the_level_of_an_older_member(tmp_path):
         lambda node: node.write("put", "/danube-raft/counters/wait", b"1"),
         lambda node: node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS)),
     ],
-    ids=["member of 0.1.0", "held", "keys in the way", "rolling upgrade"],
+    ids=["member of 0.1.0", "level held", "keys in reserved prefix", "rolling upgrade"],
 )
-def test_node_is_ready_at_level_1_if_no_rise_is_imminent(tmp_path, keep_level_1):
+def test_node_is_ready_at_level_1_if_level_cannot_be_raised_soon(tmp_path, keep_level_1):
     node = Follower(tmp_path)
     assert not node.kv.ready
     keep_level_1(node)
@@ -154,7 +154,7 @@ def test_auth_enable_waits_for_the_unconfirmed_member(tmp_path, outcome):
     assert node.machine.users.accounts.is_enabled
 
 
-def test_auth_enable_at_level_3_needs_reports_after_the_rise(tmp_path):
+def test_auth_enable_at_level_3_ignores_earlier_digest_reports(tmp_path):
     node = Follower(tmp_path)
     node.write("raise_feature_level", 2)
     earlier_digest = node.write("digest")
@@ -172,14 +172,14 @@ def test_auth_enable_at_level_3_needs_reports_after_the_rise(tmp_path):
     assert not node.enable_auth(3)
 
 
-def test_node_confirms_the_rise_from_level_3(tmp_path):
+def test_node_confirms_feature_level_4_after_level_3(tmp_path):
     node = follower_raised_from_level_2(tmp_path, 3)
     node.write("raise_feature_level", 4)
     assert "confirm_feature_level" in node.commit_proposals()
     assert node.machine.unconfirmed_members == {2, 3}
 
 
-def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
+def test_auth_enable_waits_for_member_that_missed_two_level_raises(tmp_path):
     node = Follower(tmp_path)
     first_digest, second_digest = 3, 8
     # Node 3 is partitioned before the rise to level 3, and node 2 is upgraded after it.
@@ -205,7 +205,7 @@ def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
 
 
 @pytest.mark.parametrize(("level", "confirmation"), [(3, "digest_report"), (4, "confirm_feature_level")])
-def test_node_confirms_only_after_its_anonymous_writes(tmp_path, level, confirmation):
+def test_node_confirms_level_only_after_its_anonymous_writes_commit(tmp_path, level, confirmation):
     node = Follower(tmp_path)
     node.write("raise_feature_level", 2)
     node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)

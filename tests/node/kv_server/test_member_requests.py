@@ -7,7 +7,7 @@ from danube_raft.node.kv_server.admin import CHANGE_TIMEOUT_MS, QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
 
 
-def test_query_is_resent_but_change_is_not(tmp_path):
+def test_member_query_is_resent_but_member_change_is_not(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.send_and_run("members", 1)

@@ -166,7 +166,7 @@ def test_queued_writes_share_one_fsync_and_one_ack(log):
 
 
 def test_commit_index_between_writes_costs_no_fsync(log):
-    """One arrives with every heartbeat, so a disk whose fsync takes longer than that would never catch up."""
+    """A commit index arrives with every heartbeat, so a disk with a slower fsync would never catch up."""
     writer = start_writer(log)
     jobs = FIRST_WRITE, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
     assert run_iteration(writer, *jobs) == [Durable(3)]

@@ -71,7 +71,7 @@ def supervisor(tmp_path):
         instance._context.destroy(linger=0)
 
 
-@pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no space for the log")], ids=["failed", "full"])
+@pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no space for the log")], ids=["disk failed", "disk full"])
 def test_disk_failure_outranks_lost_connection_as_cause(fakes, supervisor, error):
     """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
     fakes.add("log-writer", EXIT_DISK_SCRIPT, error)
@@ -109,7 +109,7 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
 
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("script", [EXIT_0_SCRIPT, KILL_SCRIPT])
-@pytest.mark.parametrize("exits_before_wait", [False, True], ids=["during the wait", "before it"])
+@pytest.mark.parametrize("exits_before_wait", [False, True], ids=["during the wait", "before the wait"])
 def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_before_wait):
     """Exit detection uses no system call that some kernels, sandboxes or Python builds lack."""
     fakes.add("log-writer", KEEP_RUNNING_SCRIPT, None)

@@ -36,7 +36,7 @@ def test_ballast_exists_only_while_writable(tmp_path):
 
 
 def test_read_only_start_on_full_disk_is_retried(tmp_path):
-    """Another program has used the space freed by the ballast file."""
+    """Another process has used the space freed by the ballast file."""
     disk = FullDisk(CONFIG, tmp_path)
     assert disk.enter_read_only(10) == 0
     assert [disk.enter_read_only(now) for now in range(20, 1_000)] == [NO_SPACE_RETRY_MS] * 980

@@ -86,7 +86,7 @@ def test_stuck_process_makes_node_unhealthy(healthy):
     assert "consensus (pid 102) has made no progress for 5001 ms" in reason
 
 
-def test_importing_process_is_not_stuck(healthy):
+def test_process_importing_modules_is_not_reported_as_stuck(healthy):
     """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
     process = ProcessView(KV, 104, STUCK_MS, healthy.now)
     assert not process.is_stuck(healthy.now + IMPORT_TIMEOUT_MS)

@@ -138,7 +138,7 @@ def test_active_alarm_has_a_metric(monitored):
     assert values == {"nospace": 1, "corrupt": 0}
 
 
-def test_client_connections_is_a_gauge_not_a_rejection(monitored):
+def test_client_connections_are_not_exported_as_rejections(monitored):
     monitored.node.kv.replica.counters.update({"client_connections": 3, "client_requests_refused": 2})
     monitored.publish_reports()
     assert monitored.samples()["client_connections"] == 3
@@ -165,8 +165,10 @@ def test_exited_process_exports_no_metrics(monitored):
     assert values["has_leader"] == values["is_leader"] == 0
     assert values["restarts_total"] == 1
     assert "keys" not in values
-    up = {labels["process"]: value for name, labels, value in monitored.labelled_samples() if name == "process_up"}
-    assert up == {LOG: 0, CONSENSUS: 0, KV: 0}
+    up_by_process = {
+        labels["process"]: value for name, labels, value in monitored.labelled_samples() if name == "process_up"
+    }
+    assert up_by_process == {LOG: 0, CONSENSUS: 0, KV: 0}
 
 
 def test_each_process_exports_memory_and_cpu_time(monitored):
@@ -210,8 +212,10 @@ def test_snapshot_child_has_its_own_memory_metric(monitored):
     monitored.publish_reports()
     before = {labels["process"] for name, labels, _ in monitored.labelled_samples() if name == resident}
     monitored.processes[2].report["snapshot_pid"] = os.getpid()
-    during = {labels["process"] for name, labels, _ in monitored.labelled_samples() if name == resident}
-    assert during - before == {"snapshot"}
+    processes_during_snapshot = {
+        labels["process"] for name, labels, _ in monitored.labelled_samples() if name == resident
+    }
+    assert processes_during_snapshot - before == {"snapshot"}
 
 
 def test_exported_buckets_are_cumulative(monitored):

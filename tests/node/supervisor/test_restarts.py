@@ -144,7 +144,7 @@ def test_kills_minutes_apart_always_restart_immediately():
     assert CrashingNode(STABLE_MS + 1).delays(FAILURES_MAX * 4) == [0] * (FAILURES_MAX * 4)
 
 
-def test_ready_boot_resets_only_unready_failure_count():
+def test_becoming_ready_does_not_reset_total_failure_count():
     """The total failure count keeps growing until it reaches the crash loop limit."""
     policy = make_policy(Config())
     for n in range(1, FAILURES_MAX + 1):
@@ -231,7 +231,7 @@ def test_read_only_switches_do_not_count_as_failures():
 
 @pytest.mark.parametrize("has_served", [False, True], ids=["never served", "served"])
 def test_full_disk_never_stops_the_node(has_served):
-    """However long another program keeps the disk full, the node resumes as soon as space is available."""
+    """However long another process keeps the disk full, the node resumes as soon as space is available."""
     policy = make_policy(Config())
     delays = {
         policy.next_delay_ms(boot_outcome(now, DiskFull("no space"), has_spawned=False, has_served=has_served))

@@ -116,7 +116,7 @@ def test_permanent_spawn_failure_is_a_crash_loop(scenario):
 
 @pytest.mark.parametrize("failures", [1, 2])
 def test_supervisor_disk_failure_is_retried_once(failures, scenario, monkeypatch):
-    """The same rule as for the log-writer."""
+    """The supervisor's own disk failures follow the restart policy for those of the log-writer."""
     original = DataDir.next_boot_epoch
     starts = 0
 

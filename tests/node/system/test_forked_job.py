@@ -152,9 +152,9 @@ def test_child_does_not_hold_parent_port(files):
         address = listener.getsockname()
         job = fork_snapshot_job(files, Machine())
         await_child_setup(job)
-    with socket.socket() as rebound:
-        rebound.bind(address)
-        rebound.listen()
+    with socket.socket() as new_listener:
+        new_listener.bind(address)
+        new_listener.listen()
         assert job.poll() is None
     job.kill()
     assert isinstance(await_snapshot(job), JobFailure)

@@ -104,16 +104,16 @@ def server(keys):
 
 
 def test_request_carries_public_key_of_connection(server, keys):
-    one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    server.known_keys = {public_key(one), public_key(other)}
-    for secret in (one, other):
+    first_secret, other_secret = secrets.token_bytes(32), secrets.token_bytes(32)
+    server.known_keys = {public_key(first_secret), public_key(other_secret)}
+    for secret in (first_secret, other_secret):
         server.connect(keys, secret)
         request = server.next_request()
         assert (request.body, request.public_key) == (b"request", public_key(secret))
 
 
 def test_routing_id_can_be_reused_without_cluster_key():
-    """Its old connection is still there if its host has vanished."""
+    """A client's old connection stays open on the node if the client's host has vanished."""
     with closing(GuardedPort(None)) as server:
         for _ in range(2):
             client = server.connect(routing_id=b"broker")
@@ -123,11 +123,11 @@ def test_routing_id_can_be_reused_without_cluster_key():
 
 
 def test_routing_id_cannot_be_hijacked_with_cluster_key(server, keys):
-    one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    server.known_keys = {public_key(one), public_key(other)}
-    client = server.connect(keys, one, b"broker")
+    first_secret, other_secret = secrets.token_bytes(32), secrets.token_bytes(32)
+    server.known_keys = {public_key(first_secret), public_key(other_secret)}
+    client = server.connect(keys, first_secret, b"broker")
     request = server.next_request()
-    hijacker = server.connect(keys, other, b"broker")
+    hijacker = server.connect(keys, other_secret, b"broker")
     assert server.next_request(REJECTION_WAIT_MS) is None
     assert server.port.send([(request.envelope, b"secret")]) == []
     assert client.poll(WAIT_MS)

@@ -30,7 +30,7 @@ def window_after_batch(percent, clients, max_s=0.1):
 @pytest.mark.parametrize(
     ("percent", "clients", "max_s"),
     [(0, 1_000, 0.1), (25, 1_000, 0.1), (90, 1, 0.1), (90, 1_000, 0)],
-    ids=["idle CPUs", "little contention", "one client", "switched off"],
+    ids=["idle CPUs", "little contention", "one client", "disabled"],
 )
 def test_batch_does_not_wait_unless_contended_and_enabled(percent, clients, max_s):
     assert window_after_batch(percent, clients, max_s).target_size == 0
@@ -99,7 +99,7 @@ class FakeKvServer:
 
 @pytest.fixture
 def node(monkeypatch):
-    """Its window never closes, unless a test changes that."""
+    """A node whose clients' batch window never closes, unless a test changes the window."""
     monkeypatch.setattr(batch_window, "WAIT_PER_CLIENT_S", 1_000)
     monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, contended_cpu_times(80)))
     return FakeKvServer()
@@ -127,7 +127,7 @@ async def test_watch_credit_is_sent_immediately_in_order(node):
         assert await node.receive_batch() == ["get", "watch_credit"]
 
 
-@pytest.mark.parametrize("op", ["get", "put"], ids=["gone", "stuck"])
+@pytest.mark.parametrize("op", ["get", "put"], ids=["idle clients", "blocked clients"])
 async def test_idle_clients_delay_only_one_batch(node, monkeypatch, op):
     with node:
         with monkeypatch.context() as patch:

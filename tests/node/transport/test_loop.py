@@ -277,7 +277,7 @@ def test_port_is_resumed_before_it_is_read(context):
 
 
 def test_socket_used_during_long_tick_is_polled_again(context):
-    """Its descriptor has already signalled the messages, and does not signal them again."""
+    """The socket's descriptor has already signalled the messages, and does not signal them again."""
     test_edges, loop_edges = (LocalEdge(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
     now = 0
 
@@ -564,12 +564,12 @@ def test_oversized_frame_affects_only_its_sender(context):
     address = free_address()
     port = ClientPort(context, Config(client_listen=address, client_frame_max_bytes=4_096), Counter())
     port.send([OpenPort()])
-    bad, good = dealer(context, address), dealer(context, address)
-    bad.send_multipart([b"", b"x" * 5_000])
-    good.send_multipart([b"", b"fine"])
+    bad_client, good_client = dealer(context, address), dealer(context, address)
+    bad_client.send_multipart([b"", b"x" * 5_000])
+    good_client.send_multipart([b"", b"fine"])
     (message,) = receive_messages(port, 1)
     assert message.body == b"fine"
-    for sock in (bad, good):
+    for sock in (bad_client, good_client):
         sock.close()
     port.close()
 
@@ -601,10 +601,10 @@ def connect(links, *peers):
 
 def test_link_down_is_reported_for_every_failed_attempt(context):
     """The second report corrects a follower that received a last message of its leader after the first one."""
-    one, two = free_address(), free_address()
-    ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (one, two)]
+    address_1, address_2 = free_address(), free_address()
+    ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (address_1, address_2)]
     links = PeerLinks(context, Counter())
-    connect(links, (7, one), (8, two))
+    connect(links, (7, address_1), (8, address_2))
     assert links.receive() is None
     ports[0].close()
     assert receive_messages(links, 3) == 3 * [LinkDown(7)]
@@ -614,11 +614,11 @@ def test_link_down_is_reported_for_every_failed_attempt(context):
 
 def test_deliberately_closed_link_is_not_reported(context):
     """A new configuration has another address for the node."""
-    one, two = free_address(), free_address()
-    ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (one, two)]
+    address_1, address_2 = free_address(), free_address()
+    ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (address_1, address_2)]
     links = PeerLinks(context, Counter())
-    connect(links, (7, one))
-    connect(links, (7, two))
+    connect(links, (7, address_1))
+    connect(links, (7, address_2))
     ports[0].close()
     assert not links.socket.poll(100)
     links.close()

@@ -33,14 +33,14 @@ def make_configs(directory, count):
 
 
 def test_seed_link_receives_replies_and_drops_malformed(tmp_path):
-    one, two = make_configs(tmp_path, 2)
-    edge = f"seed:{two.raft_listen}"
-    with bootstrap_endpoints(one) as own_endpoints:
+    config_1, config_2 = make_configs(tmp_path, 2)
+    edge = f"seed:{config_2.raft_listen}"
+    with bootstrap_endpoints(config_1) as own_endpoints:
         assert set(own_endpoints) == {PEERS, edge}
         link = own_endpoints[edge]
         request = ToPeer(HEADER, peer.GetNodeInfo(7))
         assert link.send([request]) == [SendFailed(*request)]
-        with bootstrap_endpoints(two) as seed_endpoints:
+        with bootstrap_endpoints(config_2) as seed_endpoints:
             port = seed_endpoints[PEERS]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
             assert link.send([request]) == []
@@ -57,13 +57,13 @@ def test_seed_link_receives_replies_and_drops_malformed(tmp_path):
 
 
 def test_raft_port_is_free_after_bootstrap(tmp_path):
-    one, two = make_configs(tmp_path, 2)
-    host, port = one.raft_listen.split(":")
+    config_1, config_2 = make_configs(tmp_path, 2)
+    host, port = config_1.raft_listen.split(":")
     for _ in range(20):
-        with bootstrap_endpoints(one), bootstrap_endpoints(two) as seed_endpoints:
-            link = seed_endpoints[f"seed:{one.raft_listen}"]
+        with bootstrap_endpoints(config_1), bootstrap_endpoints(config_2) as seed_endpoints:
+            link = seed_endpoints[f"seed:{config_1.raft_listen}"]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
-            with pytest.raises(PortInUse), bootstrap_endpoints(one):
+            with pytest.raises(PortInUse), bootstrap_endpoints(config_1):
                 pass
         with socket.socket() as probe:
             # Like any server. A socket that is still listening blocks the bind regardless.
@@ -73,8 +73,8 @@ def test_raft_port_is_free_after_bootstrap(tmp_path):
 
 
 def test_invalid_seed_address_raises_and_leaks_nothing(tmp_path):
-    (one,) = make_configs(tmp_path, 1)
-    invalid_config = replace(one, seed_nodes=(one.raft_listen, "no host:1"))
+    (config_1,) = make_configs(tmp_path, 1)
+    invalid_config = replace(config_1, seed_nodes=(config_1.raft_listen, "no host:1"))
     for _ in range(2):
         with (
             pytest.raises(ConfigInvalid, match="seed_nodes = 'no host:1': cannot connect"),
@@ -110,27 +110,27 @@ class BootstrapThread:
 
 
 def test_bootstrap_stops_on_request_and_agreement_persists(tmp_path):
-    one, _ = make_configs(tmp_path, 2)
-    bootstrap = BootstrapThread(one)
+    config_1, _ = make_configs(tmp_path, 2)
+    bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=True)
     assert (bootstrap.result, bootstrap.stored_state) == (False, (0, None))
-    with locked_data_dir(one, inheritable=False) as data_dir:
+    with locked_data_dir(config_1, inheritable=False) as data_dir:
         data_dir.save_founding(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
-        without_seeds = replace(one, seed_nodes=())
+        without_seeds = replace(config_1, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             ensure_cluster(without_seeds, data_dir, ())
 
 
 def test_member_starts_regardless_of_its_seeds(tmp_path):
-    (one,) = make_configs(tmp_path, 1)
-    bootstrap = BootstrapThread(one)
+    (config_1,) = make_configs(tmp_path, 1)
+    bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=False)
     assert bootstrap.result
     cluster_id, founding = bootstrap.stored_state
     assert founding.cluster_id == cluster_id > 0
-    with locked_data_dir(one, inheritable=False) as data_dir:
+    with locked_data_dir(config_1, inheritable=False) as data_dir:
         for seeds in ((), ("a:1",)):
-            assert ensure_cluster(replace(one, seed_nodes=seeds), data_dir, ())
+            assert ensure_cluster(replace(config_1, seed_nodes=seeds), data_dir, ())
         identity = data_dir.read_identity()
         assert identity.cluster_id == cluster_id
 
@@ -151,15 +151,15 @@ def test_probe_needs_the_seeds_active_cluster_key(tmp_path, key_count):
     keys = ClusterKeys(tmp_path / "cluster.key")
     next_key = ClusterKey(bytes(32), keys.cluster.admin)
     probe_keys = (keys.cluster, next_key)[:key_count]
-    (one,) = make_configs(tmp_path, 1)
-    info = peer.NodeInfo(1, 7, one.raft_listen, "h:1", (), True, 1, 1)
+    (config_1,) = make_configs(tmp_path, 1)
+    info = peer.NodeInfo(1, 7, config_1.raft_listen, "h:1", (), True, 1, 1)
     stop_event = threading.Event()
-    with bootstrap_endpoints(one, NodeKeys((next_key, keys.cluster), bytes(32))) as endpoints:
+    with bootstrap_endpoints(config_1, NodeKeys((next_key, keys.cluster), bytes(32))) as endpoints:
         seed = threading.Thread(target=reply_to_probes, args=(endpoints, info, stop_event))
         seed.start()
         try:
-            replies = probe_seeds(one, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
+            replies = probe_seeds(config_1, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
         finally:
             stop_event.set()
             seed.join()
-    assert replies == ({one.raft_listen: info} if key_count == 2 else {})
+    assert replies == ({config_1.raft_listen: info} if key_count == 2 else {})

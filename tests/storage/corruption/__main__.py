@@ -52,10 +52,10 @@ def _run_real_trials(scratch, args):
 
     outcomes = {}
     with RealTrials(scratch, args.seed) as real_trials:
-        planned = real_trials.plan(args.kind, args.damage)
-        if not planned:
+        planned_trials = real_trials.plan(args.kind, args.damage)
+        if not planned_trials:
             return _report_no_match((REAL,))
-        for kind, name in planned[:: args.every]:
+        for kind, name in planned_trials[:: args.every]:
             trial = Trial(REAL, kind, name, f"{args.seed} {REAL} {kind} {name}")
             result = real_trials.run_trial(trial)
             _record_outcome(outcomes, trial, result)

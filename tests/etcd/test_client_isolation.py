@@ -35,7 +35,7 @@ def set_window(call, size):
 @pytest.mark.process
 @pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
 @pytest.mark.parametrize("cancelled_index", [0, 1])
-def test_cancelled_call_keeps_key_shared_with_same_lease(address, path, cancelled_index):
+def test_cancelled_lock_call_keeps_waiter_key_of_call_with_same_lease(address, path, cancelled_index):
     holder_lease, shared_lease = (post_json(address, "lease/grant", TTL=60)["ID"] for _ in range(2))
     post_json(address, path, name="Tg==", lease=holder_lease)
     calls = [http.client.HTTPConnection(address, timeout=5) for _ in range(2)]
@@ -238,7 +238,7 @@ def test_election_leader_needs_only_one_read():
 
 
 @pytest.mark.parametrize(("method", "lease_id"), [("TimeToLive", 0), ("TimeToLive", 7), ("KeepAlive", 0)])
-async def test_missing_lease_response_needs_no_permission(method, lease_id):
+async def test_request_for_missing_lease_needs_no_permission(method, lease_id):
     call = FakeNodeCall(f"/etcdserverpb.Lease/Lease{method}")
     call.send(ID=lease_id)
     if lease_id:

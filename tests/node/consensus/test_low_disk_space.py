@@ -132,7 +132,7 @@ def test_low_space_leader_transfers_once_per_minute():
 
 
 def test_new_leader_awaits_space_reports_before_transfer():
-    """It has only their acks so far. Reporting low space on a guess would reject client writes needlessly."""
+    """The leader has only acks so far. Reporting low space on a guess would reject client writes needlessly."""
     node = make_leader()
     node.receive(LOG, LOW_SPACE)
     assert transfer_targets(node) == []
@@ -160,7 +160,7 @@ def test_leader_without_successor_reports_low_space():
     assert transfer_targets(node) == [1]
 
 
-def test_follower_rejects_writes_while_leader_is_low():
+def test_follower_reports_leaders_low_space_to_kv_server():
     node = SteppedConsensus()
     node.follow(1)
     for low in (True, False, True):

@@ -20,7 +20,7 @@ from danube_raft.grpc.exchange import Caller
 from danube_raft.node.etcd import front, health
 from danube_raft.node.handler import Credentials, pack_caller
 from tests.etcd.gateway import post_json, reported_leader
-from tests.etcd.test_guards import error_reply, send_replies
+from tests.etcd.test_client_isolation import error_reply, send_replies
 from tests.etcd.test_port import FakeLink, FakeNodeCall, record, reply
 
 HEALTHY = (200, '{"health":"true","reason":""}')

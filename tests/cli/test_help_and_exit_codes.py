@@ -101,7 +101,7 @@ def test_shell_completion_suggests_subcommand():
     assert (result.stdout, result.returncode) == ("grant\n", 0)
 
 
-def test_version_is_printed_for_flag_but_not_for_variable(run, monkeypatch):
+def test_version_option_is_not_read_from_the_environment(run, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_VERSION", "1")
     assert run("--version").out == f"danube-raft {__version__}\n"
     assert "danube-raft" not in run("get", "/k", *UNREACHABLE_OPTIONS).out
