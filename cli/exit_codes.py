@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from danube_raft.errors import DanubeRaftError
 
-FINE = 0
+SUCCESS = 0
 FAILED = 1
 USAGE = 2
 NOT_FOUND = 3

@@ -40,7 +40,7 @@ from .commands import (
     watch,
 )
 from .diagnostics import doctor, top
-from .exit_codes import FAILED, FINE, INTERRUPTED, USAGE, exit_code
+from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
 from .migrate.command import import_
 from .options import (
     EndpointsOption,
@@ -207,7 +207,7 @@ def _run(arguments: list[str]) -> int:
         return exit_code(error)
     except KeyboardInterrupt:
         return INTERRUPTED
-    return FINE
+    return SUCCESS
 
 
 def _flush_stdout(code: int) -> int:
@@ -227,7 +227,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         code = _run(sys.argv[1:] if arguments is None else arguments)
     except BrokenPipeError:
-        code = FINE  # the reader of the pipe has read enough, as `head` does
+        code = SUCCESS  # the reader of the pipe has read enough, as `head` does
     except OSError as error:
         print_error(": ".join(str(part) for part in (error.filename, error.strerror) if part) or str(error))
         code = FAILED

@@ -259,7 +259,10 @@ def show_records(records: Iterable[Record], output_format: Format) -> None:
     if output_format is Format.JSON:
         show_json_list(map(record_to_json, records))
     elif output_format is Format.TABLE:
-        rows = [(format_key(r.key), format_value(r.raw), r.version, r.mod_revision, r.lease or "") for r in records]
+        rows = [
+            (format_key(record.key), format_value(record.raw), record.version, record.mod_revision, record.lease or "")
+            for record in records
+        ]
         for text in format_table(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows):
             print_line(text)
     else:

@@ -109,7 +109,7 @@ class Cluster:
 
 def _await_ready(nodes: Sequence[LocalNode]) -> None:
     for node in nodes:
-        while node.news():
+        while node.read_status():
             pass
 
 

@@ -7,7 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 try:
     __version__ = version("danube-raft")
 except PackageNotFoundError:
-    __version__ = "unknown"  # the folder was copied, not installed
+    __version__ = "unknown"  # the directory was copied, not installed
 
 
 def describe_interpreter() -> str:
@@ -16,5 +16,5 @@ def describe_interpreter() -> str:
     Linux distributions optimise their interpreters (prefix /usr) without recording it in CONFIG_ARGS.
     """
     configure_args = str(sysconfig.get_config_var("CONFIG_ARGS"))
-    is_optimised = "--enable-optimizations" in configure_args or "'--prefix=/usr'" in configure_args
-    return platform.python_version() + ("" if is_optimised else ", built without optimisation")
+    is_optimized = "--enable-optimizations" in configure_args or "'--prefix=/usr'" in configure_args
+    return platform.python_version() + ("" if is_optimized else ", built without optimisation")

@@ -52,7 +52,7 @@ class CpuMeter:
             # If a node has restarted its processes, the CPU time of the old processes is lost.
             with contextlib.suppress(psutil.Error):
                 times = [process.cpu_times() for process in self._nodes]
-                nodes_s = sum(each.user + each.system for each in times)
+                nodes_s = sum(process_times.user + process_times.system for process_times in times)
         return nodes_s, time.process_time()
 
 

@@ -160,7 +160,7 @@ class LoadGenerator:
         self.sockets: list[zmq.Socket[bytes]] = []
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(self.close)
-            addresses = [each if is_ip_address(each) else resolve(each) for each in endpoints]
+            addresses = [endpoint if is_ip_address(endpoint) else resolve(endpoint) for endpoint in endpoints]
             for index in range(connections):
                 endpoint, address = endpoints[index % len(endpoints)], addresses[index % len(endpoints)]
                 if not address:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..exit_codes import FAILED, FINE
+from ..exit_codes import FAILED, SUCCESS
 from ..options import CLIENT_PORT, SetOption, command_group, option_without_env, parse_assignments, setting_option
 from ..output import print_line
 
@@ -109,9 +109,9 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
         for key, _ in selector.select():
             node: LocalNode | None = key.data
             if node is None:
-                return FINE
+                return SUCCESS
             if node.number in starting_nodes:
-                progress_text = node.news()
+                progress_text = node.read_status()
                 if progress_text:
                     print(f"node {node.number}: {progress_text}", file=sys.stderr, flush=True)
                     continue

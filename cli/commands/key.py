@@ -81,10 +81,10 @@ def _describe_cluster_key(file: Path) -> dict[str, Any]:
         "file": str(file),
         "for": "the nodes of a cluster",
         "client_port": [
-            credentials.public_key(credentials.derive_secret(each.secret, credentials.CLIENT_PORT_LABEL))
-            for each in keys
+            credentials.public_key(credentials.derive_secret(cluster_key.secret, credentials.CLIENT_PORT_LABEL))
+            for cluster_key in keys
         ],
-        "admin": [_z85(each.admin) for each in keys],
+        "admin": [_z85(cluster_key.admin) for cluster_key in keys],
     }
 
 
@@ -100,7 +100,7 @@ def _describe_access_key(file: str | Path | None, zmq: bool) -> dict[str, Any]:
     if zmq:
         names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
         return dict(zip(names, (_z85(port), public_key(secret), _z85(secret)), strict=True))
-    ports = [_z85(each.port) for each in keys]
+    ports = [_z85(cluster_key.port) for cluster_key in keys]
     return {"file": source, "for": "a user", "client_port": ports, "public_key": public_key(secret)}
 
 
@@ -175,8 +175,8 @@ def admin(file: ClusterFile) -> None:
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     secret = secrets.token_bytes(32)
-    keys = [ClusterKey(each.secret, _public_key(secret)) for each in read_file(file, ClusterKey)]
-    create_key_files({ADMIN_FILE: [_make_access_key(each, secret) for each in keys]})
+    keys = [ClusterKey(cluster_key.secret, _public_key(secret)) for cluster_key in read_file(file, ClusterKey)]
+    create_key_files({ADMIN_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
     rewrite_key_file(file, keys)
     print_line(
         f"{file} now authorizes the new {ADMIN_FILE}. {RESTART_ADVICE}. The new {ADMIN_FILE} is then accepted, and "
@@ -226,7 +226,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
         path = Path(name)
         path.touch(0o600, exist_ok=False)
         with path.open("w") as file:
-            file.write("".join(f"{to_line(each)}\n" for each in keys))
+            file.write("".join(f"{to_line(cluster_key)}\n" for cluster_key in keys))
             _fsync(file)
         sync_directory(path.parent)
 

@@ -118,10 +118,10 @@ def list_leases(settings: Settings) -> None:
     """
     with settings.store() as store:
         leases = store.lease_list()
-    _show_leases(leases, settings, [each._asdict() for each in leases])
+    _show_leases(leases, settings, [info._asdict() for info in leases])
 
 
 def _show_leases(leases: list[LeaseInfo], settings: Settings, as_json: object) -> None:
-    rows = [(each.lease, f"{each.ttl_ms / 1_000:g} s", f"{each.left_ms / 1_000:g} s", each.keys) for each in leases]
+    rows = [(info.lease, f"{info.ttl_ms / 1_000:g} s", f"{info.left_ms / 1_000:g} s", info.keys) for info in leases]
     lines = [f"{lease}\tleft: {remaining} of {ttl}\tkeys: {keys}" for lease, ttl, remaining, keys in rows]
     show(settings.format(), as_json, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)

@@ -280,7 +280,7 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
             first_response.set()
 
     # Daemon threads let Ctrl-C exit without waiting for them.
-    threads = [threading.Thread(target=query, args=each, daemon=True) for each in enumerate(endpoints)]
+    threads = [threading.Thread(target=query, args=arguments, daemon=True) for arguments in enumerate(endpoints)]
     for thread in threads:
         thread.start()
     first_response.wait()

@@ -112,7 +112,7 @@ def status(settings: Settings, file: SnapshotArgument) -> None:
 
     with snapshot_path(file) as path, ProgressBar("checking the snapshot", 100) as progress:
         snapshot = load_any(path, on_progress=progress.set_done)
-    for text in (*snapshot.warnings, *[f"unsupported: {each}" for each in snapshot.unsupported]):
+    for text in (*snapshot.warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
         warn(escape_controls(text))
     fields, output_format = snapshot.summary(), settings.format()
     if output_format is not Format.JSON:

@@ -268,7 +268,7 @@ def _format_result(name: str, key: str | bytes, values: WireArray, codec: Codec)
         return output({"record": record_to_json(record)}, format_value(record.raw))
     if name == "range":
         page = RangeStep.read_result(values)
-        records = [Record.of(each, codec) for each in page.records]
+        records = [Record.of(wire_record, codec) for wire_record in page.records]
         fields = {"records": list(map(record_to_json, records)), "more": page.has_more}
         if page.total is not None:
             fields["total"] = page.total
@@ -296,7 +296,9 @@ def _delete_result_to_json(name: str, values: WireArray, codec: Codec) -> Item:
         range_result = DeleteRangeStep.read_result(values)
         fields = {"removed": range_result.removed_count}
         if range_result.previous_records is not None:
-            fields["previous"] = [record_to_json(Record.of(each, codec)) for each in range_result.previous_records]
+            fields["previous"] = [
+                record_to_json(Record.of(wire_record, codec)) for wire_record in range_result.previous_records
+            ]
     else:
         fields = {"removed": DeletePrefixOp.read_result(values).removed_count}
     return fields

@@ -333,7 +333,7 @@ def _add_key(
             "cluster.key first. `user add --password` needs no access key"
         )
     secret = secrets.token_bytes(32)
-    create_key_files({path: [UserKey(each.port, secret) for each in own_keys]})
+    create_key_files({path: [UserKey(own_key.port, secret) for own_key in own_keys]})
     try:
         with settings.store() as store:
             prepare(store)

@@ -22,7 +22,7 @@ FSYNC_STUCK_MS = 5_000
 """A voter whose fsync has taken this long does not count towards the quorum."""
 
 _READINESS_HINT = "its log and /ready show what it is waiting for"
-_CHECK_ADVERTISED = "check that its client_advertise address routes to its client_listen address"
+_ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
 _PROBE_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
@@ -56,14 +56,14 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
     is_in_contact = node.member.get("reachable")
     if not node.client_port_probe:
-        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _CHECK_ADVERTISED if is_in_contact else "")
+        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _ADVERTISE_ADVICE if is_in_contact else "")
     cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
     if is_in_contact:
         cause = f"it participates in Raft, but {_ADDRESS_FAULTS[node.client_port_probe]}"
         advice = (
-            f"{advice}; {_CHECK_ADVERTISED}"
+            f"{advice}; {_ADVERTISE_ADVICE}"
             if node.client_port_probe == PORT_OPEN
-            else f"unless it is still starting, {_CHECK_ADVERTISED}"
+            else f"unless it is still starting, {_ADVERTISE_ADVICE}"
         )
     elif _is_down(node):
         cause = "its client port and its Raft port refuse connections"
@@ -71,7 +71,7 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     elif node.raft_port_probe == PORT_OPEN:
         cause = "its Raft port is open, but its client port refuses connections"
         advice = (
-            f"it may be starting or waiting for its seed nodes: {_READINESS_HINT}. If it is ready, {_CHECK_ADVERTISED}"
+            f"it may be starting or waiting for its seed nodes: {_READINESS_HINT}. If it is ready, {_ADVERTISE_ADVICE}"
         )
     return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
@@ -125,7 +125,7 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
         yield Finding(
             WARNING if node.advertised_port_probe == CONNECTION_REFUSED else NOTE,
             f"the node at {node.endpoint} advertises {node.name}, but {_ADDRESS_FAULTS[node.advertised_port_probe]}",
-            f"unless you connect through a tunnel, {_CHECK_ADVERTISED}",
+            f"unless you connect through a tunnel, {_ADVERTISE_ADVICE}",
         )
 
 

@@ -102,11 +102,11 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     usages = {name: usage for name, usage in responses.items() if not isinstance(usage, DanubeRaftError)}
     if not usages:
         raise min(
-            (each for each in responses.values() if isinstance(each, DanubeRaftError)),
-            key=lambda each: isinstance(each, NoConnection),
+            (response for response in responses.values() if isinstance(response, DanubeRaftError)),
+            key=lambda error: isinstance(error, NoConnection),
         )
     slowest: list[NodeSlowRequest] = [
-        {**each, "node": name} for name, usage in usages.items() for each in usage["slowest"]
+        {**request, "node": name} for name, usage in usages.items() for request in usage["slowest"]
     ]
     clients = [
         ({name: row[name] for name in ("host", "user", "is_etcd")}, _to_rates(row, usage), row["port"])
@@ -123,7 +123,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
         "missing": [name for name in responses if name not in usages],
         "clients": _sum_by_group(clients, sort_column),
         "prefixes": _sum_by_group(prefixes, sort_column),
-        "slowest": sorted(slowest, key=lambda each: -each["took_ms"]),
+        "slowest": sorted(slowest, key=lambda request: -request["took_ms"]),
     }
 
 

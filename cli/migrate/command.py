@@ -110,12 +110,12 @@ def _read_dump(file: str) -> bytes:
 
 def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoReturn:
     """Import from a running etcd."""
-    from .etcd_server import EtcdFailed
+    from .etcd_server import EtcdRequestError
     from .live_import import import_from
 
     try:
         code = import_from(settings, addresses, follow)
-    except EtcdFailed as error:
+    except EtcdRequestError as error:
         fail(f"etcd: {error}", FAILED)
     raise typer.Exit(code)
 

@@ -19,8 +19,8 @@ from .etcd_server import (
     UNAUTHENTICATED,
     UNAVAILABLE,
     ConnectCallback,
-    EtcdFailed,
     EtcdMethod,
+    EtcdRequestError,
     Message,
     NoGrpc,
     parse_server,
@@ -50,8 +50,8 @@ class EtcdClient:
             pass
         else:
             self._grpc = {
-                server_index: etcd_grpc.GrpcTransport(each, self._timeout_s)
-                for server_index, each in enumerate(self.servers)
+                server_index: etcd_grpc.GrpcTransport(server, self._timeout_s)
+                for server_index, server in enumerate(self.servers)
             }
         name, _, password = environment.get("ETCDCTL_USER", "").partition(":")
         self._credentials = {"name": name, "password": environment.get("ETCDCTL_PASSWORD") or password}
@@ -60,16 +60,16 @@ class EtcdClient:
         self._login_lock = Lock()
 
     def call(self, method: EtcdMethod, **fields: Any) -> Message:
-        """Send a unary request and return its response. Raises EtcdFailed."""
+        """Send a unary request and return its response. Raises EtcdRequestError."""
         failovers_left, logins_left = len(self.servers), MAX_LOGINS
         while True:
             server_index, token = self._server_index, None
             try:
                 token = self._valid_token(server_index)
                 return self._call(server_index, method, fields, token)
-            except EtcdFailed as error:
+            except EtcdRequestError as error:
                 if is_token_error(error) and not self._credentials["name"]:
-                    raise EtcdFailed(f"{error}; set ETCDCTL_USER to NAME:PASSWORD", error.code) from None
+                    raise EtcdRequestError(f"{error}; set ETCDCTL_USER to NAME:PASSWORD", error.code) from None
                 if is_token_error(error) and logins_left:
                     logins_left -= 1
                     if self._token == token:
@@ -100,7 +100,7 @@ class EtcdClient:
             if token is None:
                 try:
                     token = str(self._call(server_index, AUTHENTICATE, self._credentials, "")["token"])
-                except EtcdFailed as error:
+                except EtcdRequestError as error:
                     if "authentication is not enabled" not in str(error):
                         raise
                     token = ""
@@ -122,10 +122,10 @@ class EtcdClient:
 
     def _single_response(self, server_index: int, responses: list[Message]) -> Message:
         if len(responses) != 1:
-            raise EtcdFailed(f"{self.servers[server_index]} sent {len(responses)} responses to one request")
+            raise EtcdRequestError(f"{self.servers[server_index]} sent {len(responses)} responses to one request")
         return responses[0]
 
 
-def is_token_error(error: EtcdFailed) -> bool:
+def is_token_error(error: EtcdRequestError) -> bool:
     """Whether the request had no token or a stale token."""
     return error.code == UNAUTHENTICATED or any(text in str(error) for text in _TOKEN_ERRORS)

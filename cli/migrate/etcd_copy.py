@@ -63,29 +63,29 @@ class KeyCopy:
         self._progress.start_phase("copying", unit="leases")
         self.leases.synchronize(self._progress.set_done)
         self._progress.start_phase("copying", unit="keys")
-        ranked: list[KeyChange] = []
+        ordered_changes: list[KeyChange] = []
         for page in self._source.pages():
             # The watch creates newer keys, in order.
-            existing = [change for change in page if change.create_revision <= revision]
-            ranked += filter(ordering_group, existing)
-            self._write_all([change for change in existing if not ordering_group(change)])
-        self.keys.update(change.key for change in ranked)
+            existing_changes = [change for change in page if change.create_revision <= revision]
+            ordered_changes += filter(ordering_group, existing_changes)
+            self._write_all([change for change in existing_changes if not ordering_group(change)])
+        self.keys.update(change.key for change in ordered_changes)
         self._delete_stale()
-        self._write_all(recreate_in_order(ranked))
+        self._write_all(recreate_in_order(ordered_changes))
         self.revision = revision
 
     def apply(self, changes: list[KeyChange]) -> None:
         """Write the changes that a watch has delivered."""
-        expanded = []
+        expanded_changes = []
         for change in changes:
             if change.key in self._foreign_keys and change.value is not None:
                 self._foreign_keys.discard(change.key)
                 if ordering_group(change):
                     # The existing key would keep its create_revision, and with it a position in the queue.
                     self.keys.add(change.key)
-                    expanded.append(KeyChange(change.key, None))
-            expanded.append(change)
-        self._write_all(expanded)
+                    expanded_changes.append(KeyChange(change.key, None))
+            expanded_changes.append(change)
+        self._write_all(expanded_changes)
 
     def is_intact(self) -> bool:
         """Whether every copied key is still as the import wrote it."""
@@ -99,7 +99,7 @@ class KeyCopy:
 
     def count_local_only_keys(self) -> int:
         """The number of keys in this cluster that are not from etcd."""
-        total, records = (self._store.count(each, consistency="linearizable") for each in ("", RECORD_PREFIX))
+        total, records = (self._store.count(prefix, consistency="linearizable") for prefix in ("", RECORD_PREFIX))
         return total - records - len(self.keys)
 
     def _list_local_keys(self) -> Iterator[Record]:

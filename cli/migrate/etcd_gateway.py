@@ -11,7 +11,7 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdFailed, EtcdMethod, Message, Server
+from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, Message, Server
 
 MAX_QUOTED_CHARS = 200
 """Characters of a response that is not JSON, in an error."""
@@ -52,22 +52,24 @@ class Gateway:
             raise self._server.failure(error) from None
 
     def _decode_response(self, data: bytes, status: int) -> Message:
-        """Raises EtcdFailed if the message is an error."""
+        """Raises EtcdRequestError if the message is an error."""
         try:
             message = json.loads(data)
         except ValueError:
             message = None
         if not isinstance(message, dict):
-            raise EtcdFailed(self._explain_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status))
+            raise EtcdRequestError(
+                self._explain_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status)
+            )
         error = message.get("error")
         if isinstance(error, dict):
             code = error.get("grpc_code") or error.get("code") or UNAVAILABLE
-            raise EtcdFailed(error.get("message", "error"), code)
+            raise EtcdRequestError(error.get("message", "error"), code)
         if "code" in message:
-            raise EtcdFailed(message.get("message") or str(error), message["code"])
+            raise EtcdRequestError(message.get("message") or str(error), message["code"])
         result: Message = message.get("result", message)
         if not result.keys() & {"header", "events"}:
-            raise EtcdFailed(self._explain_response(str(message)[:MAX_QUOTED_CHARS], status))
+            raise EtcdRequestError(self._explain_response(str(message)[:MAX_QUOTED_CHARS], status))
         return result
 
     def _explain_response(self, text: str, status: int) -> str:

@@ -25,7 +25,7 @@ from h2.settings import SettingCodes
 
 from danube_raft.node.etcd.messages import METHODS
 
-from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdFailed, EtcdMethod, Message, NoGrpc, Server
+from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, Message, NoGrpc, Server
 
 WINDOW_BYTES = 16 << 20
 """How much etcd may send before the client reads it."""
@@ -108,7 +108,7 @@ class _Connection:
         self._h2.increment_flow_control_window(WINDOW_BYTES)
 
     def call(self, path: str, request: bytes, token: str, is_stream: bool) -> Iterator[bytes]:
-        """Yield the encoded responses. Raises EtcdFailed unless the status is OK."""
+        """Yield the encoded responses. Raises EtcdRequestError unless the status is OK."""
         stream = self._h2.get_next_available_stream_id()
         headers = {
             ":method": "POST",
@@ -146,11 +146,11 @@ class _Connection:
                 buffer += event.data
                 yield from _pop_messages(buffer)
             elif isinstance(event, events.StreamReset):
-                raise EtcdFailed(f"{self._server} reset the call", UNAVAILABLE)
+                raise EtcdRequestError(f"{self._server} reset the call", UNAVAILABLE)
             elif isinstance(event, events.StreamEnded):
                 break
         if code := int(headers.get(b"grpc-status", UNAVAILABLE)):
-            raise EtcdFailed(unquote(headers.get(b"grpc-message", b"")) or f"gRPC status {code}", code)
+            raise EtcdRequestError(unquote(headers.get(b"grpc-message", b"")) or f"gRPC status {code}", code)
 
     def _receive(self) -> None:
         self.socket.sendall(self._h2.data_to_send())
@@ -184,4 +184,8 @@ def _convert_field(field: Any, value: Any) -> Any:
     if isinstance(value, int):
         enum_value = field.enum_type and field.enum_type.values_by_number.get(value)
         return enum_value.name if enum_value else value
-    return _message_to_dict(value) if isinstance(value, Protobuf) else [_convert_field(field, each) for each in value]
+    return (
+        _message_to_dict(value)
+        if isinstance(value, Protobuf)
+        else [_convert_field(field, element) for element in value]
+    )

@@ -32,7 +32,7 @@ ConnectCallback = Callable[[socket.socket], None]
 """Receives the socket of a stream, with which another thread can close the stream."""
 
 
-class EtcdFailed(Exception):
+class EtcdRequestError(Exception):
     """A request to etcd failed. `code` is the gRPC status; 0: etcd sent none."""
 
     def __init__(self, message: str, code: int = 0) -> None:
@@ -40,7 +40,7 @@ class EtcdFailed(Exception):
         self.code = code
 
 
-class NoGrpc(EtcdFailed):
+class NoGrpc(EtcdRequestError):
     """The server accepted the connection but does not speak gRPC, as with a proxy for JSON."""
 
 
@@ -61,17 +61,17 @@ class Server(NamedTuple):
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
-    def failure(self, error: Exception) -> EtcdFailed:
+    def failure(self, error: Exception) -> EtcdRequestError:
         """Explain why the connection failed."""
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         if isinstance(error, ssl.SSLCertVerificationError):
-            return EtcdFailed(
+            return EtcdRequestError(
                 f"cannot verify the certificate of {self}: {error.verify_message}; check the address and ETCDCTL_CACERT"
             )
         if "WRONG_VERSION_NUMBER" in reason or "RECORD_LAYER_FAILURE" in reason:
-            return EtcdFailed(f"{self} does not use TLS; use http://{self}")
+            return EtcdRequestError(f"{self} does not use TLS; use http://{self}")
         if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
-            return EtcdFailed(
+            return EtcdRequestError(
                 f"{self} requires a client certificate that it trusts; check ETCDCTL_CERT and ETCDCTL_KEY"
             )
         if isinstance(error, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
@@ -80,8 +80,8 @@ class Server(NamedTuple):
                 if self.tls
                 else "if it uses TLS, set ETCDCTL_CACERT"
             )
-            return EtcdFailed(f"{self} closed the connection without responding; {advice}")
-        return EtcdFailed(f"no response from {self}: {reason}")
+            return EtcdRequestError(f"{self} closed the connection without responding; {advice}")
+        return EtcdRequestError(f"no response from {self}: {reason}")
 
 
 def parse_server(address: str, environment: Mapping[str, str]) -> Server:

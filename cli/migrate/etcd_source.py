@@ -16,8 +16,8 @@ from .etcd_server import (
     RESOURCE_EXHAUSTED,
     UNAVAILABLE,
     ConnectCallback,
-    EtcdFailed,
     EtcdMethod,
+    EtcdRequestError,
     Message,
     decode_bytes_field,
 )
@@ -53,7 +53,7 @@ class EtcdSource(EtcdClient):
         while True:
             try:
                 response = self.call(RANGE, key=base64.b64encode(start).decode(), range_end="AA==", limit=limit)
-            except EtcdFailed as error:
+            except EtcdRequestError as error:
                 if error.code != RESOURCE_EXHAUSTED or limit == 1:
                     raise
                 limit //= 2
@@ -84,10 +84,10 @@ class EtcdSource(EtcdClient):
 
     def leases(self) -> set[int]:
         """The ids of all leases."""
-        return {int(each["ID"]) % LEASE_ID_MODULUS for each in self.call(LEASES).get("leases", ())}
+        return {int(lease["ID"]) % LEASE_ID_MODULUS for lease in self.call(LEASES).get("leases", ())}
 
     def watch(self, revision: int, on_connect: ConnectCallback) -> Iterator[EtcdEvents]:
-        """All changes from this revision on, as they happen. Raises EtcdFailed when the watch is closed."""
+        """All changes from this revision on, as they happen. Raises EtcdRequestError when the watch is closed."""
         # This call renews a stale token and selects a server that is available.
         self.revision()
         request = {"create_request": {**ALL_KEYS, "start_revision": str(revision), "fragment": True}}
@@ -95,16 +95,16 @@ class EtcdSource(EtcdClient):
         with closing(self.stream(WATCH, request, on_connect)) as messages:
             for message in messages:
                 if int(message.get("compact_revision", 0)):
-                    raise EtcdFailed("the changes that the import needs were compacted", COMPACTED)
+                    raise EtcdRequestError("the changes that the import needs were compacted", COMPACTED)
                 if message.get("canceled"):
-                    raise EtcdFailed(message.get("cancel_reason", "the watch was canceled"), UNAVAILABLE)
+                    raise EtcdRequestError(message.get("cancel_reason", "the watch was canceled"), UNAVAILABLE)
                 changes += (
-                    _to_key_change(each["kv"], each.get("type") == "DELETE") for each in message.get("events", ())
+                    _to_key_change(event["kv"], event.get("type") == "DELETE") for event in message.get("events", ())
                 )
                 if changes and not message.get("fragment"):
                     yield EtcdEvents(changes[-1].mod_revision, changes)
                     changes = []
-        raise EtcdFailed("the server closed the watch", UNAVAILABLE)
+        raise EtcdRequestError("the server closed the watch", UNAVAILABLE)
 
 
 def total_bytes(changes: list[KeyChange]) -> int:

@@ -57,7 +57,7 @@ class LeaseCopy:
 
     def grant(self, leases: Iterable[int], progress: Callable[[int], None] | None = None) -> None:
         """Copy the leases that are not here yet, unless they have expired in etcd."""
-        new_leases = {each for each in leases if each and each not in self.ttl_ms and each not in self.rejected}
+        new_leases = {lease for lease in leases if lease and lease not in self.ttl_ms and lease not in self.rejected}
         for _ in self._pool.map(self._grant, new_leases):
             if progress:
                 progress(len(self.ttl_ms))

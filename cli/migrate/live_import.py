@@ -33,7 +33,7 @@ from ..output import Format, print_line, show_json, warn
 from ..progress import ProgressBar
 from .etcd_client import is_token_error
 from .etcd_copy import KeyCopy
-from .etcd_server import COMPACTED, UNAVAILABLE, EtcdFailed
+from .etcd_server import COMPACTED, UNAVAILABLE, EtcdRequestError
 from .etcd_source import EtcdEvents, EtcdSource, total_bytes
 from .lease_copy import LeaseCopy
 from .user_copy import UserCopy
@@ -65,7 +65,7 @@ class WatchThread:
     def __init__(self, source: EtcdSource, from_revision: int) -> None:
         self._buffer: list[EtcdEvents] = []
         self._buffered_bytes = 0
-        self._failure: EtcdFailed | None = None
+        self._failure: EtcdRequestError | None = None
         self._changed = Condition()
         self._socket: socket.socket | None = None
         self._is_closed = False
@@ -74,7 +74,7 @@ class WatchThread:
     def drain(self, timeout_s: float) -> EtcdEvents | None:
         """Remove all buffered changes; None: there were none in time.
 
-        Raises EtcdFailed after the last change of a failed watch.
+        Raises EtcdRequestError after the last change of a failed watch.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
@@ -84,7 +84,7 @@ class WatchThread:
                 return None
             buffered, self._buffer, self._buffered_bytes = self._buffer, [], 0
             self._changed.notify_all()
-        return EtcdEvents(buffered[-1].revision, [change for each in buffered for change in each.changes])
+        return EtcdEvents(buffered[-1].revision, [change for events in buffered for change in events.changes])
 
     def _receive(self, source: EtcdSource, from_revision: int) -> None:
         try:
@@ -96,9 +96,9 @@ class WatchThread:
                     self._buffer.append(events)
                     self._buffered_bytes += total_bytes(events.changes) + CHANGE_OVERHEAD_BYTES * len(events.changes)
                     self._changed.notify_all()
-        except EtcdFailed as error:
+        except EtcdRequestError as error:
             with self._changed:
-                self._failure = error if error.code else EtcdFailed(str(error), UNAVAILABLE)
+                self._failure = error if error.code else EtcdRequestError(str(error), UNAVAILABLE)
                 self._changed.notify_all()
 
     def _on_connect(self, sock: socket.socket) -> None:
@@ -129,13 +129,13 @@ class EtcdFollower:
         self._leases_synced_at = time.monotonic()
 
     def complete_copy(self) -> None:
-        """Catch up, verify the copy, and renew its leases. Raises EtcdFailed if repeated attempts fail."""
+        """Catch up, verify the copy, and renew its leases. Raises EtcdRequestError if repeated attempts fail."""
         copy = self._copy
         for attempts_left in reversed(range(MAX_ATTEMPTS)):
             try:
                 self.catch_up(0)
                 copy.leases.synchronize()
-            except EtcdFailed as error:
+            except EtcdRequestError as error:
                 if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or is_token_error(error)):
                     raise
                 warn(f"{error}; retrying")
@@ -146,7 +146,7 @@ class EtcdFollower:
                 return
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
-                raise EtcdFailed(
+                raise EtcdRequestError(
                     f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired here before the "
                     "import could renew them"
                     if copy.leases.has_lost_lease
@@ -168,11 +168,11 @@ class EtcdFollower:
                 copy.copy_all_keys(revision)
                 self._needs_full_copy = False
             self._apply(self._source.revision(), time.monotonic() + min_duration_s)
-        except (EtcdFailed, DanubeRaftError) as error:
+        except (EtcdRequestError, DanubeRaftError) as error:
             # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be
             # applied.
             self.close()
-            self._needs_full_copy |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
+            self._needs_full_copy |= not isinstance(error, EtcdRequestError) or error.code == COMPACTED
             raise
         return not copy.leases.has_lost_lease
 
@@ -186,7 +186,9 @@ class EtcdFollower:
                 copy.revision = max(copy.revision, events.revision)
                 stall_deadline = time.monotonic() + STALLED_S
             elif copy.revision < target_revision and time.monotonic() > stall_deadline:
-                raise EtcdFailed(f"the watch is stalled at revision {copy.revision} of {target_revision}", UNAVAILABLE)
+                raise EtcdRequestError(
+                    f"the watch is stalled at revision {copy.revision} of {target_revision}", UNAVAILABLE
+                )
         if time.monotonic() > self._leases_synced_at + LEASE_SYNC_INTERVAL_S:
             copy.leases.synchronize()
             self._leases_synced_at = time.monotonic()
@@ -241,7 +243,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
         LeaseCopy(source, store) as leases,
     ):
         if source.cluster_id() == store.status()["cluster_id"]:
-            raise EtcdFailed("cannot import: the source is this cluster itself, or a copy of it")
+            raise EtcdRequestError("cannot import: the source is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
         copy = KeyCopy(source, store, leases, progress)
         users = UserCopy(source, store)
@@ -270,7 +272,7 @@ def _follow(follower: EtcdFollower, copy: KeyCopy, report: ImportReport, interru
     while not interrupts:
         try:
             is_complete = follower.catch_up(POLL_S)
-        except (EtcdFailed, *_TRANSIENT) as error:
+        except (EtcdRequestError, *_TRANSIENT) as error:
             if str(error) != last_error:
                 last_error = str(error)
                 warn(f"{last_error}; retrying")

@@ -18,7 +18,7 @@ from danube_raft.kv.accounts import ROOT, Permission
 from danube_raft.wire.byte_key import key_bytes
 
 from ..output import escape_controls
-from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdFailed, EtcdMethod, Message, decode_bytes_field
+from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdMethod, EtcdRequestError, Message, decode_bytes_field
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -56,7 +56,7 @@ class UserCopy:
         try:
             roles, users = self._read()
             copy_result = self._write(roles, users) if roles or users else {}
-        except EtcdFailed as error:
+        except EtcdRequestError as error:
             if error.code == PERMISSION_DENIED:
                 is_enabled = True
                 self._not_copied["users and roles"] = "reading them from etcd requires the root role"
@@ -93,7 +93,7 @@ class UserCopy:
     def _is_auth_enabled(self) -> bool | None:
         try:
             return bool(self._source.call(AUTH_STATUS).get("enabled"))
-        except EtcdFailed:
+        except EtcdRequestError:
             # etcd 3.4 lacks this call.
             return None
 

@@ -73,7 +73,7 @@ class Backup:
                         "import`"
                     )
             loaded = load_any(path, progress.set_done)
-        for text in (*loaded.warnings, *(f"not read from the backup: {each}" for each in loaded.unsupported)):
+        for text in (*loaded.warnings, *(f"not read from the backup: {reason}" for reason in loaded.unsupported)):
             warn(text)
         self._machine = loaded.machine
         history = loaded.machine.history

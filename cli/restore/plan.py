@@ -25,7 +25,7 @@ from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user_record, rejection_reason
 
 _COUNTERS, _MARKS, _USERS, _USER_COPIES = (
-    each.encode() for each in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
+    prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
 )
 
 

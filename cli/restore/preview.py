@@ -93,7 +93,7 @@ def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]
 
 
 def _change_line(change: KeyRestore) -> str:
-    values = " -> ".join(_format_version(each) for each in (change.current, change.target) if each is not None)
+    values = " -> ".join(_format_version(version) for version in (change.current, change.target) if version is not None)
     return f"{change.action}  {_format_raw_key(change.key)}  {values}"
 
 

@@ -113,7 +113,7 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
 
 def _backup_versions(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
     records = backup.records(scope.prefix)
-    for record in takewhile(lambda each: each.key == scope.prefix, records) if scope.exact else records:
+    for record in takewhile(lambda record: record.key == scope.prefix, records) if scope.exact else records:
         yield record_to_version(record, backup.is_counter(record.key))
 
 

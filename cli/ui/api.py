@@ -128,7 +128,7 @@ class UiApi:
 
     def _load_caller(self) -> _Caller:
         identity = self._store.whoami()
-        roles = {role: [Permission(*each) for each in granted] for role, granted in identity.get("roles", {}).items()}
+        roles = {role: [Permission(*row) for row in grants] for role, grants in identity.get("roles", {}).items()}
         user_permissions = EffectivePermissions(
             identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles
         )
@@ -143,8 +143,8 @@ class UiApi:
         paths |= {
             path.encode() + b"/" for path in (*identity["read"], *identity["write"]) if not path.endswith(("*", "/"))
         }
-        granted = (each for role in (user_permissions.roles or {}).values() for each in role)
-        paths |= {each.key for each in granted if each.access != WRITE_ACCESS}
+        grants = (grant for role in (user_permissions.roles or {}).values() for grant in role)
+        paths |= {grant.key for grant in grants if grant.access != WRITE_ACCESS}
         return sorted(path for path in paths if path.startswith(prefix))
 
     def _readable_prefixes(self, prefix: bytes) -> list[Any]:
@@ -172,7 +172,7 @@ class UiApi:
             "endpoints": self._endpoints,
             "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity)],
             "nodes": [_node_json(node) for node in survey.nodes],
-            "elections": [each._asdict() for each in election_lines(survey)[:10]],
+            "elections": [line._asdict() for line in election_lines(survey)[:10]],
         }
 
     def whoami(self, _: Query) -> dict[str, Any]:
@@ -185,7 +185,7 @@ class UiApi:
 
     def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
-        order = next((each for each in SortColumn if each == query.get("sort")), SortColumn.REQUESTS)
+        order = next((column for column in SortColumn if column == query.get("sort")), SortColumn.REQUESTS)
         return collect_load(self._store, self._survey(10 * SURVEY_MAX_AGE_S), order)
 
     def locks(self, _: Query) -> dict[str, Any]:

@@ -34,8 +34,8 @@ def _readable_spans(permissions: EffectivePermissions, search_span: Span) -> lis
 
     They are not merged, because older nodes reject a range that spans two paths.
     """
-    granted = [each for role in (permissions.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
-    spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(permission_span, granted)]
+    grants = [grant for role in (permissions.roles or {}).values() for grant in role if grant.access != WRITE_ACCESS]
+    spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(permission_span, grants)]
     return sorted((part for span in spans for part in intersect([span], search_span)), key=lambda span: span[0])
 
 

@@ -327,4 +327,4 @@ class Config:
 
 def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting, by name."""
-    return {f.name: str(f.metadata["doc"]) for f in fields(Config)}
+    return {config_field.name: str(config_field.metadata["doc"]) for config_field in fields(Config)}

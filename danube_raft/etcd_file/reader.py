@@ -202,7 +202,7 @@ class _MachineBuilder:
             history.gap_revision = max(history.gap_revision, min(etcd_compaction, history.revision))
 
     def _read_leases(self) -> dict[int, LeaseState]:
-        saved_leases = {each.id: each for each in self._supplement.leases}
+        saved_leases = {details.id: details for details in self._supplement.leases}
         now_ms, leases = self._machine.cluster_ms, {}
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)

@@ -4,7 +4,7 @@ Invariants:
 - `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
 - A stream is in `_blocked` while it has queued data that cannot be sent.
 - `_abandoned_count` counts cancelled requests whose work is still in progress:
-  `len(streams) + _abandoned_count ≤ CALLS`.
+  `len(streams) + _abandoned_count ≤ MAX_CONCURRENT_CALLS`.
 """
 
 from __future__ import annotations

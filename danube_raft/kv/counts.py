@@ -34,17 +34,17 @@ def count_keys_at(history: History, span: Span, revision: int, max_keys: int) ->
         return current_count, 0
     first_position = history.event_position(revision + 1)
     event_work = (len(history.events) - first_position) // EVENTS_PER_KEY
-    scan_limit, work = min(event_work, max_keys), 0
+    scan_limit, work_units = min(event_work, max_keys), 0
     if current_count < scan_limit:
         keys = list(islice(history.retained_keys(start, end), scan_limit + 1))
-        work = len(keys)
-        if work <= scan_limit:
-            return sum(history.record_at(key, revision) is not None for key in keys), work
+        work_units = len(keys)
+        if work_units <= scan_limit:
+            return sum(history.record_at(key, revision) is not None for key in keys), work_units
     if event_work > max_keys:
-        return None, work
+        return None, work_units
     versions = [
         event[VERSION]
         for event in history.events[first_position:]
         if event[VERSION] <= 1 and start <= event[KEY] and (end is None or event[KEY] < end)
     ]
-    return current_count - versions.count(1) + versions.count(0), work + event_work
+    return current_count - versions.count(1) + versions.count(0), work_units + event_work

@@ -66,20 +66,20 @@ class EventIndex:
         dropped_count = self._dropped_count
         run_number = (start + dropped_count) // RUN_EVENTS
         stop = min(stop, (run_number + 1) * RUN_EVENTS - dropped_count)
-        run, work = self._runs.get(run_number), len(spans)
+        run, work_units = self._runs.get(run_number), len(spans)
         if run is None or run.end < stop + dropped_count:
             run = self._runs[run_number] = self._build_run(run_number)
-            work += len(run.keys)
+            work_units += len(run.keys)
         offsets: list[int] = []
         for low, high in spans:
             first = bisect_left(run.keys, normalize_key(low))
             last = len(run.keys) if high is None else bisect_left(run.keys, normalize_key(high), first)
             offsets += run.offsets[first:last]
         if not offsets:
-            return [], stop, work
+            return [], stop, work_units
         base = run.first - dropped_count
         positions = [base + offset for offset in sorted(offsets) if start <= base + offset < stop]
-        return positions, stop, work + len(offsets)
+        return positions, stop, work_units + len(offsets)
 
     def _build_run(self, run_number: int) -> _Run:
         start = max(0, run_number * RUN_EVENTS - self._dropped_count)

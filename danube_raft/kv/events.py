@@ -64,7 +64,7 @@ class ScanResult(NamedTuple):
     """Position in the history's event list at which to resume."""
     is_split: bool
     """Whether the revision of the last event continues at that position."""
-    work: int
+    work_units: int
     """The number of events that were visited."""
 
 
@@ -142,10 +142,10 @@ def fit_frame(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
     return event_count, False
 
 
-def pack_frame(events: list[WireEvent], more: bool) -> bytes:
+def pack_frame(events: list[WireEvent], has_more: bool) -> bytes:
     """Encode the result fields of a watch response, concatenated without an array header."""
     # The server adds its own array header, so this array's one-byte header is stripped.
-    return codec.pack((FRAME_EVENTS, events, event_revision(events[-1]), more))[1:]
+    return codec.pack((FRAME_EVENTS, events, event_revision(events[-1]), has_more))[1:]
 
 
 def scan(index: EventIndex, selection: Selection, position: int, budget: int, max_bytes: int) -> ScanResult:
@@ -156,7 +156,7 @@ def scan(index: EventIndex, selection: Selection, position: int, budget: int, ma
     history, matches = index.history, selection.matches
     events = history.events
     selected_events: list[WireEvent] = []
-    stop, work = len(events), 0
+    stop, work_units = len(events), 0
     spans = selection.spans() if stop - position > UNINDEXED_EVENTS else []
     candidates: Sequence[int]
     while position < stop:
@@ -165,7 +165,7 @@ def scan(index: EventIndex, selection: Selection, position: int, budget: int, ma
         else:
             cost = min(stop - position, max(budget, 1))
             candidates, position = range(position, position + cost), position + cost
-        work += cost
+        work_units += cost
         for candidate in candidates:
             event = events[candidate]
             if matches(history, event):
@@ -173,12 +173,15 @@ def scan(index: EventIndex, selection: Selection, position: int, budget: int, ma
                 max_bytes -= event_bytes(wire_event)
                 if selected_events and max_bytes < 0:
                     return ScanResult(
-                        selected_events, candidate, event_revision(selected_events[-1]) == event[MOD_REVISION], work
+                        selected_events,
+                        candidate,
+                        event_revision(selected_events[-1]) == event[MOD_REVISION],
+                        work_units,
                     )
                 selected_events.append(wire_event)
-        if work >= budget:
+        if work_units >= budget:
             stop = history.event_position(events[position - 1][MOD_REVISION] + 1)
-    return ScanResult(selected_events, position, False, work)
+    return ScanResult(selected_events, position, False, work_units)
 
 
 def poll(
@@ -195,12 +198,12 @@ def poll(
     if after_revision >= history.revision:
         return [], after_revision, False, 0
     start = history.event_position(after_revision + 1)
-    selected_events, position, is_split, work = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
+    selected_events, position, is_split, work_units = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
     if is_split:
         position = _align_to_revision(history, selection, selected_events, position)
     if position == len(history.events):
-        return selected_events, history.revision, False, work
-    return selected_events, history.events[position][MOD_REVISION] - 1, True, work
+        return selected_events, history.revision, False, work_units
+    return selected_events, history.events[position][MOD_REVISION] - 1, True, work_units
 
 
 def _align_to_revision(history: History, selection: Selection, selected_events: list[WireEvent], position: int) -> int:

@@ -66,7 +66,10 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
         parts = [block] if block else []
         if len(block) > 2 * load:
             count = len(block) // load
-            parts = [block[len(block) * n // count : len(block) * (n + 1) // count] for n in range(count)]
+            parts = [
+                block[len(block) * part_index // count : len(block) * (part_index + 1) // count]
+                for part_index in range(count)
+            ]
         blocks[block_index:end] = parts
         self._maxes[block_index:end] = [part[-1] for part in parts]
 

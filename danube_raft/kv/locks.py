@@ -61,7 +61,7 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
 
     If that number exceeds `MAX_LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
     """
-    names, work = _find_lock_names(history, leases, prefix)
+    names, work_units = _find_lock_names(history, leases, prefix)
     held_locks, keys_visited = [], 0
     for name in sorted(names):
         # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
@@ -76,7 +76,7 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
             lease = leases.get(holder[LEASE])
             remaining_ms = 0 if lease is None else max(0, lease.deadline_ms - now_ms)
             held_locks.append(LockRow(name, holder, remaining_ms, len(waiters) - 1))
-    return held_locks, work + keys_visited
+    return held_locks, work_units + keys_visited
 
 
 def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
@@ -85,14 +85,14 @@ def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[
     Locks are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal or,
     as etcd clients write it, in hexadecimal.
     """
-    names, work = set(), 0
+    names, work_units = set(), 0
     for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LIST_WORK + 1):
-        work += 1
+        work_units += 1
         if lease and isinstance(key, str) and key.endswith((f"/{lease}", f"/{lease:x}")):
             name = key.rpartition("/")[0]
             if has_prefix(name + "/", prefix):
                 names.add(name)
-    return names, work
+    return names, work_units
 
 
 def _iter_leased_keys(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[AnyKey, int]]:

@@ -140,9 +140,9 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
     if query.token is None and query.limit is None:
         revision = history.revision if query.revision is None else query.revision
         history.check_revision(revision)
-        total, work = count_keys_at(history, query.span, revision, page_limits.max_count_keys)
+        total, work_units = count_keys_at(history, query.span, revision, page_limits.max_count_keys)
         if total is not None:
-            return ReadPage([], None, revision, total, work)
+            return ReadPage([], None, revision, total, work_units)
     revision, keys = _start_scan(history, query)
     max_count = min(page_limits.max_records, query.limit or page_limits.max_records)
     keys_visited = count = 0
@@ -265,8 +265,8 @@ def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcom
         page = read_page(history, query, page_limits, op.keys_only)
     total: int | None = page.count
     if op.total and (op.token is not None or page.token is not None):
-        total, work = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
-        page = page._replace(keys_visited=page.keys_visited + work)
+        total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
+        page = page._replace(keys_visited=page.keys_visited + work_units)
     return _page_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
 
 

@@ -317,7 +317,7 @@ class Draft:
             self._history.check_uncompacted(revision, step.watchable)
         self._charge_for_changes()
         span = prefix_span(step.prefix, step.start, step.end)
-        by_key, more = step.order == "key", False
+        by_key, has_more = step.order == "key", False
         min_mod, max_mod = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
         min_create, max_create = step.min_create_revision, step.max_create_revision or MAX_INTEGER
         records: list[Record] = []
@@ -325,7 +325,7 @@ class Draft:
             if not (min_mod <= record[MOD_REVISION] <= max_mod and min_create <= record[CREATE_REVISION] <= max_create):
                 self._charge(0)
             elif by_key and len(records) == limit:
-                more = True
+                has_more = True
                 break
             elif by_key:
                 records.append(self._charge_and_render(without_value(record) if keys_only else record))
@@ -334,10 +334,10 @@ class Draft:
                 records.append(record)
         if not by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
-            more = limit is not None and len(records) > limit
+            has_more = limit is not None and len(records) > limit
             records = [without_value(record) if keys_only else self._client_view(record) for record in records[:limit]]
             self._charge(sum(map(wire_bytes, records)), 0)
-        return RangeStepResult(tuple(records), more, self._count(span, revision) if step.total else None)
+        return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""
@@ -411,6 +411,6 @@ class ReadDraft(Draft):
         self._max_count_keys = max_count_keys
 
     def _count(self, span: Span, revision: int | None) -> int:
-        count, work = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)
-        self._charge(0, work)
+        count, work_units = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)
+        self._charge(0, work_units)
         return super()._count(span, revision) if count is None else count

@@ -64,7 +64,7 @@ class WatchOutput(NamedTuple):
     """(watch keys, result fields of a watch response, concatenated without an array header)"""
     compacted: list[Hashable]
     """Watches that were removed, because events that they still needed are compacted."""
-    more: bool
+    has_more: bool
     """Whether more can be sent immediately, by calling `collect` again."""
 
 
@@ -238,10 +238,10 @@ class Watches:
                 self._send_synced(group, max_frame_bytes, output)
             self._pending_groups = {}
         self._byte_budget += max_bytes - max_bytes // 2
-        more = self._catch_up(max_frame_bytes, max_events, output) or not self._is_distributed()
+        has_more = self._catch_up(max_frame_bytes, max_events, output) or not self._is_distributed()
         for key in output.compacted:
             self.remove(key)
-        return output._replace(more=more)
+        return output._replace(has_more=has_more)
 
     def _before_compaction(self, revision: int) -> None:
         """Distribute the events up to `revision`, which are about to be dropped."""
@@ -287,10 +287,10 @@ class Watches:
         group.pending = []
         if not group.synced:
             return
-        event_count, more = fit_frame(events, max_bytes)
+        event_count, has_more = fit_frame(events, max_bytes)
         receivers = [key for key, watch in group.synced.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
-            receivers = self._send(receivers, pack_frame(events[:event_count], more), output)
+            receivers = self._send(receivers, pack_frame(events[:event_count], has_more), output)
         if len(receivers) < len(group.synced):
             receiver_set = set(receivers)
             skipped_keys = [key for key in group.synced if key not in receiver_set]
@@ -342,7 +342,7 @@ class Watches:
     def _serve_unsynced(self, group: _Group, max_bytes: int, budget: int, output: WatchOutput) -> tuple[int, bool]:
         """Serve a group's unsynced watches. Returns (remaining budget, whether any can continue immediately)."""
         history = self._history
-        more = False
+        has_more = False
         for cursor in list(group.unsynced):
             if cursor[_NEXT_REVISION] <= history.compaction_revision:
                 output.compacted.extend(group.unsynced[cursor])
@@ -351,12 +351,12 @@ class Watches:
             elif cursor[_NEXT_REVISION] > history.revision:
                 self._stalled_until = min(self._stalled_until, cursor[_NEXT_REVISION] - 1)
             elif budget <= 0 or self._byte_budget <= 0:
-                more = True
+                has_more = True
             else:
-                work, can_continue = self._advance(group, cursor, budget, max_bytes, output)
-                budget -= work
-                more = more or can_continue
-        return budget, more
+                work_units, can_continue = self._advance(group, cursor, budget, max_bytes, output)
+                budget -= work_units
+                has_more = has_more or can_continue
+        return budget, has_more
 
     def _advance(
         self, group: _Group, cursor: Cursor, budget: int, max_bytes: int, output: WatchOutput
@@ -368,10 +368,10 @@ class Watches:
             return 0, False
         has_skipped = False
         start = history.event_position(cursor[_NEXT_REVISION]) + cursor[_SENT_EVENTS]
-        events, position, more, work = scan(self.index, group.selection, start, budget, max_bytes)
-        work = max(work, MIN_ADVANCE_WORK)
+        events, position, has_more, work_units = scan(self.index, group.selection, start, budget, max_bytes)
+        work_units = max(work_units, MIN_ADVANCE_WORK)
         if events:
-            receivers = self._send(ready_keys, pack_frame(events, more), output)
+            receivers = self._send(ready_keys, pack_frame(events, has_more), output)
             has_skipped = len(receivers) < len(ready_keys)
             ready_keys = receivers
         else:
@@ -379,7 +379,7 @@ class Watches:
         self.advanced_keys += ready_keys
         if position == len(history.events):
             self._move(ready_keys, None if self._is_distributed() else (history.revision + 1, 0))
-            return work, has_skipped or not self._is_distributed()
+            return work_units, has_skipped or not self._is_distributed()
         revision = history.events[position][MOD_REVISION]
         self._move(ready_keys, (revision, position - history.event_position(revision)))
-        return work, has_skipped or any(self._watches[key].credit > 0 for key in ready_keys)
+        return work_units, has_skipped or any(self._watches[key].credit > 0 for key in ready_keys)

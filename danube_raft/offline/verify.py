@@ -41,7 +41,7 @@ READ_BYTES = 1 << 20
 _PART_ERRORS = (Corrupt, DiskFailed, NewerFormat)
 """The errors that a part can have, most severe first."""
 
-_DIVERGED = (
+_DIVERGED_MESSAGE = (
     "a digest found that the state of this node has diverged. Start the node: it ignores its snapshots and its log, "
     "and loads the leader's snapshot"
 )
@@ -99,7 +99,7 @@ class _Verifier:
 
     def run(self) -> list[PartReport]:
         """Check all parts, in the order in which a starting node needs them."""
-        with self._checking("format"):
+        with self._catch_part_errors("format"):
             self._data_dir.check_format()
         self._check_identity()
         self._check_snapshots()
@@ -121,7 +121,7 @@ class _Verifier:
 
     def _check_identity(self) -> None:
         has_identity = False
-        with self._checking("identity"):
+        with self._catch_part_errors("identity"):
             identity = self._data_dir.read_identity()
             if identity is None:
                 self._report_ok("identity", "none yet: the node was never started")
@@ -133,13 +133,13 @@ class _Verifier:
             self._report_ok("identity", f"node {identity.node_id} {cluster}")
             self._node_id = identity.node_id
         if has_identity:
-            with self._checking("node key"):
+            with self._catch_part_errors("node key"):
                 self._data_dir.read_secret_key()
                 self._report_ok("node key", "belongs to this node")
-        with self._checking("boot epoch"):
+        with self._catch_part_errors("boot epoch"):
             self._boot_epoch = self._data_dir.read_boot_epoch()
             self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
-        with self._checking("founding"):
+        with self._catch_part_errors("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
             should_check = has_identity or exists(self._data_dir.path / "founding.json")
@@ -154,14 +154,14 @@ class _Verifier:
     def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR
         names: list[str] = []
-        with self._checking(SNAPSHOTS_DIR), convert_os_errors(directory, "read"), suppress(FileNotFoundError):
+        with self._catch_part_errors(SNAPSHOTS_DIR), convert_os_errors(directory, "read"), suppress(FileNotFoundError):
             names = sorted((file.name for file in directory.iterdir()), reverse=True)
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
             if name.endswith(TEMP_SUFFIX):
                 self._report_ok(part, "incomplete; the node deletes it at its next start")
             elif DIVERGED_NAME.fullmatch(name):
-                self._report_error(part, Corrupt(_DIVERGED))
+                self._report_error(part, Corrupt(_DIVERGED_MESSAGE))
             elif not NAME_PATTERN.fullmatch(name):
                 self._report_ok(part, "not a snapshot file name; the node ignores this file")
             else:
@@ -169,7 +169,7 @@ class _Verifier:
 
     def _check_snapshot(self, part: str, path: Path) -> None:
         self._on_progress()
-        with self._checking(part):
+        with self._catch_part_errors(part):
             try:
                 meta, machine = load_native(path, self._cluster_id)
             except NewerFormat:
@@ -192,9 +192,9 @@ class _Verifier:
         if not is_directory(self._data_dir.log_path):
             self._check_missing_log()
             return
-        with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._checking("log"):
-            recovery = log.open()
-            purged, last, (term, vote) = recovery.purged, recovery.last, recovery.hard_state
+        with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._catch_part_errors("log"):
+            summary = log.open()
+            purged, last, (term, vote) = summary.purged, summary.last, summary.hard_state
             self._last_entry = last.term, last.index
             entries = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
             purge_text = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
@@ -202,27 +202,27 @@ class _Verifier:
                 "log",
                 f"{entries}{purge_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
-            with self._checking("mark"):
-                self._check_mark(recovery, log)
-            self._scan_boot_epochs(recovery, log)
-            with self._checking("start"):
-                self._report_ok("start", self._describe_startup(recovery, log))
+            with self._catch_part_errors("mark"):
+                self._check_mark(summary, log)
+            self._scan_boot_epochs(summary, log)
+            with self._catch_part_errors("start"):
+                self._report_ok("start", self._describe_startup(summary, log))
 
-    def _scan_boot_epochs(self, recovery: LogSummary, log: InspectedLog) -> None:
+    def _scan_boot_epochs(self, summary: LogSummary, log: InspectedLog) -> None:
         """Find the highest boot epoch of this node among the origins of the log entries."""
-        index = recovery.purged.index + 1
-        while index <= recovery.last.index:
+        index = summary.purged.index + 1
+        while index <= summary.last.index:
             self._on_progress()
-            entries = log.read(index, recovery.last.index, READ_BYTES)
+            entries = log.read(index, summary.last.index, READ_BYTES)
             boot_epochs = [
-                boot_epoch for node, boot_epoch, _ in (each.origin for each in entries) if node == self._node_id
+                boot_epoch for node, boot_epoch, _ in (entry.origin for entry in entries) if node == self._node_id
             ]
             self._max_logged_boot_epoch = max(self._max_logged_boot_epoch, *boot_epochs, 0)
             index += len(entries)
 
     def _check_missing_log(self) -> None:
         mark = DurableMark()
-        with self._checking("mark"):
+        with self._catch_part_errors("mark"):
             mark = self._read_mark() if self._was_started else DurableMark()
         if mark != DurableMark():
             self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
@@ -239,10 +239,10 @@ class _Verifier:
             raise Corrupt(MARK_UNREADABLE if exists(file) else MARK_MISSING)
         return mark
 
-    def _check_mark(self, recovery: LogSummary, log: InspectedLog) -> None:
+    def _check_mark(self, summary: LogSummary, log: InspectedLog) -> None:
         """Compare mark and log as the log-writer does. Raises Corrupt, NewerFormat or DiskFailed."""
         mark = self._read_mark()
-        loss = describe_loss(mark, recovery, log)
+        loss = describe_loss(mark, summary, log)
         if loss:
             raise Corrupt(loss)
         point, hard_state = mark.position, mark.hard_state
@@ -252,39 +252,39 @@ class _Verifier:
             f"records term {hard_state.term} and vote {hard_state.vote or 'none'}",
         )
 
-    def _describe_startup(self, recovery: LogSummary, log: InspectedLog) -> str:
+    def _describe_startup(self, summary: LogSummary, log: InspectedLog) -> str:
         """Describe the snapshot and the entries that the node would start from.
 
         Raises Corrupt if the node cannot start. Raises NewerFormat or DiskFailed if a matching snapshot might be
         readable with a newer version or a repaired disk.
         """
         for meta in self._intact_snapshots:
-            if not recovery.purged.index <= meta.index <= recovery.last.index:
-                is_after_log = meta.index > recovery.last.index
+            if not summary.purged.index <= meta.index <= summary.last.index:
+                is_after_log = meta.index > summary.last.index
                 position = "after the last entry of the log" if is_after_log else "before the start of the log"
                 self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position}")
                 continue
             log_point = log.position_at(meta.index)
             if log_point == LogPosition(meta.index, meta.term, meta.chain):
                 return (
-                    f"from the snapshot at entry {meta.index}, replaying {recovery.last.index - meta.index} log entries"
+                    f"from the snapshot at entry {meta.index}, replaying {summary.last.index - meta.index} log entries"
                 )
             self._report_error(
                 f"{SNAPSHOTS_DIR}/{meta.name}",
                 Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}"),
             )
-        if recovery.purged.index == 0:
-            return f"from an empty store, replaying {recovery.last.index} log entries"
+        if summary.purged.index == 0:
+            return f"from an empty store, replaying {summary.last.index} log entries"
         if self._unreadable_snapshot:
             raise DiskFailed(
-                UNREADABLE_SNAPSHOT_MESSAGE.format(index=recovery.purged.index, name=self._unreadable_snapshot)
+                UNREADABLE_SNAPSHOT_MESSAGE.format(index=summary.purged.index, name=self._unreadable_snapshot)
             )
         if self._newer_format_snapshot:
             raise NewerFormat(
-                NEWER_SNAPSHOT_MESSAGE.format(index=recovery.purged.index, newer=self._newer_format_snapshot)
+                NEWER_SNAPSHOT_MESSAGE.format(index=summary.purged.index, newer=self._newer_format_snapshot)
             )
         raise Corrupt(
-            f"the log is purged up to entry {recovery.purged.index}, and no intact snapshot matches it. If the other "
+            f"the log is purged up to entry {summary.purged.index}, and no intact snapshot matches it. If the other "
             "nodes have a leader, start the node, and it will load the leader's snapshot. Otherwise, see "
             "`danube-raft node recover`"
         )
@@ -292,7 +292,7 @@ class _Verifier:
     # ---------------------------------------------------------------- findings
 
     @contextmanager
-    def _checking(self, part: str) -> Iterator[None]:
+    def _catch_part_errors(self, part: str) -> Iterator[None]:
         try:
             yield
         except _PART_ERRORS as error:

@@ -138,19 +138,19 @@ class Core:
         if state.leader_state is not None:
             membership_change.set_joining(state, state.leader_state, node_id, is_joining=is_joining)
 
-    def transfer_leadership(self, to: int, now: int) -> Rejection | None:
-        """Transfer leadership to voter `to`. Returns None if the transfer has started or is already in progress.
+    def transfer_leadership(self, target_id: int, now: int) -> Rejection | None:
+        """Transfer leadership to voter `target_id`. Returns None if the transfer has started or is already in progress.
 
-        If `to` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects proposals
-        during the transfer, and aborts it after the minimum election timeout.
+        If `target_id` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects
+        proposals during the transfer, and aborts it after the minimum election timeout.
         """
         state = self._state
         state.advance_time(now)
         if state.role != LEADER:
             return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
         # A leader that is low on disk space transfers only to a voter that has reported enough space.
-        to = to or transfer.pick_target(state, include_unreported=not state.low_space)
-        return transfer.start(state, to)
+        target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
+        return transfer.start(state, target_id)
 
     def read_index(self, read_id: ReadId, now: int, witnessed_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
@@ -386,7 +386,9 @@ class Core:
         state, leader_state = self._state, self._state.leader_state
         if leader_state is None or now - leader_state.elected_at >= state.config.election_min_ms:
             return False
-        return any(self.has_member(to) and not progress.match_index for to, progress in leader_state.peers.items())
+        return any(
+            self.has_member(peer_id) and not progress.match_index for peer_id, progress in leader_state.peers.items()
+        )
 
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""
@@ -400,7 +402,7 @@ class Core:
     def match_indexes(self) -> dict[int, int]:
         """On a leader: the match index of each other member. Empty in other roles."""
         peers = {} if self._state.leader_state is None else self._state.leader_state.peers
-        return {to: progress.match_index for to, progress in peers.items()}
+        return {peer_id: progress.match_index for peer_id, progress in peers.items()}
 
     @property
     def progress_states(self) -> dict[int, str]:
@@ -409,7 +411,11 @@ class Core:
         A member in `snapshot` receives no entries: the ones that it needs are purged.
         """
         leader_state = self._state.leader_state
-        return {} if leader_state is None else {to: progress.state for to, progress in leader_state.peers.items()}
+        return (
+            {}
+            if leader_state is None
+            else {peer_id: progress.state for peer_id, progress in leader_state.peers.items()}
+        )
 
     @property
     def was_always_sole_voter(self) -> bool:
@@ -443,7 +449,7 @@ class Core:
         The value is None for a member that has not reported in this term.
         """
         peers = {} if self._state.leader_state is None else self._state.leader_state.peers
-        return {to: progress.low_space for to, progress in peers.items()}
+        return {peer_id: progress.low_space for peer_id, progress in peers.items()}
 
     @property
     def leader_low_space(self) -> bool:

@@ -128,7 +128,7 @@ def advance_commit(state: RaftState) -> None:
 
 def _quorum_index(state: RaftState, local_index: int) -> int:
     """The last index that a quorum has on disk, if this node has `local_index`."""
-    indexes = {to: progress.quorum_match_index for to, progress in state.as_leader.peers.items()}
+    indexes = {peer_id: progress.quorum_match_index for peer_id, progress in state.as_leader.peers.items()}
     indexes[state.node_id] = local_index
     return quorum.quorum_value(state.membership.voters, state.membership.outgoing, indexes)
 
@@ -148,9 +148,9 @@ def is_waiting_for_peers(state: RaftState) -> bool:
     )
 
 
-def report_unreachable(state: RaftState, to: int) -> None:
-    """Probe `to` again, because a send failed and entries in flight may have been lost too."""
-    progress = state.as_leader.peers.get(to)
+def report_unreachable(state: RaftState, peer_id: int) -> None:
+    """Probe `peer_id` again, because a send failed and entries in flight may have been lost too."""
+    progress = state.as_leader.peers.get(peer_id)
     if progress is not None and progress.state == REPLICATE:
         progress.become_probe(max(progress.match_index, state.log.purged_index) + 1)
         progress.paused = True  # until it replies to a heartbeat
@@ -159,9 +159,9 @@ def report_unreachable(state: RaftState, to: int) -> None:
 
 def on_log_chunk(state: RaftState, entries: tuple[Entry, ...]) -> None:
     """Send entries that were read back from disk to each peer that needs them next."""
-    for to, progress in state.as_leader.peers.items():
+    for peer_id, progress in state.as_leader.peers.items():
         if entries and entries[0].index == progress.next_index and _can_send(state, progress):
-            _send_append(state, to, progress, _limit_size(entries, state.config.append_max_bytes))
+            _send_append(state, peer_id, progress, _limit_size(entries, state.config.append_max_bytes))
 
 
 # ---------------------------------------------------------------- replies of peers
@@ -272,22 +272,22 @@ def flush(state: RaftState) -> None:
     if is_due:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
-    for to, progress in leader_state.peers.items():
-        if progress.next_index <= last_index and not is_due and _can_defer(state, leader_state, to, progress):
+    for peer_id, progress in leader_state.peers.items():
+        if progress.next_index <= last_index and not is_due and _can_defer(state, leader_state, peer_id, progress):
             leader_state.flush_deferred_at = min(deadline, state.now + MAX_DEFER_MS)
         elif progress.next_index <= last_index or progress.state == PROBE:
-            _maybe_send_append(state, to, progress)
+            _maybe_send_append(state, peer_id, progress)
         if progress.state == SNAPSHOT:
             leader_state.needs_snapshot = True
         elif progress.sent_commit_index != commit and progress.next_index > last_index and progress.state == REPLICATE:
             # The commit index did not travel with entries.
             if progress.awaited_index > progress.sent_commit_index or is_due:
-                _send_append(state, to, progress, ())
+                _send_append(state, peer_id, progress, ())
             else:
                 leader_state.flush_deferred_at = min(deadline, state.now + MAX_DEFER_MS)
 
 
-def _can_defer(state: RaftState, leader_state: LeaderState, to: int, progress: PeerProgress) -> bool:
+def _can_defer(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
     """Whether this peer's new entries may be deferred and batched with later entries."""
     if (
         progress.state != REPLICATE
@@ -299,7 +299,7 @@ def _can_defer(state: RaftState, leader_state: LeaderState, to: int, progress: P
         return False
     if leader_state.deferred_peers is None:
         leader_state.deferred_peers = _deferrable_peers(state, leader_state)
-    return to in leader_state.deferred_peers
+    return peer_id in leader_state.deferred_peers
 
 
 def _deferrable_peers(state: RaftState, leader_state: LeaderState) -> set[int]:
@@ -310,11 +310,11 @@ def _deferrable_peers(state: RaftState, leader_state: LeaderState) -> set[int]:
     """
     indexes = {state.node_id: state.writes.durable_index}
     ranks = [
-        (progress.awaited_index < progress.next_index, progress.quorum_match_at, to)
-        for to, progress in leader_state.peers.items()
+        (progress.awaited_index < progress.next_index, progress.quorum_match_at, peer_id)
+        for peer_id, progress in leader_state.peers.items()
     ]
-    for _, _, to in sorted(ranks):
-        indexes[to] = leader_state.peers[to].quorum_match_index
+    for _, _, peer_id in sorted(ranks):
+        indexes[peer_id] = leader_state.peers[peer_id].quorum_match_index
     order = sorted(indexes, key=indexes.__getitem__, reverse=True)
     return indexes.keys() - quorum.first_quorum(state.membership.voters, state.membership.outgoing, order)
 
@@ -337,8 +337,8 @@ def _send_read_round(state: RaftState, leader_state: LeaderState, is_due: bool) 
 
 def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
     rounds = {state.node_id: leader_state.reads.current_round}
-    for to, progress in leader_state.peers.items():
-        rounds[to] = progress.read_round
+    for peer_id, progress in leader_state.peers.items():
+        rounds[peer_id] = progress.read_round
     confirmed_round = quorum.quorum_value(state.membership.voters, state.membership.outgoing, rounds)
     read_results = leader_state.reads.confirm_up_to(confirmed_round, state.commit_index)
     for read_id, index in read_results:
@@ -348,7 +348,7 @@ def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
         leader_state.read_quorum = quorum.first_quorum(state.membership.voters, state.membership.outgoing, order)
 
 
-def _maybe_send_append(state: RaftState, to: int, progress: PeerProgress) -> None:
+def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -> None:
     log = state.log
     while progress.next_index <= log.last_index and _can_send(state, progress):
         if progress.next_index <= log.purged_index:
@@ -358,9 +358,9 @@ def _maybe_send_append(state: RaftState, to: int, progress: PeerProgress) -> Non
         if not entries:
             log.request_read(progress.next_index, state.config.append_max_bytes)
             return
-        _send_append(state, to, progress, entries)
+        _send_append(state, peer_id, progress, entries)
     if progress.next_index > log.last_index and progress.state == PROBE and not progress.paused:
-        _send_append(state, to, progress, ())
+        _send_append(state, peer_id, progress, ())
 
 
 def _record_awaited_index(leader_state: LeaderState, node_id: int, index: int) -> None:
@@ -374,14 +374,16 @@ def _can_send(state: RaftState, progress: PeerProgress) -> bool:
     return progress.can_send(state.config.inflight_max_messages, state.config.inflight_max_bytes)
 
 
-def _send_append(state: RaftState, to: int, progress: PeerProgress, entries: tuple[Entry, ...]) -> None:
+def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries: tuple[Entry, ...]) -> None:
     prev_index = progress.next_index - 1
     if prev_index < state.log.purged_index:
         progress.become_snapshot()
         return
     prev_term = state.log.term(prev_index)
     time_ms = state.clock.time_ms
-    state.send(to, peer.AppendEntries(prev_index, prev_term, state.commit_index, time_ms, entries, state.boot_nonce))
+    state.send(
+        peer_id, peer.AppendEntries(prev_index, prev_term, state.commit_index, time_ms, entries, state.boot_nonce)
+    )
     progress.sent_commit_index = state.commit_index
     if progress.state == PROBE:
         progress.probed_at = state.now
@@ -398,9 +400,9 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
     heartbeat = peer.Heartbeat(
         leader_state.reads.current_round, state.commit_index, time_ms, low_space, state.boot_nonce
     )
-    for to, progress in leader_state.peers.items():
-        if to in receivers:
-            state.send(to, heartbeat)
+    for peer_id, progress in leader_state.peers.items():
+        if peer_id in receivers:
+            state.send(peer_id, heartbeat)
             if progress.match_index >= state.commit_index:
                 progress.sent_commit_index = state.commit_index
 
@@ -420,6 +422,6 @@ def _limit_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]
 def quorum_replied_at(state: RaftState) -> int:
     """The latest time such that a quorum of voters has replied at or after it in this term."""
     leader_state = state.as_leader
-    reply_times = {to: progress.replied_at for to, progress in leader_state.peers.items()}
+    reply_times = {peer_id: progress.replied_at for peer_id, progress in leader_state.peers.items()}
     reply_times[state.node_id] = state.now
     return quorum.quorum_value(state.membership.voters, state.membership.outgoing, reply_times)

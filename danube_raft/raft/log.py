@@ -138,8 +138,8 @@ class Log:
         run = bisect_right(self._run_starts, index)
         self._run_starts[:run] = [index]
         self._run_terms[:run] = [self._run_terms[run - 1]]
-        for purged in range(self.first_cached_index, index + 1):
-            self._cache_bytes -= len(self._cache.pop(purged).payload) + ENTRY_OVERHEAD_BYTES
+        for purged_entry_index in range(self.first_cached_index, index + 1):
+            self._cache_bytes -= len(self._cache.pop(purged_entry_index).payload) + ENTRY_OVERHEAD_BYTES
         self.first_cached_index = max(self.first_cached_index, index + 1)
         self.purged_index = index
 

@@ -33,7 +33,7 @@ class RandomSource(Protocol):
 class PeerMessage(NamedTuple):
     """One message to one peer. `term` goes into its header."""
 
-    to: int
+    receiver: int
     term: int
     message: peer.Message
 

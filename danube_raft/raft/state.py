@@ -234,13 +234,13 @@ class RaftState:
 
     # ---------------------------------------------------------------- messages
 
-    def send(self, to: int, message: peer.Message) -> None:
+    def send(self, receiver: int, message: peer.Message) -> None:
         """Send `message` immediately. It must not depend on a write that is not yet durable."""
-        self.messages.append(PeerMessage(to, self.term, message))
+        self.messages.append(PeerMessage(receiver, self.term, message))
 
-    def send_when_durable(self, to: int, message: peer.Message) -> None:
+    def send_when_durable(self, receiver: int, message: peer.Message) -> None:
         """Send `message` once everything that this node has accepted so far is durable."""
-        outgoing = PeerMessage(to, self.term, message)
+        outgoing = PeerMessage(receiver, self.term, message)
         if not self.writes.hold_until_durable(outgoing):
             self.messages.append(outgoing)
 

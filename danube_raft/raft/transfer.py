@@ -25,14 +25,19 @@ from danube_raft.wire import peer
 TRANSFERRING = "transferring"
 
 
-def start(state: RaftState, to: int) -> Rejection | None:
-    """Start a transfer to `to`. Rejected as unfit, or as transferring if a transfer to another node is in progress."""
+def start(state: RaftState, target_id: int) -> Rejection | None:
+    """Start a transfer to `target_id`.
+
+    Rejected as unfit, or as transferring if a transfer to another node is in progress.
+    """
     leader_state = state.as_leader
     if leader_state.transfer is not None:
-        return None if leader_state.transfer.target == to else Rejection(TRANSFERRING, leader_state.transfer.target)
-    if not _is_eligible(state, leader_state, to):
+        return (
+            None if leader_state.transfer.target == target_id else Rejection(TRANSFERRING, leader_state.transfer.target)
+        )
+    if not _is_eligible(state, leader_state, target_id):
         return Rejection("unfit", 0)
-    leader_state.transfer = LeadershipTransfer(to, state.now + state.config.election_min_ms)
+    leader_state.transfer = LeadershipTransfer(target_id, state.now + state.config.election_min_ms)
     maybe_send_timeout_now(state, leader_state)
     return None
 
@@ -45,15 +50,19 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
     leader_state = state.as_leader
     accepted_reports = (False, None) if include_unreported else (False,)
     candidates = [
-        to
-        for to, progress in leader_state.peers.items()
-        if progress.low_space in accepted_reports and _is_eligible(state, leader_state, to)
+        peer_id
+        for peer_id, progress in leader_state.peers.items()
+        if progress.low_space in accepted_reports and _is_eligible(state, leader_state, peer_id)
     ]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
     # eligible, but is only being probed.
     return max(
         candidates,
-        key=lambda to: (leader_state.peers[to].state == REPLICATE, leader_state.peers[to].quorum_match_index, -to),
+        key=lambda peer_id: (
+            leader_state.peers[peer_id].state == REPLICATE,
+            leader_state.peers[peer_id].quorum_match_index,
+            -peer_id,
+        ),
         default=0,
     )
 
@@ -82,11 +91,11 @@ def tick(state: RaftState, leader_state: LeaderState) -> None:
     maybe_send_timeout_now(state, leader_state)
 
 
-def _is_eligible(state: RaftState, leader_state: LeaderState, to: int) -> bool:
-    progress = leader_state.peers.get(to)
+def _is_eligible(state: RaftState, leader_state: LeaderState, peer_id: int) -> bool:
+    progress = leader_state.peers.get(peer_id)
     return (
         progress is not None
-        and to in state.membership.voters
+        and peer_id in state.membership.voters
         and progress.quorum_match_index > 0
         and progress.state != SNAPSHOT
         and state.now - progress.replied_at < state.config.election_min_ms

@@ -110,7 +110,7 @@ class LogWrites:
             return False
         if self.held_messages:
             last = self.held_messages[-1]
-            if last.seq == seq and last.outgoing.to == outgoing.to and _supersedes(outgoing, last.outgoing):
+            if last.seq == seq and last.outgoing.receiver == outgoing.receiver and _supersedes(outgoing, last.outgoing):
                 self.held_messages.pop()
         self.held_messages.append(HeldMessage(seq, outgoing))
         return True

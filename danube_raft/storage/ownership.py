@@ -50,11 +50,13 @@ def find_blocking_path(path: Path) -> Path | None:
     path = path.absolute()
     # The last reachable component is the file itself, or the directory in which the file cannot be looked up or
     # created.
-    reachable = next(ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor))  # noqa: PTH110 -- Path.exists raises
+    existing_ancestor = next(ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor))  # noqa: PTH110 -- Path.exists raises
     with suppress(OSError):
-        access_mode = os.R_OK | os.W_OK | (os.X_OK if reachable.is_dir() else 0)
-        if reachable.stat().st_uid != os.geteuid() and not os.access(reachable, access_mode, effective_ids=True):
-            return reachable
+        access_mode = os.R_OK | os.W_OK | (os.X_OK if existing_ancestor.is_dir() else 0)
+        if existing_ancestor.stat().st_uid != os.geteuid() and not os.access(
+            existing_ancestor, access_mode, effective_ids=True
+        ):
+            return existing_ancestor
     return None
 
 

@@ -167,12 +167,15 @@ class SnapshotDir:
                 (int(match[1]) for match in map(DIVERGED_NAME.fullmatch, self._list_names()) if match), default=0
             )
 
-    def replace_diverged(self, correct: SnapshotMeta) -> None:
-        """Set all snapshots except `correct` aside, then undo `mark_diverged`. Durable on return. Raises DiskFailed."""
+    def replace_diverged(self, replacement: SnapshotMeta) -> None:
+        """Set all snapshots except `replacement` aside, then undo `mark_diverged`.
+
+        Durable on return. Raises DiskFailed.
+        """
         with convert_os_errors(self.directory, "replace the diverged snapshots in"):
             names = sorted(self._list_names())
-            if diverged := [name for name in names if NAME_PATTERN.fullmatch(name) and name != correct.name]:
-                self._set_aside(diverged)
+            if diverged_names := [name for name in names if NAME_PATTERN.fullmatch(name) and name != replacement.name]:
+                self._set_aside(diverged_names)
             self._delete([name for name in names if DIVERGED_NAME.fullmatch(name)])
 
     def _set_aside(self, names: Iterable[str]) -> None:

@@ -264,7 +264,7 @@ class RemovedResult(NamedTuple):
 # ---------------------------------------------------------------- argument types that several modules use
 
 
-class Converted(Generic[SentT, ReceivedT]):
+class ConvertedField(Generic[SentT, ReceivedT]):
     """For mypy: a field that is constructed from a `SentT`, and holds a `ReceivedT` once the request is validated."""
 
     if TYPE_CHECKING:
@@ -273,13 +273,13 @@ class Converted(Generic[SentT, ReceivedT]):
         def __set__(self, instance: object, value: SentT) -> None: ...
 
 
-ConvertedKey: TypeAlias = Converted[str | bytes, AnyKey]
+ConvertedKey: TypeAlias = ConvertedField[str | bytes, AnyKey]
 
 KeyArg: TypeAlias = Annotated[ConvertedKey, arguments.check_key]
 PrefixArg: TypeAlias = Annotated[ConvertedKey, arguments.check_prefix]
 BoundArg: TypeAlias = Annotated[ConvertedKey, arguments.check_bound]
 OptionalBoundArg: TypeAlias = Annotated[
-    Converted[str | bytes | None, AnyKey | None], arguments.optional(arguments.check_bound)
+    ConvertedField[str | bytes | None, AnyKey | None], arguments.optional(arguments.check_bound)
 ]
 BytesArg: TypeAlias = Annotated[bytes, arguments.check_bytes]
 BoolArg: TypeAlias = Annotated[bool, arguments.check_bool]
@@ -292,4 +292,4 @@ LeaseOrZeroArg: TypeAlias = Annotated[int, arguments.check_lease_id_or_zero]
 
 EMPTY_PREFIX: Final[Any] = ""
 UNBOUNDED: Final[Any] = None
-"""The defaults of `Converted` fields, which mypy accepts only with the type Any."""
+"""The defaults of `ConvertedField` fields, which mypy accepts only with the type Any."""

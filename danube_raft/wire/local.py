@@ -331,9 +331,9 @@ class ReadChunk(NamedTuple):
 
 
 class StageChunk(NamedTuple):
-    """Write one chunk of the leader's snapshot whose last entry is (index, term, chain). The reply is Staged.
+    """Write one chunk of the leader's snapshot whose last entry is (index, term, chain). The reply is ChunkStaged.
 
-    `size_bytes` and `sha256` describe the whole file. After the last chunk, Staged is sent only once the file is
+    `size_bytes` and `sha256` describe the whole file. After the last chunk, ChunkStaged is sent only once the file is
     verified, durable and renamed.
     """
 
@@ -423,7 +423,7 @@ class Chunk(NamedTuple):
     data: bytes
 
 
-class Staged(NamedTuple):
+class ChunkStaged(NamedTuple):
     """Reply to StageChunk: the first `offset` bytes of the snapshot at (index, term) have arrived.
 
     `complete` means that the file is verified and durable. After an out-of-order chunk, or if the file turns out to be
@@ -493,7 +493,7 @@ Message = (
     Propose | ReadIndex | Applied | SnapshotDone | RequestSnapshot | StatusRequest | Committed | ProposeRejected
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge | InstallPoint | Recovered | Durable
     | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop | CheckSnapshot | SnapshotUnusable
-    | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | DiskSpaceStatus
+    | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | DiskSpaceStatus
     | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
 )  # fmt: skip

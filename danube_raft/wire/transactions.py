@@ -237,7 +237,9 @@ def count_items(branch: Branch) -> int:
 
 def check_conditions(name: str, value: Any) -> Any:
     """The conditions of a transaction."""
-    return arguments.apply_replacements(value, [_check_condition(name, each) for each in _check_list(name, value)])
+    return arguments.apply_replacements(
+        value, [_check_condition(name, condition) for condition in _check_list(name, value)]
+    )
 
 
 def _check_condition(name: str, condition: Any) -> Any:

@@ -9,7 +9,7 @@ from danube_raft.wire.declarations import (
     WATCH,
     BoolArg,
     BoundArg,
-    Converted,
+    ConvertedField,
     EmptyResult,
     KeyArg,
     NonNegativeArg,
@@ -23,7 +23,9 @@ from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireEvent
 
 Prefixes: TypeAlias = AnyKey | tuple[AnyKey, ...]
-PrefixesArg: TypeAlias = Annotated[Converted[str | bytes | tuple[str | bytes, ...], Prefixes], arguments.check_prefixes]
+PrefixesArg: TypeAlias = Annotated[
+    ConvertedField[str | bytes | tuple[str | bytes, ...], Prefixes], arguments.check_prefixes
+]
 
 # ---------------------------------------------------------------- opening a watch
 

@@ -20,7 +20,7 @@ from real_cluster import RealCluster
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft_cli.migrate.etcd_grpc import GrpcTransport
-from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, Server
+from danube_raft_cli.migrate.etcd_server import EtcdMethod, EtcdRequestError, Server
 from tests.bench.guarantees import GuaranteeViolation
 from tests.bench.scenarios import Measurement
 from tests.etcd import calls
@@ -62,7 +62,7 @@ class MixedLoad:
             if number % CHURN_TICKS == 0:
                 self._churn_native(number // CHURN_TICKS)
                 self._churn_etcd(number // CHURN_TICKS)
-        except (DanubeRaftError, EtcdFailed) as error:
+        except (DanubeRaftError, EtcdRequestError) as error:
             self.errors.append(repr(error))
 
     def _read_and_write(self, number):

@@ -52,7 +52,7 @@ def cluster(tmp_path_factory):
         running(directory, ClusterPlan(NODES, base), etcd=True, **TEST_NODE_SETTINGS) as nodes,
     ):
         for node in nodes:
-            while node.news():
+            while node.read_status():
                 pass
         etcd_cluster = EtcdCluster(nodes)
         etcd_cluster.await_ports()

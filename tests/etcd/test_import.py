@@ -21,7 +21,7 @@ from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
 from danube_raft_cli.migrate import live_import
 from danube_raft_cli.migrate.etcd_copy import KeyCopy
-from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, parse_server
+from danube_raft_cli.migrate.etcd_server import EtcdMethod, EtcdRequestError, parse_server
 from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.user_copy import UserCopy
@@ -73,7 +73,7 @@ class Etcd(EtcdSource):
         self.ctl("auth", "enable")
 
     def is_up(self):
-        with suppress(EtcdFailed):
+        with suppress(EtcdRequestError):
             return self.revision()
         return False
 
@@ -254,7 +254,7 @@ def test_local_write_fails_import_and_is_kept(start_etcd, local_store, start_fol
     follower = start_following(etcd)
     follower.complete_copy()
     local_store.put("k/a", b"newer")
-    with pytest.raises(EtcdFailed, match="another client changed copied keys"):
+    with pytest.raises(EtcdRequestError, match="another client changed copied keys"):
         follower.complete_copy()
     assert local_store.get("k/a").raw == b"newer"
 
@@ -358,10 +358,10 @@ def test_import_with_certificates_and_auth_needs_grpc(start_etcd, node, local_st
         (etcd.address.removeprefix("https://"), {}, "uses TLS"),
         (etcd.address, etcd.variables | {"ETCDCTL_USER": "root:wrong"}, "invalid user ID or password"),
     ):
-        with pytest.raises(EtcdFailed, match=cause):
+        with pytest.raises(EtcdRequestError, match=cause):
             EtcdSource(address, 30_000, variables).revision()
     hide_grpc_extra(monkeypatch)
-    with pytest.raises(EtcdFailed, match=r"rejects client certificates.*danube-raft\[etcd\]"):
+    with pytest.raises(EtcdRequestError, match=r"rejects client certificates.*danube-raft\[etcd\]"):
         EtcdSource(etcd.address, 30_000, etcd.variables).revision()
 
 
@@ -370,7 +370,7 @@ def test_import_from_etcd_without_gateway_needs_grpc(start_etcd, node, local_sto
     etcd.put(b"k/a")
     assert run_import(node, etcd)["keys"] == local_store.count("k/") == 1
     hide_grpc_extra(monkeypatch)
-    with pytest.raises(EtcdFailed, match=r"no JSON gateway.*danube-raft\[etcd\]"):
+    with pytest.raises(EtcdRequestError, match=r"no JSON gateway.*danube-raft\[etcd\]"):
         EtcdSource(etcd.address, 30_000, {}).revision()
 
 
@@ -398,7 +398,7 @@ def test_import_renews_stale_token(start_etcd, transport, local_store, start_fol
     (tmp_path / "secret").write_text("s" * 32)
     etcd = start_etcd(f"--auth-token={token}")
     etcd.enable_users()
-    with pytest.raises(EtcdFailed, match="set ETCDCTL_USER"):
+    with pytest.raises(EtcdRequestError, match="set ETCDCTL_USER"):
         etcd.revision()
     follower = start_following(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
     follower.complete_copy()

@@ -219,7 +219,7 @@ async def test_watch_starts_in_flight_are_limited(monkeypatch):
     await wait_until(lambda: len(call.link.watch_callbacks) == 6)
     call.link.watch_callbacks[5](progress_frame(5))
     assert [response.watch_id for response in call.take_responses() if response.created] == list(range(6))
-    assert starts.starts_for_link(call.link).queued == 0
+    assert starts.starts_for_link(call.link).queued_count == 0
 
 
 def test_watch_starts_are_round_robin_across_calls(monkeypatch):
@@ -237,7 +237,7 @@ def test_watch_starts_are_round_robin_across_calls(monkeypatch):
     watch_starts.drop_queue("c")
     for name in started:
         watch_starts.finish(name[0], name)
-    assert (started, watch_starts.queued) == (["a1", "a2", "b1", "a3", "b2", "a4"], 0)
+    assert (started, watch_starts.queued_count) == (["a1", "a2", "b1", "a3", "b2", "a4"], 0)
 
 
 async def test_events_are_serialized_once_for_all_watches(monkeypatch):

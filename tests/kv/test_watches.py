@@ -158,9 +158,9 @@ def test_equal_watches_share_one_packed_frame(store, monkeypatch):
     store.events()
     pack_calls = []
 
-    def recording(events, more):
+    def recording(events, has_more):
         pack_calls.append(1)
-        return kv_events.pack_frame(events, more)
+        return kv_events.pack_frame(events, has_more)
 
     monkeypatch.setattr(kv_watches, "pack_frame", recording)
     store.execute("put", "/a/x", b"x")
@@ -197,15 +197,15 @@ def test_large_revision_is_split_into_flagged_frames(store):
     store.watch("past", "/k", 12)
     frames = {"front": [], "past": []}
     for _ in range(20):
-        for keys, names, last, more in _frames(store, 200):
+        for keys, names, last, has_more in _frames(store, 200):
             for key in keys:
-                frames[key].append((names, last, more))
+                frames[key].append((names, last, has_more))
         if store.watches.progress_revision("front") == store.watches.progress_revision("past") == 13:
             break
     assert frames["front"] == frames["past"]
     names = [name for names, _, _ in frames["front"] for name in names]
     assert names == [*(f"/k{n}" for n in range(10)), "/k"]
-    assert [(last, more) for _, last, more in frames["front"]] == [*[(12, True)] * 3, (13, False)]
+    assert [(last, has_more) for _, last, has_more in frames["front"]] == [*[(12, True)] * 3, (13, False)]
 
 
 def test_progress_excludes_partly_delivered_revision(store):
@@ -216,9 +216,9 @@ def test_progress_excludes_partly_delivered_revision(store):
     store.events()
     store.execute("delete_prefix", "/k")
     output = store.watches.collect(200)
-    assert output.more or store.watches.progress_revision("w") == 11
+    assert output.has_more or store.watches.progress_revision("w") == 11
     assert store.watches.progress_revision("w") == 11
-    while store.watches.collect(200).more:
+    while store.watches.collect(200).has_more:
         pass
     assert store.watches.progress_revision("w") == 12
 
@@ -288,10 +288,10 @@ def test_lagging_watches_are_served_round_robin(store):
     store.execute("put", "/k", b"x")
     call_count = 0
     first_served_at = {}
-    more = True
-    while more:
+    has_more = True
+    while has_more:
         call_count += 1
-        frames, _, more = store.watches.collect(1 << 20, max_events=30)
+        frames, _, has_more = store.watches.collect(1 << 20, max_events=30)
         for keys, _ in frames:
             for key in keys:
                 first_served_at.setdefault(key, call_count)
@@ -342,9 +342,9 @@ def test_poll_returns_whole_revisions_and_resume_point(store):
     store.execute("put", "/z", b"x")
     after, polls = 1, []
     for _ in range(10):
-        events, after, more = store.poll("/k", after, EventOptions(), 400)
-        polls.append(([event[1][3] for event in events], after, more))
-        if not more:
+        events, after, has_more = store.poll("/k", after, EventOptions(), 400)
+        polls.append(([event[1][3] for event in events], after, has_more))
+        if not has_more:
             break
     assert polls == [([2, 3], 3, True), ([4, 5], 5, True), ([6, 6, 6, 6], 7, False)]
     assert store.poll("/k", 7) == ([], 7, False)
@@ -386,7 +386,7 @@ def test_scan_budget_never_ends_inside_a_revision(store, monkeypatch):
     monkeypatch.setattr(kv_events, "MAX_SCANNED_EVENTS", 3)
     for expected in ((10, 12, False), (1, 13, False)):
         received = _frames(store, max_events=3)
-        assert [(len(names), last, more) for _, names, last, more in received] == [expected]
+        assert [(len(names), last, has_more) for _, names, last, has_more in received] == [expected]
     assert len(store.poll("/k", 11)[0]) == 10
 
 
@@ -416,9 +416,9 @@ def test_collect_respects_total_byte_budget(store):
     store.execute("put", "/a", b"x" * 1_000)
     store.execute("put", "/b", b"x" * 1_000)
     keys_by_watch = {}
-    more, calls = True, 0
-    while more:
-        frames, _, more = store.watches.collect(1_500, max_bytes=5_000)
+    has_more, calls = True, 0
+    while has_more:
+        frames, _, has_more = store.watches.collect(1_500, max_bytes=5_000)
         assert sum(len(keys) * len(frame) for keys, frame in frames) < 7_000
         calls += 1
         for keys, frame in frames:
@@ -458,9 +458,9 @@ def test_huge_revision_is_distributed_in_steps_and_sent_whole(store):
     store.watch("late", "/")
     store.execute("put", "/k", b"y")
     received = []
-    more = True
-    while more:
-        frames, _, more = store.watches.collect(1 << 20, max_events=4)
+    has_more = True
+    while has_more:
+        frames, _, has_more = store.watches.collect(1 << 20, max_events=4)
         received += [(keys, list(codec.unpack_stream(frame))) for keys, frame in frames]
     by_watch = {}
     for keys, (_, events, last, is_split) in received:

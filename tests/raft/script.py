@@ -304,7 +304,7 @@ class Script:
             lines.append(" ".join(part for part in parts if part))
         if not self.quiet:
             lines += [
-                f"-> {outgoing.to} term {outgoing.term} {self._describe_message(outgoing.message)}"
+                f"-> {outgoing.receiver} term {outgoing.term} {self._describe_message(outgoing.message)}"
                 for outgoing in output.messages
             ]
             lines += [f"read log {request.first} to {request.last}" for request in output.log_reads]

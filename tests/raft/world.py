@@ -254,7 +254,7 @@ class World:
         self.inflight = []
 
     def post(self, node, outgoing):
-        header = peer.Header(CLUSTER_ID, node.node_id, outgoing.to, outgoing.term, node.boot_epoch)
+        header = peer.Header(CLUSTER_ID, node.node_id, outgoing.receiver, outgoing.term, node.boot_epoch)
         # Through the wire format: what a peer could not decode must not be sent.
         self.inflight.append(peer.unpack(peer.pack(header, outgoing.message)))
 

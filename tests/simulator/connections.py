@@ -105,7 +105,7 @@ class Connection:
         self._route = route = Route(client_host, self._node.node_id, connections.cuts)
         self._wake = wake
         self._closed = False
-        self._is_client_gone = False
+        self._is_node_end_closed = False
         """Whether the node's next send would fail."""
         self._is_node_notified = False
         """Whether a send has failed, which reports the disconnect to the node."""
@@ -138,7 +138,7 @@ class Connection:
             self._connections.schedule.after(2 * self._connections.draw_latency_us(), self._send_fin)
 
     def _send_fin(self):
-        if self._is_client_gone or self._route.is_black_hole:
+        if self._is_node_end_closed or self._route.is_black_hole:
             return
         if self._route.is_cut or self._to_node.in_flight:
             # Retry the FIN. If it never arrives, the node's own sends time out instead.
@@ -173,7 +173,7 @@ class Connection:
 
     def send_to_client(self, body):
         """Send a message from the node. Returns the send failure, or None."""
-        if self._is_client_gone:
+        if self._is_node_end_closed:
             self._is_node_notified = True
             self._connections.counts["watchers_disconnected"] += 1
             return ClientDisconnected(self.envelope[0])
@@ -185,7 +185,7 @@ class Connection:
 
     def _close_node_end(self):
         """Make all further sends of the node fail."""
-        self._is_client_gone = True
+        self._is_node_end_closed = True
         self._to_node.in_flight.clear()
 
     def _time_out(self):
@@ -211,7 +211,7 @@ class Connection:
             self._wake()
 
     def _arrive_at_node(self, body):
-        if self._is_client_gone:
+        if self._is_node_end_closed:
             # The node has dropped the connection, so it resets a client that sends after a long partition.
             self._notify_client_of_close()
         else:

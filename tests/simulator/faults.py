@@ -64,10 +64,10 @@ INDEPENDENT_FAULTS = {
 
 
 class Fault(NamedTuple):
-    """A planned fault. `number` is unique within a simulation, and `at` is in virtual microseconds."""
+    """A planned fault. `number` is unique within a simulation, and `delay_us` counts from the start of the faults."""
 
     number: int
-    at: int
+    delay_us: int
     kind: str
 
 
@@ -78,7 +78,7 @@ class InjectedFault(NamedTuple):
     description: str
 
     def __str__(self):
-        return f"{self.fault.number:4} {self.fault.at / SECOND:10.6f} s  {self.fault.kind}: {self.description}"
+        return f"{self.fault.number:4} {self.fault.delay_us / SECOND:10.6f} s  {self.fault.kind}: {self.description}"
 
 
 def fault_kinds_for(node_count):

@@ -84,7 +84,7 @@ class Nemesis:
             fault for fault in faults if self._selected_numbers is None or fault.number in self._selected_numbers
         )
         for fault in self.planned:
-            self._schedule.at(self._schedule.now + fault.at, self._inject, fault)
+            self._schedule.at(self._schedule.now + fault.delay_us, self._inject, fault)
 
     def stop(self):
         """Stop injecting faults, heal all active faults, and resume or restart every node."""
@@ -249,7 +249,7 @@ class Nemesis:
 
     def _upgrade(self):
         assert self._rolling_upgrade is not None, "the simulation has no rolling upgrade"
-        return self._rolling_upgrade.upgrade_one(self._rng)
+        return self._rolling_upgrade.upgrade_next_node(self._rng)
 
     # ---------------------------------------------------------------- users
 

@@ -42,7 +42,7 @@ class RollingUpgrade:
         self._schedule = schedule
         self._nodes = nodes
 
-    def upgrade_one(self, rng):
+    def upgrade_next_node(self, rng):
         """Upgrade and restart a random old node. Returns a description of the fault."""
         old_nodes = [node for node in self._nodes if node.old_feature_level and not node.removal_reason]
         if not old_nodes:

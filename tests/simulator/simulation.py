@@ -239,7 +239,7 @@ class Simulation:
         )
         numbers = range(REVOKING_ADMIN, REVOKING_ADMIN + 1 + KEY_OWNER_COUNT) if settings.access_keys else ()
         self.revocation_workload = RevocationWorkload(
-            self.schedule, self._make_rng("holders"), [self._new_client(each) for each in numbers]
+            self.schedule, self._make_rng("holders"), [self._new_client(number) for number in numbers]
         )
         self.login_workload = LoginWorkload(
             self.schedule, self._make_rng("logins"), self.fleet, self.checks, settings.access_keys
@@ -475,14 +475,14 @@ class Simulation:
         client = self._new_client(self.settings.clients + len(self.members))
         limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_ALLOWANCE_MS
         for number in range(LEASE_PROBE_ATTEMPTS):
-            is_over = partial(self._is_lease_probe_over, self._highest_term())
+            is_finished = partial(self._is_lease_probe_finished, self._highest_term())
             client.invoke("put_with_ttl", (f"/ttl/probe/{number}", b"", PROBE_TTL_MS), None, 5_000)
             self._wait_for("the response to a lease grant", 6_000, lambda: not client.is_busy)
-            self._wait_for("a due lease to expire", limit_ms, is_over)
+            self._wait_for("a due lease to expire", limit_ms, is_finished)
             if self._are_all_leases_expired():
                 return
 
-    def _is_lease_probe_over(self, term):
+    def _is_lease_probe_finished(self, term):
         return self._are_all_leases_expired() or self._highest_term() != term
 
     def _highest_term(self):

@@ -21,16 +21,16 @@ def make_job_starter(rng, started_jobs, is_slow=lambda: True):
     delete its file, at a nondeterministic time.
     """
 
-    def start_job(name, work):
+    def start_job(name, job_function):
         if not is_slow():
-            started_jobs.append(SlicedJob(name, work))
+            started_jobs.append(SlicedJob(name, job_function))
             return started_jobs[-1]
         chunk_bytes = rng.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
 
         def encode_in_small_chunks(machine):
             return split_chunks(encode(machine), chunk_bytes)
 
-        started_jobs.append(SlicedJob(name, work, encode_in_small_chunks, rng.choice((1, 5, 40))))
+        started_jobs.append(SlicedJob(name, job_function, encode_in_small_chunks, rng.choice((1, 5, 40))))
         return started_jobs[-1]
 
     return start_job

@@ -82,7 +82,7 @@ class SnapshotSteps:
             self._report_fact(PurgeIssued(node_id, message.index, self._disk.presumed_intact_snapshots()))
         elif isinstance(message, local.StageChunk):
             self._is_installing = True
-        elif isinstance(message, local.Staged):
+        elif isinstance(message, local.ChunkStaged):
             if message.complete:
                 self._reach_step("staged")
         elif isinstance(message, local.SnapshotInstalled | local.LoadSnapshot):

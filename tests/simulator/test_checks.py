@@ -60,7 +60,7 @@ from tests.simulator.revocation_workload import REVOCATION_PREFIX, REVOKED_USER
 from tests.simulator.schedule import MS
 
 
-def completed(
+def completed_operation(
     kind, *args, result=(), revision=2, interval=(1, 2), outcome=OK, consistency=None, seen_revision=0, error=""
 ):
     operation = Operation(1, kind, args, consistency, interval[0])
@@ -103,14 +103,16 @@ def frame_fact(*keys_and_revisions, has_more=False):
 
 
 def ttl_read_fact(*value, interval):
-    return OperationCompleted(completed("get", "/ttl/1", result=value or (None,), interval=interval))
+    return OperationCompleted(completed_operation("get", "/ttl/1", result=value or (None,), interval=interval))
 
 
 WATCH = WatchHistory(1, WatchOptions(("/a/",)), 5)
 SUBSCRIPTION = facts.WatchSubscribed(WATCH, 5)
-GRANT = completed("put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(1_000, 2_000))
-REPEATED_GRANT = completed("put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(3_000, 4_000))
-CLEARING_PUT = completed("put", "/ttl/1", b"b", result=(3, 2, None), interval=(3_000, 4_000))
+GRANT = completed_operation("put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(1_000, 2_000))
+REPEATED_GRANT = completed_operation(
+    "put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(3_000, 4_000)
+)
+CLEARING_PUT = completed_operation("put", "/ttl/1", b"b", result=(3, 2, None), interval=(3_000, 4_000))
 ENTRY_2, ENTRY_3 = entry(2, 1, b"x"), entry(3, 1, b"y")
 
 
@@ -188,8 +190,12 @@ def test_online_checks_detect_node_violation(violation):
 
 
 CLIENT_VIOLATIONS = {
-    "unexpected error": [OperationCompleted(completed("put", "/k/0", b"a", outcome=REJECTED, error="Fatal: whatever"))],
-    "read an older revision": [OperationCompleted(completed("get", "/k", result=(None,), revision=6, seen_revision=7))],
+    "unexpected error": [
+        OperationCompleted(completed_operation("put", "/k/0", b"a", outcome=REJECTED, error="Fatal: whatever"))
+    ],
+    "read an older revision": [
+        OperationCompleted(completed_operation("get", "/k", result=(None,), revision=6, seen_revision=7))
+    ],
     r"expired 0\.001 ms before": [OperationCompleted(GRANT), ttl_read_fact(interval=(9_000, 10_999))],
     "its TTL was cleared": [
         OperationCompleted(GRANT),
@@ -265,9 +271,9 @@ LEASE_COMMANDS = (payload("lease_grant", 50), *(payload("put", key, b"", False, 
 LEASE_REVISIONS_AND_TIMES = [1, 1, 2, 3, 4], [0, 0, 0, 0, 50 * MS]
 """The revision and the commit time at each index of a log that starts with `LEASE_COMMANDS`."""
 EXPIRY_ARCHIVE = archive_from(payload("put_with_ttl", "/ttl/1", b"a", 10), payload("expire", ((1, 0),)))
-LEASE_GRANT = completed("lease_grant", 50, result=(1,), revision=1, interval=(5_000, 5_500))
+LEASE_GRANT = completed_operation("lease_grant", 50, result=(1,), revision=1, interval=(5_000, 5_500))
 LOCK_COMMANDS = (payload("lease_grant", 50), payload("lock", f"{LOCKS_PREFIX}a", 1))
-LOCK_REQUEST = completed("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(2, 0))
+LOCK_REQUEST = completed_operation("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(2, 0))
 STALE_TOKEN_COMMANDS = (
     *LOCK_COMMANDS,
     payload("delete", f"{LOCKS_PREFIX}a/1"),
@@ -282,8 +288,8 @@ MOVE_TXN_AND_RESULT = (
     (True, ((1, None), (3, 1, None))),
 )
 OVERLAPPING_ALLOCATIONS = [
-    completed("allocate_id", "ids", 3, result=(1,)),
-    completed("allocate_id", "ids", 1, result=(3,), interval=(3, 4)),
+    completed_operation("allocate_id", "ids", 3, result=(1,)),
+    completed_operation("allocate_id", "ids", 1, result=(3,), interval=(3, 4)),
 ]
 WATCH_WITHOUT_EVENTS = WatchHistory(1, WatchOptions(("/k",)), 2)
 WATCH_WITHOUT_EVENTS.revision = 2
@@ -293,23 +299,25 @@ READ_ONLY_USER_RECORD = (f"{USERS_PREFIX}{REVOKED_USER}", b'{"keys": {"1": "key"
 HISTORY_VIOLATIONS = {
     "not linearizable": lambda: check_registers(
         [
-            completed("put", "/k", b"a"),
-            completed("get", "/k", result=(None,), consistency=LINEARIZABLE, interval=(3, 4)),
+            completed_operation("put", "/k", b"a"),
+            completed_operation("get", "/k", result=(None,), consistency=LINEARIZABLE, interval=(3, 4)),
         ]
     ),
-    "acknowledged and lost": lambda: check_exactly_once([completed("put", "/k", b"a", result=(2, 1, None))], []),
+    "acknowledged and lost": lambda: check_exactly_once(
+        [completed_operation("put", "/k", b"a", result=(2, 1, None))], []
+    ),
     "written 2 times": lambda: check_exactly_once(
-        [completed("put", "/k", b"a", outcome=UNCERTAIN)], archive_from(PUT, PUT).events
+        [completed_operation("put", "/k", b"a", outcome=UNCERTAIN)], archive_from(PUT, PUT).events
     ),
     "no client wrote": lambda: check_exactly_once(
-        [completed("put", "/k", b"a", outcome=REJECTED)], archive_from(PUT).events
+        [completed_operation("put", "/k", b"a", outcome=REJECTED)], archive_from(PUT).events
     ),
     "moved 2 times": lambda: check_exactly_once(
         OVERLAPPING_ALLOCATIONS[:1], archive_from(*2 * (payload("allocate_id", "ids", 3),)).events
     ),
     "twice": lambda: check_unique_ids(OVERLAPPING_ALLOCATIONS),
     "absent key": lambda: check_key_lifetimes([tombstone("/a", 4)]),
-    "the key was": lambda: check_reads([completed("get", "/k", result=(None,))], archive_from(PUT)),
+    "the key was": lambda: check_reads([completed_operation("get", "/k", result=(None,))], archive_from(PUT)),
     "has applied 0": lambda: check_replicas({1: replay([])}, replay([entry(1, 1, PUT)])),
     "differs from the replayed log": lambda: check_replicas(
         {1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])
@@ -317,15 +325,16 @@ HISTORY_VIOLATIONS = {
     "a gap: 4": lambda: check_revisions(archive_with_revisions(2, 4)),
     "more than one": lambda: check_revisions(archive_with_revisions(2, 2)),
     "has ": lambda: check_prefixes(
-        [completed("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))], archive_from(PUT)
+        [completed_operation("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))],
+        archive_from(PUT),
     ),
     "unexplained removal of /k": lambda: check_removals([], archive_from(PUT, DELETE)),
     "acknowledged but not applied": lambda: check_removals(
-        [completed("delete", "/k", result=(1, None), revision=3)], archive_from(PUT, PUT)
+        [completed_operation("delete", "/k", result=(1, None), revision=3)], archive_from(PUT, PUT)
     ),
     "more than one command": lambda: check_revisions(archive_from(PUT, payload("txn", *MOVE_TXN_AND_RESULT[0]))),
     "instead of": lambda: check_transactions(
-        [completed("txn", *MOVE_TXN_AND_RESULT[0], result=MOVE_TXN_AND_RESULT[1], revision=3)],
+        [completed_operation("txn", *MOVE_TXN_AND_RESULT[0], result=MOVE_TXN_AND_RESULT[1], revision=3)],
         archive_from(PUT, DELETE, PUT),
     ),
     "ends lease 1 with": lambda: check_leases(
@@ -335,7 +344,7 @@ HISTORY_VIOLATIONS = {
         [LEASE_GRANT], archive_from(*LEASE_COMMANDS, payload("expire", ((1, 0),))), *LEASE_REVISIONS_AND_TIMES, 0
     ),
     "the queue was": lambda: check_locks(
-        [completed("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))], archive_from(*LOCK_COMMANDS)
+        [completed_operation("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))], archive_from(*LOCK_COMMANDS)
     ),
     "written with token 2": lambda: check_locks([LOCK_REQUEST], archive_from(*STALE_TOKEN_COMMANDS)),
     "expired early": lambda: check_expiries([GRANT], EXPIRY_ARCHIVE, [1, 2, 3], [0, 1_500, 5_000], 0),

@@ -76,7 +76,7 @@ class DivergenceScenario:
         writes = self.writer.operations
         if len(writes) < 2 or writes[-1].outcome != OK:
             if not self.writer.is_busy:
-                value = TRUE_VALUE if not any(each.outcome == OK for each in writes) else b"later"
+                value = TRUE_VALUE if not any(write.outcome == OK for write in writes) else b"later"
                 self.writer.invoke("put", ("/truth", value), None, 5_000)
         elif not self._is_corrupted:
             self._is_corrupted = self._corrupt_follower()

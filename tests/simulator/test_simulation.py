@@ -54,7 +54,7 @@ def test_first_seeds_pass_and_cover_most_fault_effects():
     assert result.returncode == 0, result.stdout + result.stderr
     assert "16 of 16 seeds" in result.stdout
     effect_counts = result.stdout.partition("effects: ")[2].strip().split(", ")
-    missing = set(FAULT_EFFECTS) - {each.rpartition(" ")[0] for each in effect_counts}
+    missing = set(FAULT_EFFECTS) - {text.rpartition(" ")[0] for text in effect_counts}
     assert len(missing) <= 3, missing
 
 

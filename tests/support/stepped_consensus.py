@@ -226,4 +226,4 @@ def chunk(index=30, offset=0, term=2, data=b"p" * 50, **changes):
 
 def report_staged(node, offset, *, complete=False, index=30, term=2):
     """The log-writer has staged the snapshot up to `offset`."""
-    node.receive(LOG, local.Staged(index, term, offset, complete))
+    node.receive(LOG, local.ChunkStaged(index, term, offset, complete))

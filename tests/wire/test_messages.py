@@ -62,7 +62,7 @@ LOCAL_MESSAGES = [
     local.StageChunk(9, 3, b"c", 100, b"s", 4, b"data"),
     local.Chain(9, 3, b"c"),
     local.Chunk(9, 3, 4, b"data"),
-    local.Staged(9, 3, 8, False),
+    local.ChunkStaged(9, 3, 8, False),
     local.DiskSpaceStatus(True, 9),
     local.FreeSpace(9),
     local.LeaderRequest(9, ("remove", 4)),

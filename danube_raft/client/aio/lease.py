@@ -237,10 +237,10 @@ class AsyncLease(AsyncManagedResource):
         if self._cancel_scope is not None and not self._cancel_scope.expired():
             self._cancel_scope.reschedule(0)
 
-    async def _run_guarded(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_guarded(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a background task of the lease. An unexpected exception marks the lease as lost."""
         try:
-            await work()
+            await function()
         except Exception as error:  # noqa: BLE001 -- reported to the application
             self._last_error = error
             self._mark_lost(self._report_bug(error).message)

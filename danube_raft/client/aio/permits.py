@@ -47,11 +47,11 @@ class AsyncPermits:
         """Return permits."""
         self._available += count
         while self._waiters:
-            waiter, needed = next(iter(self._waiters.items()))
+            waiter, needed_count = next(iter(self._waiters.items()))
             if not waiter.done():
-                if needed > self._available:
+                if needed_count > self._available:
                     return
-                self._available -= needed
+                self._available -= needed_count
                 waiter.set_result(True)
             del self._waiters[waiter]
 

@@ -56,7 +56,7 @@ class Endpoints:
         """Whether the cluster has been selected (`cluster.py`). With a single endpoint, there is nothing to select."""
         self.connect_timeout_ms: float = CONNECT_TIMEOUT_MS
         """How long a connection may take before the request tries the next endpoint."""
-        self._down: dict[int, tuple[float, int]] = {}
+        self._retry_by_endpoint: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_discovery_at = 0.0
 
@@ -80,7 +80,7 @@ class Endpoints:
                 continue
             if free_indexes:
                 known_addresses[free_indexes[0]] = address
-                self._down.pop(free_indexes.pop(0), None)
+                self._retry_by_endpoint.pop(free_indexes.pop(0), None)
             else:
                 known_addresses.append(address)
         self.addresses = tuple(known_addresses)
@@ -126,25 +126,25 @@ class Endpoints:
 
     def next_available(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""
-        if not self._down:
+        if not self._retry_by_endpoint:
             return index
         for offset in range(len(self.addresses)):
             candidate = (index + offset) % len(self.addresses)
-            retry_at, backoff_ms = self._down.get(candidate, (0.0, 0))
+            retry_at, backoff_ms = self._retry_by_endpoint.get(candidate, (0.0, 0))
             if now >= retry_at:
                 if backoff_ms:
-                    self._down[candidate] = (now + backoff_ms, min(2 * backoff_ms, RETRY_MAX_MS))
+                    self._retry_by_endpoint[candidate] = (now + backoff_ms, min(2 * backoff_ms, RETRY_MAX_MS))
                 return candidate
         return None
 
     @property
     def retry_at(self) -> float:
         """When an endpoint that is down may be tried again."""
-        return min((retry_at for retry_at, _ in self._down.copy().values()), default=0.0)
+        return min((retry_at for retry_at, _ in self._retry_by_endpoint.copy().values()), default=0.0)
 
     def mark_down(self, index: int, now: float) -> None:
         """Mark an endpoint as down. New requests start at the next endpoint."""
-        self._down.setdefault(index, (now + RETRY_MIN_MS, 2 * RETRY_MIN_MS))
+        self._retry_by_endpoint.setdefault(index, (now + RETRY_MIN_MS, 2 * RETRY_MIN_MS))
         self.deprioritize(index)
 
     def deprioritize(self, index: int) -> None:
@@ -157,7 +157,7 @@ class Endpoints:
     def mark_up(self, index: int) -> None:
         """Record that an endpoint has responded."""
         self.has_responded = True
-        self._down.pop(index, None)
+        self._retry_by_endpoint.pop(index, None)
 
 
 def _is_address(address: str) -> bool:

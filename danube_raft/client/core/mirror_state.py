@@ -157,7 +157,7 @@ class MirrorContents:
         self.lock = ClaimLock()
         self.error = Rejected(FORKED_MESSAGE)
         # Keep the records, because freeing them would copy all the pages shared with the parent process.
-        self._inherited = (self.records, self.keys)
+        self._inherited_contents = (self.records, self.keys)
         self.records, self.keys = {}, SortedList()
 
     def raise_if_failed(self) -> None:

@@ -75,8 +75,8 @@ class Bootstrap(Handler):
         self._data_dir = data_dir
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
-        self._me = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
-        self._seeds = Seeds(config.seed_nodes, self._me, has_keys=bool(config.cluster_key_file))
+        self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
+        self._seeds = Seeds(config.seed_nodes, self._own_member, has_keys=bool(config.cluster_key_file))
         self._should_join = config.join and not config.cluster_key_file
         self._founding: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
@@ -138,35 +138,35 @@ class Bootstrap(Handler):
         else:
             return
         # Any agreement is already on disk, so the reply reports nothing that a crash could undo.
-        packed_reply = peer.pack(peer.Header(0, self._me.node_id, header.sender, 0, 0), reply)
+        packed_reply = peer.pack(peer.Header(0, self._own_member.node_id, header.sender, 0, 0), reply)
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        founding, me = self._founding, self._me
+        founding, own_member = self._founding, self._own_member
         cluster_id, initialiser = (founding.cluster_id, founding.initialiser) if founding else (0, 0)
         return peer.NodeInfo(
-            me.node_id,
+            own_member.node_id,
             cluster_id,
-            me.raft_addr,
-            me.client_addr,
+            own_member.raft_addr,
+            own_member.client_addr,
             self._seeds.addresses,
             False,
             initialiser,
             nonce,
-            key=me.key,
+            key=own_member.key,
         )
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
-        requested = requested_founding(header, message)
-        rejection = self._validate_founding(requested) or self._describe_conflict(requested)
-        if rejection is None and requested != self._founding:
-            self._persist_founding(requested)
+        requested_plan = requested_founding(header, message)
+        rejection = self._validate_founding(requested_plan) or self._describe_conflict(requested_plan)
+        if rejection is None and requested_plan != self._founding:
+            self._persist_founding(requested_plan)
             log.info(
                 "agreed to join cluster %d, which node %d is bootstrapping",
-                requested.cluster_id,
-                requested.initialiser,
+                requested_plan.cluster_id,
+                requested_plan.initialiser,
             )
-        return peer.PrepareInitReply(rejection is None, rejection or "", requested.cluster_id)
+        return peer.PrepareInitReply(rejection is None, rejection or "", requested_plan.cluster_id)
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
@@ -186,7 +186,7 @@ class Bootstrap(Handler):
     def _validate_invitation(self, founding: FoundingRecord) -> str | None:
         """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
         if self._founding is not None and self._founding.cluster_id != founding.cluster_id:
-            return f"node {self._me.node_id} has already agreed to join cluster {self._founding.cluster_id}"
+            return f"node {self._own_member.node_id} has already agreed to join cluster {self._founding.cluster_id}"
         members = unpack_configuration(founding.configuration).members
         if len(founding.configuration) > FOUNDING_MAX_BYTES or founding.initialiser not in {
             member.node_id for member in members
@@ -194,12 +194,16 @@ class Bootstrap(Handler):
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _validate_founding(self, requested: FoundingRecord) -> str | None:
+    def _validate_founding(self, requested_plan: FoundingRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
-        if len(requested.configuration) > FOUNDING_MAX_BYTES or requested.cluster_id == 0 or requested.initialiser == 0:
+        if (
+            len(requested_plan.configuration) > FOUNDING_MAX_BYTES
+            or requested_plan.cluster_id == 0
+            or requested_plan.initialiser == 0
+        ):
             return "the bootstrap request is invalid"
         try:
-            configuration = unpack_configuration(requested.configuration)
+            configuration = unpack_configuration(requested_plan.configuration)
         except Malformed as error:
             return f"the configuration cannot be read: {error}"
         members = configuration.members
@@ -214,21 +218,27 @@ class Bootstrap(Handler):
         for member in members:
             if not (is_address(member.raft_addr) and is_address(member.client_addr)):
                 return f"{_describe_member(member)} has an address that other nodes cannot connect to"
-        if self._me not in members:
-            return f"the configuration does not include {_describe_member(self._me)}, or has different addresses for it"
-        if requested.initialiser not in ids or requested.initialiser == self._me.node_id:
-            return f"the bootstrap initiator, node {requested.initialiser}, is not another member of the configuration"
+        if self._own_member not in members:
+            return (
+                f"the configuration does not include {_describe_member(self._own_member)}, "
+                "or has different addresses for it"
+            )
+        if requested_plan.initialiser not in ids or requested_plan.initialiser == self._own_member.node_id:
+            return (
+                f"the bootstrap initiator, node {requested_plan.initialiser}, "
+                "is not another member of the configuration"
+            )
         return None
 
-    def _describe_conflict(self, requested: FoundingRecord) -> str | None:
+    def _describe_conflict(self, requested_plan: FoundingRecord) -> str | None:
         founding = self._founding
-        if founding is None or founding == requested:
+        if founding is None or founding == requested_plan:
             return None
-        if founding.initialiser == self._me.node_id > requested.initialiser:
+        if founding.initialiser == self._own_member.node_id > requested_plan.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
         return (
-            f"node {self._me.node_id} has already agreed to join cluster {founding.cluster_id}, "
+            f"node {self._own_member.node_id} has already agreed to join cluster {founding.cluster_id}, "
             f"which node {founding.initialiser} is bootstrapping"
         )
 
@@ -236,7 +246,7 @@ class Bootstrap(Handler):
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
         founding = self._founding
-        if founding is None or founding.initialiser == self._me.node_id:
+        if founding is None or founding.initialiser == self._own_member.node_id:
             return
         if info.initialised and info.cluster_id == founding.cluster_id:
             self._join(founding)
@@ -251,7 +261,11 @@ class Bootstrap(Handler):
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
         founding = self._founding
-        if founding is None or founding.initialiser != self._me.node_id or reply.cluster_id != founding.cluster_id:
+        if (
+            founding is None
+            or founding.initialiser != self._own_member.node_id
+            or reply.cluster_id != founding.cluster_id
+        ):
             return
         if reply.promised:
             self._agreed_ids.add(node_id)
@@ -264,11 +278,11 @@ class Bootstrap(Handler):
         """Take the next possible step. Returns what the node waits for."""
         founding = self._founding
         running_nodes = self._seeds.running_nodes(now)
-        if running_nodes and (founding is None or founding.initialiser == self._me.node_id):
+        if running_nodes and (founding is None or founding.initialiser == self._own_member.node_id):
             return self._join_running_cluster(running_nodes)
         if founding is None:
             return self._await_seeds(now)
-        if founding.initialiser != self._me.node_id:
+        if founding.initialiser != self._own_member.node_id:
             return [self._describe_initialiser_wait(founding, now)]
         if self._seeds.contradicts(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
@@ -291,11 +305,11 @@ class Bootstrap(Handler):
         if not newest.configuration_index:
             return [f"waiting for {newest.raft_addr} (node {newest.node_id}) to elect a leader"]
         configuration = unpack_configuration(newest.configuration)
-        has_member_address = any(member.raft_addr == self._me.raft_addr for member in configuration.members)
+        has_member_address = any(member.raft_addr == self._own_member.raft_addr for member in configuration.members)
         if not (self._should_join or has_member_address):
             reason = (
                 f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. "
-                f"To add it: danube-raft members add {self._me.raft_addr} --endpoints {newest.client_addr}"
+                f"To add it: danube-raft members add {self._own_member.raft_addr} --endpoints {newest.client_addr}"
             )
             return [reason]
         packed = pack_configuration(Configuration(configuration.members))
@@ -315,7 +329,7 @@ class Bootstrap(Handler):
         bound_node = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
         members = self._seeds.members()
         initialiser_id = members[0].node_id if bound_node is None else bound_node.leader_id or bound_node.node_id
-        if initialiser_id != self._me.node_id:
+        if initialiser_id != self._own_member.node_id:
             initialiser_name = next(
                 (_describe_member(member) for member in members if member.node_id == initialiser_id),
                 f"node {initialiser_id}",
@@ -327,7 +341,7 @@ class Bootstrap(Handler):
     def _create_founding(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
         packed = pack_configuration(Configuration(self._seeds.members()))
-        self._persist_founding(FoundingRecord(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
+        self._persist_founding(FoundingRecord(cluster_id, self._own_member.node_id, packed, self._wall_clock_ms()))
         self._prepare_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
@@ -336,7 +350,7 @@ class Bootstrap(Handler):
         founding = self._founding
         assert founding is not None
         pending_members = [
-            member for member in self._members if member != self._me and member.node_id not in self._agreed_ids
+            member for member in self._members if member != self._own_member and member.node_id not in self._agreed_ids
         ]
         if not pending_members:
             self._join(founding)
@@ -370,7 +384,7 @@ class Bootstrap(Handler):
         )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
-        self.outbox.append((edge, ToPeer(peer.Header(0, self._me.node_id, receiver, 0, 0), message)))
+        self.outbox.append((edge, ToPeer(peer.Header(0, self._own_member.node_id, receiver, 0, 0), message)))
 
     # ---------------------------------------------------------------- reasons for waiting
 

@@ -29,10 +29,10 @@ REPLY_MAX_AGE_MS = 2_000
 class Seed:
     """One seed: the request in flight, and the last reply."""
 
-    def __init__(self, address: str, is_me: bool) -> None:
+    def __init__(self, address: str, is_self: bool) -> None:
         self.address = address
         self.edge = SEED + address
-        self.is_me = is_me
+        self.is_self = is_self
         self.info: NodeInfo | None = None
         self.probe_at = 0
         self._received_at = 0
@@ -62,26 +62,26 @@ class Seed:
 
 
 class Seeds:
-    """All seeds of the node `me`, in the order of its configuration."""
+    """All seeds of the node `own_member`, in the order of its configuration."""
 
-    def __init__(self, addresses: tuple[str, ...], me: Member, has_keys: bool = False) -> None:
+    def __init__(self, addresses: tuple[str, ...], own_member: Member, has_keys: bool = False) -> None:
         self.addresses = addresses
         self._hint = ", with the same cluster key as this node" if has_keys else ""
-        self._me = me
-        self._seeds = [Seed(address, address == me.raft_addr) for address in addresses]
+        self._own_member = own_member
+        self._seeds = [Seed(address, address == own_member.raft_addr) for address in addresses]
         self._by_edge = {seed.edge: seed for seed in self._seeds}
 
     @property
     def others(self) -> list[Seed]:
         """The seeds that are not known to be this node."""
-        return [seed for seed in self._seeds if not seed.is_me]
+        return [seed for seed in self._seeds if not seed.is_self]
 
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale."""
         seed = self._by_edge[edge]
         if not seed.receive(info, now):
             return False
-        seed.is_me = info.node_id == self._me.node_id
+        seed.is_self = info.node_id == self._own_member.node_id
         return True
 
     def on_send_failed(self, edge: str, now: int) -> None:
@@ -119,7 +119,7 @@ class Seeds:
             info.node_id: Member(info.node_id, VOTER, info.raft_addr, info.client_addr, info.key)
             for info in self.last_replies()
         }
-        members_by_id[self._me.node_id] = self._me
+        members_by_id[self._own_member.node_id] = self._own_member
         return tuple([members_by_id[node_id] for node_id in sorted(members_by_id)])
 
     def contradicts(self, members: tuple[Member, ...]) -> bool:
@@ -141,7 +141,8 @@ class Seeds:
             )
         elif len(self.others) == len(self._seeds):
             reasons.append(
-                f"this node, {self._me.raft_addr}, is not among its own seed nodes {_join_with_commas(self.addresses)}"
+                f"this node, {self._own_member.raft_addr}, is not among its own seed nodes "
+                f"{_join_with_commas(self.addresses)}"
             )
         reasons += [
             f"{seed.address} (node {info.node_id}) has the seed nodes {_join_with_commas(info.seed_nodes)}, "
@@ -161,8 +162,8 @@ class Seeds:
         """Seeds that lead to the same node, and nodes that advertise the same address."""
         by_node: dict[int, list[str]] = {}
         for seed in self._seeds:
-            if seed.is_me:
-                by_node.setdefault(self._me.node_id, []).append(seed.address)
+            if seed.is_self:
+                by_node.setdefault(self._own_member.node_id, []).append(seed.address)
             elif seed.info is not None:
                 by_node.setdefault(seed.info.node_id, []).append(seed.address)
         reasons = [

@@ -45,7 +45,7 @@ class Discovery:
     def __init__(self, boot: Boot, nodes: KnownNodes, prober: NodeProber, outbox: list[tuple[str, Any]]) -> None:
         self._boot = boot
         self._config: Config = boot.config
-        self._me = boot.identity
+        self._identity = boot.identity
         self._nodes = nodes
         self._prober = prober
         self._outbox = outbox
@@ -55,7 +55,7 @@ class Discovery:
             self._config.raft_address,
             self._config.client_address,
             boot.replaces,
-            self._me.key,
+            self._identity.key,
             FEATURE_LEVEL,
         )
         self._probe_at = self._join_at = 0
@@ -70,7 +70,7 @@ class Discovery:
             if is_rival:
                 return (
                     f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; "
-                    f"this node belongs to cluster {self._me.cluster_id}"
+                    f"this node belongs to cluster {self._identity.cluster_id}"
                 )
         return ""
 
@@ -87,7 +87,7 @@ class Discovery:
         self._send_probes(core, now)
         # An uncommitted configuration may be lost, and this node's membership with it.
         newest = self._newest_configuration(core)
-        own_member = (newest if newest.members else self._nodes.configuration).member(self._me.node_id)
+        own_member = (newest if newest.members else self._nodes.configuration).member(self._identity.node_id)
         own_addresses = (self._join.raft_addr, self._join.client_addr)
         if own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses:
             self._join_at = NEVER
@@ -98,7 +98,7 @@ class Discovery:
         joins = [(node_id, self._join) for node_id in self._nodes.addresses]
         if core.role == "leader":
             # The others must know its address to confirm the entry that changes it.
-            return [(self._me.node_id, self._join), *joins]
+            return [(self._identity.node_id, self._join), *joins]
         if own_member is not None:
             return joins
         for node_id, address in self._nodes.addresses.items():
@@ -110,7 +110,7 @@ class Discovery:
         targets = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
         if not core.leader_id:
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
-            members = (*self._nodes.configuration.members, *self._nodes.remote.configuration.members)
+            members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             targets |= known_addresses | {member.raft_addr for member in members}
         targets.discard(self._config.raft_address)
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
@@ -125,9 +125,9 @@ class Discovery:
                 self._prober.probe(address)
 
     def receive(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
-        if info.node_id == self._me.node_id or not info.cluster_id:
+        if info.node_id == self._identity.node_id or not info.cluster_id:
             return
-        if info.cluster_id == self._me.cluster_id:
+        if info.cluster_id == self._identity.cluster_id:
             self._foreign_seeds.pop(address, None)
             if info.configuration_index:
                 self._nodes.record_remote_configuration(
@@ -156,20 +156,20 @@ class Discovery:
         message: peer.GetNodeInfo | peer.PrepareInit | peer.Invite,
     ) -> None:
         """Reply to a request for this node's identity, or to a request to join a cluster."""
-        me = self._me
+        identity = self._identity
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
         else:
-            reply = reply_to_prepare_init(me, self._boot.founding, request_header, message)
+            reply = reply_to_prepare_init(identity, self._boot.founding, request_header, message)
         term = 0 if core is None else core.term
-        header = peer.Header(me.cluster_id, me.node_id, request_header.sender, term, me.boot_epoch)
+        header = peer.Header(identity.cluster_id, identity.node_id, request_header.sender, term, identity.boot_epoch)
         self._outbox.append((PEERS, (envelope, peer.pack(header, reply))))
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
         index, configuration = (0, Configuration()) if core is None else core.committed_configuration
         return peer.NodeInfo(
-            self._me.node_id,
-            self._me.cluster_id,
+            self._identity.node_id,
+            self._identity.cluster_id,
             self._config.raft_address,
             self._config.client_address,
             self._config.seed_nodes,
@@ -178,31 +178,32 @@ class Discovery:
             nonce,
             pack_configuration(configuration),
             index,
-            self._me.key,
+            self._identity.key,
         )
 
     # ---------------------------------------------------------------- removed
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        _, newest = max(core.committed_configuration, self._nodes.remote)
+        _, newest = max(core.committed_configuration, self._nodes.remote_configuration)
         return newest
 
     def _check_membership(self, core: Core) -> None:
-        me = self._me.node_id
+        node_id = self._identity.node_id
         newest = self._newest_configuration(core)
-        if newest.member(me) is not None:
+        if newest.member(node_id) is not None:
             return
         # Just after a start, the node may not yet have learned that any of its log is committed.
         _, committed = core.committed_configuration
-        if committed.member(me) is None and not was_removed(me, newest):
+        if committed.member(node_id) is None and not was_removed(node_id, newest):
             return  # it is not a member yet
         successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
         if successor is not None:
             raise RaftStateLost(
-                f"node {me} was replaced by node {successor.node_id}, which started at the same address while this "
-                "data directory was missing"
+                f"node {node_id} was replaced by node {successor.node_id}, which started at the same address while "
+                "this data directory was missing"
             )
         raise RemovedFromCluster(
-            f"{self._config.raft_address} (node {me}) was removed from cluster {self._me.cluster_id}. {REJOIN_HINT}"
+            f"{self._config.raft_address} (node {node_id}) was removed from cluster {self._identity.cluster_id}. "
+            f"{REJOIN_HINT}"
         )

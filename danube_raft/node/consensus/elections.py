@@ -53,7 +53,7 @@ class Elections:
         self.changes = 0
         """The number of leader changes."""
         self._config = config
-        self._me = node_id
+        self._node_id = node_id
         self._nodes = nodes
         self._leader_id = self._term = 0
         """The last known leader, and its term."""
@@ -87,7 +87,7 @@ class Elections:
         is_transfer = (isinstance(message, peer.TimeoutNow) and term == self._term) or (
             isinstance(message, peer.RequestVote) and message.transfer and term > self._term
         )
-        if is_transfer and self._leader_id != self._me:
+        if is_transfer and self._leader_id != self._node_id:
             self._last_transfer = _Cause(now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership")
         elif is_transfer:
             self._last_transfer = _Cause(now, self._last_transfer.description or "it handed over leadership")
@@ -106,7 +106,7 @@ class Elections:
         """Process a change of this node's role, term or leader."""
         if self._leader_loss is None and (role.leader_id, role.term) != (self._leader_id, self._term):
             self._leader_loss = _Cause(now, self._explain_change(core, now))
-            if self._leader_id == self._me:
+            if self._leader_id == self._node_id:
                 self._log_event(
                     "lost",
                     self._term,
@@ -116,7 +116,7 @@ class Elections:
         if not role.leader_id or self._leader_loss is None:
             return
         (lost_at, cause), self._leader_loss = self._leader_loss, None
-        name = "this node" if role.leader_id == self._me else self._nodes.describe_node(role.leader_id)
+        name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
         if not self._leader_id:
             self._log_event("found", role.term, f"{name} is the leader in term {role.term}: {cause}", now)
         elif role.term == self._term:
@@ -127,7 +127,7 @@ class Elections:
                 now,
             )
         else:
-            prefix = "this node lost leadership: " if self._leader_id == self._me else ""
+            prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
             text = f"{name} was elected for term {role.term} within {_format_seconds(now - lost_at)}: {prefix}{cause}"
             self._log_event("elected", role.term, text, now)
         self.changes += role.leader_id != self._leader_id
@@ -137,9 +137,9 @@ class Elections:
     def _explain_change(self, core: Core, now: int) -> str:
         if not self._leader_id:
             return "it is the first leader that this node has seen since it started"
-        was_leader = self._leader_id == self._me
+        was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
-        has_transfer_failed = was_leader and core.term == self._term and self._me in core.configuration.voters
+        has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
         if now - self._last_transfer.time_ms < CAUSE_WINDOW_MS and not has_transfer_failed:
             return self._last_transfer.description
         was_paused = now - self._last_pause.time_ms < CAUSE_WINDOW_MS
@@ -155,7 +155,7 @@ class Elections:
         if fsync_wait_ms > self._config.election_min_ms:
             return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
         voters = core.configuration.voters
-        if self._me not in voters:
+        if self._node_id not in voters:
             return "it is no longer a voter"
         unreachable_ids = [voter_id for voter_id in voters if not self._nodes.is_reachable(voter_id, now)]
         # An unreachable minority is not the cause: it may have been down for days.

@@ -144,7 +144,7 @@ class Consensus(Handler):
             local.FreeSpace: self._on_free_space,
             local.Outline: self._on_outline,
             local.EntryCompared: self._on_entry_compared,
-            **dict.fromkeys((local.Chain, local.Chunk, local.Staged), self._on_log_snapshot_message),
+            **dict.fromkeys((local.Chain, local.Chunk, local.ChunkStaged), self._on_log_snapshot_message),
             # From the kv-server.
             local.Applied: self._on_applied,
             local.StatusRequest: self._on_status_request,
@@ -209,8 +209,8 @@ class Consensus(Handler):
             self.outbox.extend([(KV, message) for message in self._kv_outbox])
             self._kv_outbox.clear()
             self._deferrable_count, self._apply_at = 0, NEVER
-        for to, term, message in output.messages:
-            self._send_in_term(to, term, message)
+        for receiver, term, message in output.messages:
+            self._send_in_term(receiver, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.is_waiting else ""
 
@@ -225,11 +225,11 @@ class Consensus(Handler):
         if core.commit_index > self._marked_index and not core.passive:
             self._marked_index = core.commit_index
             self.outbox.append((LOG, local.CommitIndex(core.commit_index)))
-        for to, join in self._discovery.tick(core, now):
-            if to == self._identity.node_id:
-                self._changes.on_join(core, to, self._identity.boot_epoch, join, now)
+        for receiver, join in self._discovery.tick(core, now):
+            if receiver == self._identity.node_id:
+                self._changes.on_join(core, receiver, self._identity.boot_epoch, join, now)
             else:
-                self._send(to, join)
+                self._send(receiver, join)
         peers = self._nodes.take_peer_update(core, now)
         if peers is not None:
             self.outbox.append((LINKS, peers))
@@ -301,8 +301,10 @@ class Consensus(Handler):
         """
         founding, node_id = self._boot.founding, self._identity.node_id
         if founding is None:
-            me = Member(node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key)
-            core.bootstrap(Configuration((me,)), self._wall_clock_ms(), now)
+            own_member = Member(
+                node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key
+            )
+            core.bootstrap(Configuration((own_member,)), self._wall_clock_ms(), now)
         elif founding.initialiser == node_id:
             core.bootstrap(unpack_configuration(founding.configuration), founding.wall_ms, now)
 
@@ -375,21 +377,21 @@ class Consensus(Handler):
     def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         self._kv_outbox.append(local.Committed(entries, now))
-        me = self._identity.node_id
+        node_id = self._identity.node_id
         if (
             self._kv_loaded
             and entries[0].index > self._forwarding.awaited_index
-            and me not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
+            and node_id not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
         ):
             self._deferrable_count += 1
             self._apply_at = min(self._apply_at, now + APPLY_DELAY_MS)
 
-    def _send(self, to: int, message: peer.Message) -> None:
-        self._send_in_term(to, self._require_core().term, message)
+    def _send(self, receiver: int, message: peer.Message) -> None:
+        self._send_in_term(receiver, self._require_core().term, message)
 
-    def _send_in_term(self, to: int, term: int, message: peer.Message) -> None:
-        me = self._identity
-        header = peer.Header(me.cluster_id, me.node_id, to, term, me.boot_epoch)
+    def _send_in_term(self, receiver: int, term: int, message: peer.Message) -> None:
+        identity = self._identity
+        header = peer.Header(identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch)
         self.outbox.append((LINKS, ToPeer(header, message)))
 
     def _on_role_change(self, role: local.Role, now: int) -> None:
@@ -511,8 +513,8 @@ class Consensus(Handler):
             self._send(header.sender, peer.LaterBoot(later_epoch))
 
     def _on_join(self, incoming: FromPeer, message: peer.Join, now: int) -> None:
-        me, header, core = self._identity, incoming.header, self._core
-        is_for_this_node = (header.cluster_id, header.receiver) == (me.cluster_id, me.node_id)
+        identity, header, core = self._identity, incoming.header, self._core
+        is_for_this_node = (header.cluster_id, header.receiver) == (identity.cluster_id, identity.node_id)
         # Node ID 0 means "no node", so a vote for it would be indistinguishable from not having voted.
         if (
             core is None

@@ -55,13 +55,13 @@ class KnownNodes:
         self._joining_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
-        self._me = identity
+        self._identity = identity
         self._founding_configuration = (
             Configuration() if founding is None else unpack_configuration(founding.configuration)
         )
         self.configuration = self._founding_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
-        self.remote = RemoteConfiguration(0, Configuration())
+        self.remote_configuration = RemoteConfiguration(0, Configuration())
         """The newest committed configuration that another node has reported."""
         self._moved_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
@@ -102,8 +102,8 @@ class KnownNodes:
             member.raft_addr for member in self.configuration.members
         ]:
             return
-        if index > self.remote.entry_index:
-            self.remote = RemoteConfiguration(index, configuration)
+        if index > self.remote_configuration.entry_index:
+            self.remote_configuration = RemoteConfiguration(index, configuration)
             self._has_changed = True
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
@@ -174,8 +174,8 @@ class KnownNodes:
     def take_peer_update(self, core: Core, now: int) -> SetPeers | None:
         """The peers for the links, if any address has changed."""
         committed_index, _ = core.committed_configuration
-        if 0 < self.remote.entry_index <= committed_index:
-            self.remote = RemoteConfiguration(0, Configuration())
+        if 0 < self.remote_configuration.entry_index <= committed_index:
+            self.remote_configuration = RemoteConfiguration(0, Configuration())
             self._has_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
@@ -184,7 +184,7 @@ class KnownNodes:
         if not self._has_changed and not expired_ids:
             return None
         self._has_changed = False
-        members = (*self.remote.configuration.members, *self.configuration.members)
+        members = (*self.remote_configuration.configuration.members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
         known_addresses |= {
             node_id: address for node_id, address in self._moved_addresses.items() if node_id in known_addresses
@@ -196,7 +196,7 @@ class KnownNodes:
         for node_id in (*expired_ids, *(self._former_members.keys() & known_addresses.keys())):
             self._former_members.pop(node_id, None)
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
-        addresses.pop(self._me.node_id, None)
+        addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
         if addresses == self.addresses:
             return None
@@ -223,10 +223,10 @@ class KnownNodes:
 
     def admit_message(self, core: Core, incoming: FromPeer, now: int) -> bool:
         """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
-        me, header, message = self._me, incoming.header, incoming.message
+        identity, header, message = self._identity, incoming.header, incoming.message
         if (
-            header.cluster_id != me.cluster_id
-            or header.receiver != me.node_id
+            header.cluster_id != identity.cluster_id
+            or header.receiver != identity.node_id
             or header.sender not in self.addresses
             or header.boot_epoch < self._boot_epochs.get(header.sender, 0)
             or header.term > core.term + TERM_STEP_MAX
@@ -260,11 +260,11 @@ class KnownNodes:
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
-        return node_id == self._me.node_id or self._is_recent(self._reached_at.get(node_id), now)
+        return node_id == self._identity.node_id or self._is_recent(self._reached_at.get(node_id), now)
 
     def is_silent(self, node_id: int, now: int) -> bool:
         """Whether the node has sent nothing at all within an election timeout."""
-        return node_id != self._me.node_id and not self._is_recent(self._contact_at.get(node_id), now)
+        return node_id != self._identity.node_id and not self._is_recent(self._contact_at.get(node_id), now)
 
     def silent_ms(self, node_id: int, now: int) -> int | None:
         """Return the time since the node's last message; None if it has sent none since this process started."""
@@ -296,7 +296,7 @@ class KnownNodes:
         silent_names = [
             self.describe_node(member.node_id)
             for member in self.configuration.members
-            if member.node_id != self._me.node_id
+            if member.node_id != self._identity.node_id
             and now - self._contact_at.get(member.node_id, -self._config.election_max_ms)
             >= self._config.election_max_ms
         ]
@@ -319,7 +319,7 @@ class KnownNodes:
 
     def _member_status(self, core: Core, member: Member, now: int) -> MemberStatus:
         node_id = member.node_id
-        is_self = node_id == self._me.node_id
+        is_self = node_id == self._identity.node_id
         match_index = core.durable_index if is_self else core.match_indexes.get(node_id)
         # Followers exchange no messages.
         is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id

@@ -55,7 +55,7 @@ class MemberRequests:
     """Serves membership requests. Requests for a change succeed only on the leader."""
 
     _config: Config
-    _me: Identity
+    _identity: Identity
     _nodes: KnownNodes
     _prober: NodeProber
     _changes: MemberChanges
@@ -127,11 +127,11 @@ class MemberRequests:
             member = self._find_member(core, node)
             if member is None:
                 raise MemberNotFound(NOT_A_MEMBER.format(node=node))
-            if member.node_id == self._me.node_id:
+            if member.node_id == self._identity.node_id:
                 return _build_response(member.node_id, member.raft_addr, "")
         rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
         if rejection is not None and rejection.reason == TRANSFERRING:
-            if self._me.node_id not in core.configuration.voters:
+            if self._identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
             successor = self._nodes.describe_node(rejection.hint)
             raise MembersChanging(
@@ -182,9 +182,9 @@ class MemberRequests:
         info = self._validate_candidate(address, recent_results.pop(address))
         self._check_seeds(info, recent_results)
         self._changes.invited[info.node_id] = address
-        if info.cluster_id != self._me.cluster_id:
+        if info.cluster_id != self._identity.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
-            invitation = peer.Invite(self._me.cluster_id, configuration, LEARNER if learner else VOTER)
+            invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if learner else VOTER)
             self._prober.send(address, info.node_id, invitation)
         return _build_response(info.node_id, address, WAITING_FOR_JOIN)
 
@@ -225,7 +225,7 @@ class MemberRequests:
                 f"the listener at {address} is not a Raft port; if it is a node's client port, use that node's "
                 "raft_advertise address instead"
             )
-        if info.cluster_id not in (0, self._me.cluster_id):
+        if info.cluster_id not in (0, self._identity.cluster_id):
             raise MemberExists(
                 f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
                 "move its data directory away, restart it, then add it"
@@ -247,11 +247,11 @@ class MemberRequests:
 
 def _parse_request(request: WireArray) -> Operation[Any]:
     """Validate a request, possibly from another version, and return its operation. Raises InvalidArgument."""
-    name, *supplied = request
+    name, *supplied_values = request
     if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp)]:
         raise InvalidArgument("the leader does not support this request; it may be running an older version")
     declaration = OPERATIONS[name]
-    op = declaration.parse(tuple(supplied[: len(declaration.arguments)]))
+    op = declaration.parse(tuple(supplied_values[: len(declaration.arguments)]))
     for argument, value in zip(declaration.arguments, op, strict=True):
         argument.check(argument.name, value)
     return op

@@ -29,7 +29,7 @@ class NodeProber:
     """Sends probes, and caches the last reply from each address passed to `poll`."""
 
     def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
-        self._me = identity
+        self._identity = identity
         self._outbox = outbox
         self._probed_at: dict[str, int] = {}
         self._results: dict[str, ProbeResult] = {}
@@ -39,7 +39,7 @@ class NodeProber:
 
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
         """Send a message to node `receiver` (0: any) at `address`."""
-        header = peer.Header(self._me.cluster_id, self._me.node_id, receiver, 0, self._me.boot_epoch)
+        header = peer.Header(self._identity.cluster_id, self._identity.node_id, receiver, 0, self._identity.boot_epoch)
         self._outbox.append((PROBES, PeerProbe(address, header, message)))
 
     def poll(self, address: str, now: int) -> ProbeResult | None:

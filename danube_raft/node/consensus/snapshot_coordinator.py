@@ -203,7 +203,7 @@ class SnapshotCoordinator:
             self._outbox.append((KV, message))
         elif isinstance(message, local.Chunk):
             self._sender.on_chunk_read(message, now)
-        elif isinstance(message, local.Staged):
+        elif isinstance(message, local.ChunkStaged):
             self._reply_to_leader(core, self._receiver.on_staged(message))
 
     def on_durable(self, core: Core) -> local.SnapshotInstalled | None:

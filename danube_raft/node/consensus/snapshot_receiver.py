@@ -33,17 +33,17 @@ class SnapshotReceiver:
 
     def __init__(self, describe_node: Callable[[int], str]) -> None:
         self._describe_node = describe_node
-        self._arriving: SnapshotDone | None = None
+        self._arriving_snapshot: SnapshotDone | None = None
         """The leader's snapshot, as each of its chunks describes it."""
         self.is_complete = False
-        """Whether `_arriving` is complete, verified and on disk, and waits to be installed."""
-        self._installing: SnapshotDone | None = None
+        """Whether `_arriving_snapshot` is complete, verified and on disk, and waits to be installed."""
+        self._installing_snapshot: SnapshotDone | None = None
         self._started_at = 0
 
     @property
     def arriving_index(self) -> int:
         """Last index of the snapshot that is arriving or being installed; 0: none."""
-        snapshot = self._installing or self._arriving
+        snapshot = self._installing_snapshot or self._arriving_snapshot
         return 0 if snapshot is None else snapshot.index
 
     def on_chunk(
@@ -74,8 +74,8 @@ class SnapshotReceiver:
             stamp_ms=chunk.stamp_ms,
             configuration=chunk.configuration,
         )
-        if snapshot != self._arriving:
-            self._arriving, self.is_complete, self._started_at = snapshot, False, now
+        if snapshot != self._arriving_snapshot:
+            self._arriving_snapshot, self.is_complete, self._started_at = snapshot, False, now
             log.info(
                 "receiving the snapshot at index %d (%d bytes) from %s",
                 chunk.index,
@@ -94,12 +94,12 @@ class SnapshotReceiver:
 
     def abandon(self) -> None:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
-        self._arriving, self.is_complete = None, False
+        self._arriving_snapshot, self.is_complete = None, False
 
-    def on_staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
+    def on_staged(self, staged: local.ChunkStaged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
-        arriving = self._arriving
-        if arriving is None or (staged.index, staged.term) != (arriving.index, arriving.term):
+        snapshot = self._arriving_snapshot
+        if snapshot is None or (staged.index, staged.term) != (snapshot.index, snapshot.term):
             return None
         self.is_complete = staged.complete
         return peer.SnapshotChunkReply(staged.index, staged.term, staged.offset, installed=False)
@@ -109,7 +109,7 @@ class SnapshotReceiver:
 
         There is nothing to install in the log then.
         """
-        snapshot = self._arriving
+        snapshot = self._arriving_snapshot
         if (
             snapshot is None
             or not self.is_complete
@@ -117,21 +117,21 @@ class SnapshotReceiver:
             or not core.has_durable_entry(snapshot.index, snapshot.term)
         ):
             return None
-        self._arriving, self.is_complete = None, False
+        self._arriving_snapshot, self.is_complete = None, False
         return snapshot
 
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
         """Install a complete snapshot if it is still needed. The caller has taken the core's output."""
-        snapshot = self._arriving
+        snapshot = self._arriving_snapshot
         if snapshot is None or not self.is_complete or core.is_installing_snapshot:
             return None
-        self._arriving, self.is_complete = None, False
+        self._arriving_snapshot, self.is_complete = None, False
         configuration = unpack_configuration(snapshot.configuration)
         seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
         if seq is None:
             log.info("the snapshot at index %d is no longer needed", snapshot.index)
             return None
-        self._installing = snapshot
+        self._installing_snapshot = snapshot
         log.info("installing the snapshot at index %d, received in %d ms", snapshot.index, now - self._started_at)
         return local.InstallPoint(
             seq, snapshot.index, snapshot.term, snapshot.chain, snapshot.stamp_ms, snapshot.configuration
@@ -139,10 +139,10 @@ class SnapshotReceiver:
 
     def finish_install(self, core: Core) -> peer.SnapshotChunkReply | None:
         """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""
-        snapshot = self._installing
+        snapshot = self._installing_snapshot
         if snapshot is None or core.is_installing_snapshot:
             return None
-        self._installing = None
+        self._installing_snapshot = None
         log.info("installed the snapshot at index %d: the log now starts after that index", snapshot.index)
         return peer.SnapshotChunkReply(snapshot.index, snapshot.term, snapshot.size_bytes, installed=True)
 

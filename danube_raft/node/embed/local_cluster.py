@@ -115,12 +115,12 @@ class LocalNode:
         return self._started_supervisor.stdout
 
     def start(self) -> None:
-        """Start the node without waiting. `news` reports the progress."""
+        """Start the node without waiting. `read_status` reports the progress."""
         self.config_path.write_text(yaml.safe_dump(self.settings, sort_keys=False))
         with self.log_path.open("ab") as log:
             self._supervisor = SupervisorProcess(self.config, log)
 
-    def news(self) -> str:
+    def read_status(self) -> str:
         """Return the next progress message, or an empty string when the node is ready. Raises the startup error.
 
         Blocks unless `stdout` is readable.

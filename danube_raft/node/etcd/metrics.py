@@ -22,8 +22,10 @@ FetchMetrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
 """Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
 
 _PROMETHEUS: Final = {"content-type": "text/plain; version=0.0.4; charset=utf-8"}
-_NO_LOGIN: Final = b"authentication required: send a valid token in the Authorization header, or scrape health_listen\n"
-_DENIED: Final = (
+_UNAUTHENTICATED_BODY: Final = (
+    b"authentication required: send a valid token in the Authorization header, or scrape health_listen\n"
+)
+_PERMISSION_DENIED_BODY: Final = (
     b"permission denied: the client certificate names no user; add the user, or set etcd_certificates_admin\n"
 )
 
@@ -39,9 +41,9 @@ def serve_metrics(exchange: Exchange, client: Client, metrics: FetchMetrics) -> 
 
     def on_error(error: EtcdError) -> None:
         if error.status == Status.PERMISSION_DENIED:
-            respond(exchange, 403, _DENIED, TEXT_HEADERS)
+            respond(exchange, 403, _PERMISSION_DENIED_BODY, TEXT_HEADERS)
         elif error.code == Unauthenticated.code:
-            respond(exchange, 401, _NO_LOGIN, {**TEXT_HEADERS, "www-authenticate": "Bearer"})
+            respond(exchange, 401, _UNAUTHENTICATED_BODY, {**TEXT_HEADERS, "www-authenticate": "Bearer"})
         elif error.status == Status.FAILED_PRECONDITION:
             respond(exchange, 403, f"{error.text}\n".encode(), TEXT_HEADERS)
         else:

@@ -36,7 +36,7 @@ from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, Outcome, StartJob, Work
+from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, JobSteps, Outcome, StartJob
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.cluster_operations import (
     DigestOp,
@@ -63,7 +63,7 @@ class _Comparison(NamedTuple):
     verdict: Verdict
 
 
-def hash_state(machine: Machine, encode: Encode) -> Work:
+def hash_state(machine: Machine, encode: Encode) -> JobSteps:
     """Compute the SHA-256 of the current state. Its encoding (`kv/snapshot.py`) is identical on every replica."""
     hasher, chunks = hashlib.sha256(), encode(machine)
     yield
@@ -83,14 +83,14 @@ class DigestService(Service):
         writes: WriteService,
         snapshots: SnapshotDir,
         start_job: StartJob,
-        raiser: LevelRaiser,
+        level_raiser: LevelRaiser,
         confirmation: LevelConfirmation,
     ) -> None:
         self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_reports)}
         self._replica = replica
         self._admission = admission
         self._writes = writes
-        self._raiser = raiser
+        self._level_raiser = level_raiser
         self._confirmation = confirmation
         self._snapshots = snapshots
         self._worker = JobRunner(start_job, replica.config.snapshot_max_ms)
@@ -152,7 +152,7 @@ class DigestService(Service):
         self._worker.tick(now)
         for index in self._replica.machine.digests.pop_updated_indexes():
             self._compare_reports(index)
-            self._raiser.record_reports(index)
+            self._level_raiser.record_reports(index)
             self._confirmation.record_reports(index)
         if now >= self._next_request_at:
             self._last_request_at, self._has_requested = now, True
@@ -241,7 +241,7 @@ class DigestService(Service):
         A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any
         node can report.
         """
-        interval_ms = self._raiser.digest_interval_ms(is_first=not self._has_requested)
+        interval_ms = self._level_raiser.digest_interval_ms(is_first=not self._has_requested)
         return NEVER if interval_ms is None or self._worker.is_busy else self._last_request_at + interval_ms
 
     # ---------------------------------------------------------------- clients

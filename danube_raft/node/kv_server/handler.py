@@ -133,12 +133,14 @@ class KvServer(Handler):
         self.reads = ReadService(replica, queue, UserQueries(replica, self.access).handlers)
         self._status = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage = UsageService(replica, queue, self.access, self.watches, host)
-        self._raiser = LevelRaiser(replica, self.writes)
+        self._level_raiser = LevelRaiser(replica, self.writes)
         confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
-            DigestService(replica, self.admission, self.writes, files.store, start_job, self._raiser, confirmation),
-            self._raiser,
+            DigestService(
+                replica, self.admission, self.writes, files.store, start_job, self._level_raiser, confirmation
+            ),
+            self._level_raiser,
             confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,
@@ -176,7 +178,7 @@ class KvServer(Handler):
     @property
     def ready(self) -> bool:
         """Whether the node has caught up and, in a new cluster, has reached the members' feature level."""
-        return self.admission.caught_up and not self._raiser.is_waiting
+        return self.admission.caught_up and not self._level_raiser.is_waiting
 
     def start(self, now: int) -> None:
         """Find the snapshots and start all services. Raises DiskFailed."""
@@ -298,8 +300,8 @@ class KvServer(Handler):
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
-            malformed = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
-            replica.replies.add_error(envelope, 0, replica.machine.revision, malformed)
+            framing_rejection = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
+            replica.replies.add_error(envelope, 0, replica.machine.revision, framing_rejection)
 
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve, queue or reject a request."""

@@ -51,13 +51,13 @@ class LockService(Service):
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
         prefix = request.parse(LockListOp).prefix
-        held_locks, work = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
+        held_locks, work_units = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
         size = count = 0
         while count < len(held_locks) and size < self._replica.config.page_max_bytes:
             size += len(held_locks[count].name) + wire_bytes(held_locks[count].holder)
             count += 1
-        self._reads.spend(work, size)
-        is_complete = count == len(held_locks) and work <= MAX_LIST_WORK
+        self._reads.spend(work_units, size)
+        is_complete = count == len(held_locks) and work_units <= MAX_LIST_WORK
         self._replica.respond(request, LockListResult(held_locks[:count], is_complete))
 
     def _lock(self, op: LockOp, request: ClientRequest, now: int) -> None:

@@ -72,9 +72,9 @@ class ReadQueue(Service):
     def waiters(self) -> list[ClientRequest]:
         return [request for requests in self._waiting.values() for request, _ in requests]
 
-    def spend(self, work: int, size: int) -> None:
-        """Charge a request to the budget: `work` keys or events visited, and `size` response bytes."""
-        self._work_left -= work + REQUEST_WORK
+    def spend(self, work_units: int, size: int) -> None:
+        """Charge a request to the budget: `work_units` keys or events visited, and `size` response bytes."""
+        self._work_left -= work_units + REQUEST_WORK
         self._bytes_left -= size
 
     def _is_budget_spent(self) -> bool:
@@ -271,8 +271,8 @@ class ReadService(Service):
         if now >= request.deadline:
             raise Timeout("the read timed out in the queue behind other reads; retry shortly")
         if request.fields[OP] in self._queries:
-            fields, work = self._queries[request.fields[OP]](request)
-            self._queue.spend(work, 0)
+            fields, work_units = self._queries[request.fields[OP]](request)
+            self._queue.spend(work_units, 0)
             self._replica.respond(request, fields)
             return
         try:

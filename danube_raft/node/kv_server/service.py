@@ -81,11 +81,11 @@ class Service:
     """Handlers for consensus messages, by message type."""
     _replica: Replica
 
-    def wake(self, at: int = 0) -> None:
-        """Schedule `tick` for time `at` or earlier. The default is the current event-loop iteration."""
+    def wake(self, wake_at: int = 0) -> None:
+        """Schedule `tick` for time `wake_at` or earlier. The default is the current event-loop iteration."""
         timers = self._replica.timers
-        if at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
-            timers[self] = at
+        if wake_at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
+            timers[self] = wake_at
 
     def listen(self, enabled: bool = True) -> None:
         """Enable or disable calls to `entry_applied` for subsequent entries."""

@@ -45,17 +45,19 @@ LARGE_BYTES = 16 << 10
 SLOWEST_COUNT = 10
 KEY_CHARS = 200
 """Keys and prefixes are truncated to this length."""
-OTHERS: Final = "(others)"
+OTHERS_ROW: Final = "(others)"
 NO_KEY: Final = "(no key)"
 ALL_KEYS: Final = "(all keys)"
 
 COLUMN_COUNT: Final = 6
 REQUESTS, WRITES, ERRORS, RECEIVED_BYTES, SENT_BYTES, WATCHES = range(COLUMN_COUNT)
 
-_WRITE_OPERATIONS: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
+_WRITE_OPERATIONS: Final = frozenset(op for op, declaration in OPERATIONS.items() if declaration.kind == WRITE)
 _KEY_ARGUMENTS: Final = ("key", "prefix", "path", "start", "counter")
 """If the first argument of an operation or step has one of these names, the request counts towards that key."""
-_BLOCKING_OPERATIONS: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
+_BLOCKING_OPERATIONS: Final = (
+    POLLS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
+)
 """Operations that block by design, and are not ranked among the slowest requests."""
 _MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))
 
@@ -154,7 +156,7 @@ class _Window:
             if len(self.clients) >= ROWS_MAX:
                 sender = sender._replace(port=0)
                 if len(self.clients) >= 2 * ROWS_MAX and sender not in self.clients:
-                    sender = Sender(OTHERS, 0, "", False)
+                    sender = Sender(OTHERS_ROW, 0, "", False)
             row = self.clients.setdefault(sender, [0] * COLUMN_COUNT)
         return row
 
@@ -165,7 +167,7 @@ class _Window:
             if len(self.prefixes) >= ROWS_MAX:
                 prefix = _key_prefix(key, is_nested=False) or NO_KEY
                 if len(self.prefixes) >= 2 * ROWS_MAX and prefix not in self.prefixes:
-                    prefix = OTHERS
+                    prefix = OTHERS_ROW
             row = self.prefixes.setdefault(prefix, [0] * COLUMN_COUNT)
         return row
 
@@ -197,7 +199,7 @@ class Usage:
         self._find_watch = find_watch
         self._window, self._previous_window = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
-        self._unranked: list[tuple[int, str, str, Sender]] = []
+        self._unranked_requests: list[tuple[int, str, str, Sender]] = []
         """The arrival time, operation, key and sender of each request whose response was counted in this iteration."""
         self._random = Random(now)  # noqa: S311 -- sampling needs no secrecy
         """Seeded from the handler's clock, so that simulated runs are reproducible."""
@@ -250,7 +252,7 @@ class Usage:
             row[SENT_BYTES] += weight * size
             row[ERRORS] += is_error
         if op not in _BLOCKING_OPERATIONS:
-            self._unranked.append((arrived_at, op, target_key, sender))
+            self._unranked_requests.append((arrived_at, op, target_key, sender))
 
     def count_frame(self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool) -> None:
         """Like `count_response`, for a watch frame or another response that is sent without its request at hand."""
@@ -268,17 +270,17 @@ class Usage:
             self._start_period(now)
         if now - self._window.started_at >= WINDOW_MS:
             self._previous_window, self._window = self._window, _Window(now)
-        if self._unranked:
+        if self._unranked_requests:
             self._rank_slowest(now)
 
     def _rank_slowest(self, now: int) -> None:
         slowest = self._window.slowest
-        for arrived_at, op, key, sender in self._unranked:
+        for arrived_at, op, key, sender in self._unranked_requests:
             if len(slowest) < SLOWEST_COUNT:
                 heapq.heappush(slowest, (now - arrived_at, op, key, sender))
             elif now - arrived_at > slowest[0][0]:
                 heapq.heapreplace(slowest, (now - arrived_at, op, key, sender))
-        self._unranked.clear()
+        self._unranked_requests.clear()
 
     def report(self, watches: Iterable[Origin], now: int) -> NodeUsage:
         """Return the result of `usage`. `watches` contains the request of each open watch."""
@@ -292,12 +294,12 @@ class Usage:
             total.client_row(self._identify_sender(envelope, key, descriptor))[WATCHES] += 1
             total.prefix_row(request_key(request))[WATCHES] += 1
         slowest = heapq.nlargest(SLOWEST_COUNT, self._previous_window.slowest + self._window.slowest)
-        clients = _top_rows(total.clients, Sender(OTHERS, 0, "", False))
+        clients = _top_rows(total.clients, Sender(OTHERS_ROW, 0, "", False))
         return {
             "window_ms": now - total.started_at,
             "clients": [{**_identity(sender), **_counts(row)} for sender, row in clients.items()],
             "prefixes": [
-                {"prefix": prefix, **_counts(row)} for prefix, row in _top_rows(total.prefixes, OTHERS).items()
+                {"prefix": prefix, **_counts(row)} for prefix, row in _top_rows(total.prefixes, OTHERS_ROW).items()
             ],
             "slowest": [
                 {"took_ms": duration_ms, "op": op, "key": key, **_identity(sender)}

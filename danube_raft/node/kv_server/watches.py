@@ -118,13 +118,13 @@ class WatchService(Service):
         self._watches = Watches(replica.machine.history)
         self._open_watches: dict[WatchKey, _OpenWatch] = {}
         self._by_connection: dict[bytes, set[WatchKey]] = {}
-        self._overflowed: dict[WatchKey, None] = {}
+        self._overflowed_watches: dict[WatchKey, None] = {}
         """Watches that were closed because their send queue was full, and whose clients may not be notified yet."""
-        self._replaying: dict[WatchKey, int] = {}
+        self._replaying_watches: dict[WatchKey, int] = {}
         """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
         self._position_requests: list[ClientRequest] = []
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
-        self._notifying: list[WatchKey] = []
+        self._notified_watches: list[WatchKey] = []
         self._notify_at = NEVER
         self._polls: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} watch polls are already pending; retry shortly")
@@ -132,7 +132,7 @@ class WatchService(Service):
         """Pending polls, each with the revision after which it waits for an event."""
         self._opened_count = 0
         self._delivered_revision = 0
-        self._users_changes = 0
+        self._users_change_count = 0
         """Value of `Users.change_count` when the permissions of all watches were last checked."""
         self._has_unsent_events = False
         """Whether a watch may have events to send even though the revision has not changed."""
@@ -141,7 +141,7 @@ class WatchService(Service):
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)
-        self._delivered_revision = self._users_changes = NO_REVISION
+        self._delivered_revision = self._users_change_count = NO_REVISION
         self._has_unsent_events = bool(self._open_watches)
         self.wake()
 
@@ -187,7 +187,7 @@ class WatchService(Service):
         first_revision = self._watches.add(key, prefixes, from_revision, credit, event_options)
         watch = self._open_watches[key] = _OpenWatch(request, now, min(first_revision - 1, self._revision), is_relayed)
         if is_relayed and first_revision <= self._revision:
-            self._replaying[key] = self._revision
+            self._replaying_watches[key] = self._revision
         self._by_connection.setdefault(connection, connection_watches).add(key)
         self._opened_count += 1
         self._has_unsent_events = True
@@ -231,7 +231,7 @@ class WatchService(Service):
     def _drop(self, key: WatchKey) -> None:
         if self._open_watches.pop(key, None) is not None:
             self._watches.remove(key)
-            self._replaying.pop(key, None)
+            self._replaying_watches.pop(key, None)
             connection_watches = self._by_connection[_connection_id(key)]
             connection_watches.discard(key)
             if not connection_watches:
@@ -243,32 +243,36 @@ class WatchService(Service):
         """Close the watches of a closed connection."""
         for key in list(self._by_connection.get(identity, ())):
             self._drop(key)
-        for key in [key for key in self._overflowed if _connection_id(key) == identity]:
-            del self._overflowed[key]
-        if not self._overflowed:
+        for key in [key for key in self._overflowed_watches if _connection_id(key) == identity]:
+            del self._overflowed_watches[key]
+        if not self._overflowed_watches:
             self._notify_at = NEVER
 
     def connection_full(self, identity: bytes, now: int) -> None:
         """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
-        overflowed = list(self._by_connection.get(identity, ()))
-        overflowed += [key for key in self._notifying if _connection_id(key) == identity]
-        for key in overflowed:
+        watch_keys = list(self._by_connection.get(identity, ()))
+        watch_keys += [key for key in self._notified_watches if _connection_id(key) == identity]
+        for key in watch_keys:
             self._drop(key)
-            self._overflowed[key] = None
-        if self._overflowed:
+            self._overflowed_watches[key] = None
+        if self._overflowed_watches:
             self._notify_at = min(self._notify_at, now + NOTIFY_RETRY_MS)
             self.wake(self._notify_at)
 
     def _notify_overflowed(self, now: int) -> None:
         """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
-        self._notifying = []
+        self._notified_watches = []
         if now >= self._notify_at:
             error = Overloaded(
                 "the watch was closed because the connection's send queue is full; resume it from its cursor"
             )
-            for key in self._overflowed:
+            for key in self._overflowed_watches:
                 self._replies.add_error(*key, self._revision, error)
-            self._notifying, self._overflowed, self._notify_at = list(self._overflowed), {}, NEVER
+            self._notified_watches, self._overflowed_watches, self._notify_at = (
+                list(self._overflowed_watches),
+                {},
+                NEVER,
+            )
 
     # ---------------------------------------------------------------- long polls
 
@@ -279,10 +283,10 @@ class WatchService(Service):
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         selection = Selection(*_select_events(request.parse(WatchPollOp)))
-        events, after_revision, has_more, work = poll(
+        events, after_revision, has_more, work_units = poll(
             self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
         )
-        self._queue.spend(work, sum(map(event_bytes, events)))
+        self._queue.spend(work_units, sum(map(event_bytes, events)))
         if events or has_more or now >= request.deadline:
             self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
             return
@@ -314,18 +318,18 @@ class WatchService(Service):
         self.listen(self.count > 0)
         self._replica.timers[self] = NEVER
         self.wake(0 if self._has_unsent_events else min(self._check_at, self._polls.deadline, self._notify_at))
-        if self._notifying:
+        if self._notified_watches:
             # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
 
     def _deliver_events(self, now: int) -> None:
-        if self._replica.machine.users.change_count != self._users_changes:
+        if self._replica.machine.users.change_count != self._users_change_count:
             self._check_permissions()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
         if len(self._polls) and (has_new_revision or now >= self._polls.deadline):
             self._update_polls(now)
-        if self._overflowed or self._notifying:
+        if self._overflowed_watches or self._notified_watches:
             self._notify_overflowed(now)
         if not self._open_watches:
             return
@@ -336,7 +340,7 @@ class WatchService(Service):
 
     def _check_permissions(self) -> None:
         """After a change to users, close the watches and polls that are no longer permitted."""
-        self._users_changes = self._replica.machine.users.change_count
+        self._users_change_count = self._replica.machine.users.change_count
         for key, watch in list(self._open_watches.items()):
             try:
                 self._replica.authorize(watch.request)
@@ -349,22 +353,22 @@ class WatchService(Service):
     def _send_frames(self) -> None:
         config = self._config
         # The other half is for requests; see `reads.py`.
-        collected = self._watches.collect(
+        output = self._watches.collect(
             config.watch_frame_max_bytes, config.turn_reply_max_bytes // 2, config.turn_work_max // 2
         )
         revision = self._revision
-        for keys, frame in collected.frames:
+        for keys, frame in output.frames:
             for key in keys:
                 self._replies.add_frame(*_as_watch_key(key), revision, frame)
-        for key in collected.compacted:
+        for key in output.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self._drop(_as_watch_key(key))
         for watch_key in map(_as_watch_key, self._watches.advanced_keys):
-            opened_revision = self._replaying.get(watch_key)
+            opened_revision = self._replaying_watches.get(watch_key)
             if opened_revision is not None and (self._watches.progress_revision(watch_key) or 0) >= opened_revision:
-                del self._replaying[watch_key]
+                del self._replaying_watches[watch_key]
                 self._send_progress_mark(watch_key, self._open_watches[watch_key])
-        self._has_unsent_events = collected.more
+        self._has_unsent_events = output.has_more
 
     def _check_watches(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""

@@ -83,16 +83,16 @@ class SnapshotIo:
         if reader is not None:
             reader.close()
 
-    def write_chunk(self, job: local.StageChunk) -> local.Staged:
+    def write_chunk(self, job: local.StageChunk) -> local.ChunkStaged:
         """Add a received chunk to its snapshot. Raises DiskFailed."""
         meta = SnapshotMeta(job.index, job.term, self._cluster_id, job.chain, job.size_bytes, job.sha256)
         if meta == self._last_completed:
-            return local.Staged(meta.index, meta.term, meta.size, complete=True)
+            return local.ChunkStaged(meta.index, meta.term, meta.size, complete=True)
         try:
             incoming = self._open_incoming(meta)
             next_offset = incoming.receive(job.offset, job.data)
             if not incoming.is_complete:
-                return local.Staged(meta.index, meta.term, next_offset, complete=False)
+                return local.ChunkStaged(meta.index, meta.term, next_offset, complete=False)
             self._last_completed = incoming.finish(self._on_progress)
         except (Corrupt, NewerFormat) as error:
             log.warning(
@@ -100,9 +100,9 @@ class SnapshotIo:
                 error.message,
             )
             self._incoming = None
-            return local.Staged(meta.index, meta.term, 0, complete=False)
+            return local.ChunkStaged(meta.index, meta.term, 0, complete=False)
         self._incoming = None
-        return local.Staged(meta.index, meta.term, meta.size, complete=True)
+        return local.ChunkStaged(meta.index, meta.term, meta.size, complete=True)
 
     def close(self) -> None:
         """Close all files. The next start deletes an unfinished snapshot."""

@@ -83,7 +83,7 @@ def list_backups(directory: Path, cluster_id: int) -> list[BackupFile]:
     return sorted(backups)
 
 
-class _Stopped(Exception):
+class _ShutdownRequested(Exception):
     """The node is shutting down."""
 
 
@@ -116,7 +116,7 @@ class BackupScheduler:
 
     def _run(self) -> None:
         delay_s = POLL_S
-        with suppress(_Stopped):
+        with suppress(_ShutdownRequested):
             while not self._closing.wait(min(delay_s, self._config.backup_ms / 4_000)):
                 delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_S
 
@@ -188,9 +188,12 @@ class BackupScheduler:
                     self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
 
     def _keep_alive(self) -> None:
-        """Renew the lease when due, and raise _Stopped on shutdown. Must be called frequently during a backup."""
+        """Renew the lease when due, and raise _ShutdownRequested on shutdown.
+
+        Must be called frequently during a backup.
+        """
         if self._closing.is_set():
-            raise _Stopped
+            raise _ShutdownRequested
         if self._renew_at is not None and time.monotonic() >= self._renew_at:
             self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):

@@ -23,7 +23,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 
-Work: TypeAlias = Generator[None, bytes, bytes]
+JobSteps: TypeAlias = Generator[None, bytes, bytes]
 """Work on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
 data passed to `send_input`, and each later `yield` ends a step. The generator returns its result or raises
 DiskFailed."""
@@ -60,7 +60,7 @@ class BackgroundJob(Protocol):
         """Abort the job. It has ended only once `poll` returns an outcome: a child blocked on the disk dies late."""
 
 
-StartJob: TypeAlias = Callable[[bytes, Callable[[Encode], Work]], BackgroundJob]
+StartJob: TypeAlias = Callable[[bytes, Callable[[Encode], JobSteps]], BackgroundJob]
 """Starts a job under a name of at most 15 bytes. The state may change as soon as the call returns."""
 
 
@@ -88,11 +88,11 @@ class JobRunner:
         return 0 if self._job is None else self._job.pid
 
     def start(
-        self, name: bytes, work: Callable[[Encode], Work], on_done: Callable[[Outcome, int], None], now: int
+        self, name: bytes, job_function: Callable[[Encode], JobSteps], on_done: Callable[[Outcome, int], None], now: int
     ) -> None:
         """Start a job. When it ends, `on_done` is called with its outcome and the current time."""
         assert self._job is None, "one job at a time"
-        self._job = self._start_job(name, work)
+        self._job = self._start_job(name, job_function)
         self._on_done, self.started_at, self._abort_reason = on_done, now, None
         self.poll_at = now + self._job.poll_interval_ms
 
@@ -141,13 +141,13 @@ class SlicedJob:
     def __init__(
         self,
         name: bytes,  # noqa: ARG002 -- for a process
-        work: Callable[[Encode], Work],
+        job_function: Callable[[Encode], JobSteps],
         encode: Encode = encode,
         poll_interval_ms: int = SLICE_PAUSE_MS,
     ) -> None:
         self.poll_interval_ms = poll_interval_ms
-        self._work = work(encode)
-        next(self._work)
+        self._steps = job_function(encode)
+        next(self._steps)
         self._input: bytes | None = None
         self._outcome: Outcome | None = None
 
@@ -158,7 +158,7 @@ class SlicedJob:
         if self._outcome is None and self._input is not None:
             try:
                 for _ in range(SLICE_STEPS):
-                    self._work.send(self._input)
+                    self._steps.send(self._input)
             except StopIteration as stop:
                 self._outcome = stop.value
             except DiskFailed as error:
@@ -166,7 +166,7 @@ class SlicedJob:
         return self._outcome
 
     def kill(self) -> None:
-        self._work.close()
+        self._steps.close()
         self._outcome = self._outcome or ABANDONED
 
 
@@ -198,7 +198,7 @@ class ForkedJob:
 
     poll_interval_ms = POLL_MS
 
-    def __init__(self, name: bytes, work: Callable[[Encode], Work]) -> None:
+    def __init__(self, name: bytes, job_function: Callable[[Encode], JobSteps]) -> None:
         self.pid = 0
         self._outcome: Outcome | None = None
         self._to_child: int | None = None
@@ -215,7 +215,7 @@ class ForkedJob:
             os.set_blocking(self._from_child, False)
             pid = os.fork()
             if pid == 0:
-                _child_main(name, work, parent_pid, read_fd, write_fd)
+                _child_main(name, job_function, parent_pid, read_fd, write_fd)
             self.pid = pid
         except OSError as error:
             self._outcome = JobFailure(f"cannot fork a child process: {error.strerror or error}")
@@ -259,13 +259,15 @@ class ForkedJob:
         self._to_child = self._from_child = None
 
 
-def _child_main(name: bytes, work: Callable[[Encode], Work], parent_pid: int, read_fd: int, write_fd: int) -> NoReturn:
+def _child_main(
+    name: bytes, job_function: Callable[[Encode], JobSteps], parent_pid: int, read_fd: int, write_fd: int
+) -> NoReturn:
     """The main function of the forked child."""
     exit_code = 1
     try:
         try:
             _prepare_child(name, parent_pid, (read_fd, write_fd))
-            os.write(write_fd, _run_steps(work, parent_pid, read_fd))
+            os.write(write_fd, _run_steps(job_function, parent_pid, read_fd))
             exit_code = 0
         finally:
             error = sys.exception()
@@ -276,8 +278,8 @@ def _child_main(name: bytes, work: Callable[[Encode], Work], parent_pid: int, re
         os._exit(exit_code)
 
 
-def _run_steps(work: Callable[[Encode], Work], parent_pid: int, read_fd: int) -> bytes:
-    steps = work(encode)
+def _run_steps(job_function: Callable[[Encode], JobSteps], parent_pid: int, read_fd: int) -> bytes:
+    steps = job_function(encode)
     next(steps)
     data = os.read(read_fd, MESSAGE_MAX_BYTES)
     try:

@@ -53,8 +53,8 @@ def _text_formatter(process: str) -> logging.Formatter:
     return formatter
 
 
-def _log_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    log.critical("terminated by %s: %s", kind.__name__, error, exc_info=(kind, error, trace))
+def _log_uncaught(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    log.critical("terminated by %s: %s", kind.__name__, error, exc_info=(kind, error, traceback))
 
 
 def configure(config: Config, process: str, node_id: int = 0) -> None:

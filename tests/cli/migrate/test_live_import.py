@@ -11,7 +11,7 @@ from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import
-from danube_raft_cli.migrate.etcd_server import EtcdFailed
+from danube_raft_cli.migrate.etcd_server import EtcdRequestError
 from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.revision_order import KeyChange
@@ -31,7 +31,7 @@ def etcd(tmp_path_factory):
         def probe_revision():
             try:
                 return source.revision()
-            except EtcdFailed:
+            except EtcdRequestError:
                 return 0
 
         until(probe_revision, "the port for etcd's clients")
@@ -113,7 +113,7 @@ def test_key_deleted_in_target_fails_import_and_stays_deleted(import_parts, etcd
     with closing(live_import.EtcdFollower(source, copy)) as follower:
         follower.complete_copy()
         target_store.delete("/ih/deleted")
-        with pytest.raises(EtcdFailed, match="another client changed copied keys"):
+        with pytest.raises(EtcdRequestError, match="another client changed copied keys"):
             follower.complete_copy()
     assert target_store.get("/ih/deleted") is None
     etcd[1].delete("/ih/deleted")
@@ -164,6 +164,6 @@ def test_stalled_watch_stops_its_thread(import_parts, etcd, monkeypatch):
     monkeypatch.setattr(live_import, "STALLED_S", 0.05)
     monkeypatch.setattr(source, "revision", lambda: etcd[1].revision() + 1)
     threads_before = set(threading.enumerate())
-    with pytest.raises(EtcdFailed, match="stalled"):
+    with pytest.raises(EtcdRequestError, match="stalled"):
         follower.catch_up(0)
     until(lambda: set(threading.enumerate()) <= threads_before, "the thread to exit")

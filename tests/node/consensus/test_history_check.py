@@ -117,7 +117,7 @@ def test_history_check_is_repeated_if_leader_may_have_changed(sender, nonce, sil
 def test_installed_snapshot_inherits_the_term_starts_of_the_leader():
     node = verified_follower()
     node.receive_raw_from_peer(1, chunk())
-    node.receive(LOG, local.Staged(30, 2, 100, True))
+    node.receive(LOG, local.ChunkStaged(30, 2, 100, True))
     assert [point.term_starts for point in node.pop_sent(local.InstallPoint)] == [TERM_STARTS]
 
 
@@ -125,7 +125,7 @@ def test_snapshot_of_the_previous_leader_is_not_installed():
     node = verified_follower()
     node.receive_raw_from_peer(1, chunk())
     node.receive_raw_from_peer(3, HEARTBEAT)
-    node.receive(LOG, local.Staged(30, 2, 100, True))
+    node.receive(LOG, local.ChunkStaged(30, 2, 100, True))
     assert node.pop_sent(local.InstallPoint) == []
 
 

@@ -19,6 +19,7 @@ from danube_raft.wire.local import (
     Applied,
     Chain,
     Chunk,
+    ChunkStaged,
     CommitIndex,
     CompareEntry,
     Durable,
@@ -31,7 +32,6 @@ from danube_raft.wire.local import (
     ReadLog,
     Recovered,
     StageChunk,
-    Staged,
     Write,
 )
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
@@ -491,17 +491,17 @@ def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
     store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     half = meta.size // 2
-    assert run_iteration(writer, stage_request(meta, content, half, meta.size)) == [Staged(9, 1, 0, False)], (
+    assert run_iteration(writer, stage_request(meta, content, half, meta.size)) == [ChunkStaged(9, 1, 0, False)], (
         "the chunk is out of order"
     )
-    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)]
+    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [ChunkStaged(9, 1, half, False)]
     assert store.list_snapshots().candidates == []
-    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [Staged(9, 1, half, False)], (
+    assert run_iteration(writer, stage_request(meta, content, 0, half)) == [ChunkStaged(9, 1, half, False)], (
         "the chunk is a duplicate"
     )
     for _ in range(2):
         last = stage_request(meta, content, half, meta.size)
-        assert run_iteration(writer, last) == [Staged(9, 1, meta.size, True)], (
+        assert run_iteration(writer, last) == [ChunkStaged(9, 1, meta.size, True)], (
             "a duplicate does not restart the transfer"
         )
     assert store.list_snapshots().candidates == [meta]
@@ -514,7 +514,7 @@ def test_restarted_log_writer_resumes_partial_snapshot(log, source, tmp_path):
     run_iteration(writer, stage_request(meta, content, 0, 50))
     writer.close()
     writer = start_writer(log, snapshots=store)
-    assert run_iteration(writer, stage_request(meta, content, 0, 20)) == [Staged(9, 1, 50, False)]
+    assert run_iteration(writer, stage_request(meta, content, 0, 20)) == [ChunkStaged(9, 1, 50, False)]
 
 
 def test_corrupt_received_snapshot_is_requested_again(log, source, tmp_path):
@@ -525,10 +525,10 @@ def test_corrupt_received_snapshot_is_requested_again(log, source, tmp_path):
     store = open_store(tmp_path / "target")
     writer = start_writer(log, snapshots=store)
     run_iteration(writer, stage_request(meta, corrupt_content, 0, 100))
-    assert run_iteration(writer, stage_request(meta, corrupt_content, 100, meta.size)) == [Staged(9, 1, 0, False)]
+    assert run_iteration(writer, stage_request(meta, corrupt_content, 100, meta.size)) == [ChunkStaged(9, 1, 0, False)]
     assert file_names(store) == []
     run_iteration(writer, stage_request(meta, content, 0, 100))
-    assert run_iteration(writer, stage_request(meta, content, 100, meta.size)) == [Staged(9, 1, meta.size, True)]
+    assert run_iteration(writer, stage_request(meta, content, 100, meta.size)) == [ChunkStaged(9, 1, meta.size, True)]
 
 
 def test_newer_snapshot_discards_partial_one(log, source, tmp_path):

@@ -42,8 +42,8 @@ class Callers:
         is_local = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
         self.accepts_passwords = is_local or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
         """Whether clients may send passwords and tokens to this port."""
-        self._are_anonymous_open = not has_keys or (is_local and not config.etcd_client_ca_file)
-        self._are_certified_open = not has_keys or config.etcd_certificates_admin
+        self._anonymous_has_open_access = not has_keys or (is_local and not config.etcd_client_ca_file)
+        self._certificate_has_open_access = not has_keys or config.etcd_certificates_admin
         self._clients: dict[tuple[Caller, str | None], Client] = {}
 
     def client(self, exchange: Exchange) -> Client:
@@ -60,8 +60,8 @@ class Callers:
         return client
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:
-        is_open = self._are_anonymous_open if caller.user is None else self._are_certified_open
-        is_ignored = bool(token) and not self.accepts_passwords
-        credentials = Credentials(is_open, b"" if is_ignored else token, (caller.user or "").encode())
+        has_open_access = self._anonymous_has_open_access if caller.user is None else self._certificate_has_open_access
+        is_token_ignored = bool(token) and not self.accepts_passwords
+        credentials = Credentials(has_open_access, b"" if is_token_ignored else token, (caller.user or "").encode())
         user = pack_caller(credentials.pack(), caller.host.encode())
-        return Client(self._link, user, credentials, caller.host, is_ignored)
+        return Client(self._link, user, credentials, caller.host, is_token_ignored)

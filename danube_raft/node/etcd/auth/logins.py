@@ -134,6 +134,6 @@ class Logins:
         else:
             del self._failures[lane]
 
-    async def _run_in_thread(self, host: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, host: str, function: Callable[[], T]) -> T:
         async with self._hosts.head(host):
-            return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+            return await asyncio.get_running_loop().run_in_executor(self._threads, function)

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 ENVELOPE_BYTES: Final = 64
 """Upper bound of the bytes beside the events, in a frame of the node and in a response."""
-CREATED: Final = messages.WatchResponse(created=True).SerializeToString()
+CREATED_RESPONSE: Final = messages.WatchResponse(created=True).SerializeToString()
 _FRAGMENT: Final = messages.WatchResponse(fragment=True).SerializeToString()
 
 

@@ -90,7 +90,7 @@ class ProgressNotifier:
         """
         self._attempts = 0
         self._queried_watches: list[RangeWatch] = []
-        self._synced: dict[RangeWatch, int] = {}
+        self._synced_revisions: dict[RangeWatch, int] = {}
         """The results of the running query."""
         self._periodic_query = _PositionQuery(self._notify, self.notify_if_due)
         self._subscribers: dict[RangeWatch, None] = {}
@@ -120,21 +120,25 @@ class ProgressNotifier:
         self._requested_query.start(self._stream.client.user, self._queried_watches)
 
     def _collect(self, watches: list[RangeWatch], revision: int) -> None:
-        self._synced.update(dict.fromkeys(watches, revision))
+        self._synced_revisions.update(dict.fromkeys(watches, revision))
 
     def _respond(self) -> None:
-        by_id, synced = self._stream.by_id, self._synced
-        queried = [watch for watch in self._queried_watches if by_id.get(watch.id) is watch]
-        self._queried_watches, self._synced = [], {}
-        if queried and all(watch in synced and synced[watch] >= watch.start_revision for watch in queried):
-            revision = min(synced[watch] for watch in queried)
+        by_id, synced_revisions = self._stream.by_id, self._synced_revisions
+        queried_watches = [watch for watch in self._queried_watches if by_id.get(watch.id) is watch]
+        self._queried_watches, self._synced_revisions = [], {}
+        if queried_watches and all(
+            watch in synced_revisions and synced_revisions[watch] >= watch.start_revision for watch in queried_watches
+        ):
+            revision = min(synced_revisions[watch] for watch in queried_watches)
             # Clients apply the response to every watch whose `created` they have received.
             if all(
-                watch in synced and watch.can_report_progress(revision) for watch in by_id.values() if watch.is_created
+                watch in synced_revisions and watch.can_report_progress(revision)
+                for watch in by_id.values()
+                if watch.is_created
             ):
                 for _ in range(self._served_requests):
                     self._stream.send(revision)
-                for watch in queried:
+                for watch in queried_watches:
                     watch.min_progress_revision = max(watch.min_progress_revision, revision)
             elif self._attempts < ATTEMPTS:
                 self._query()

@@ -213,7 +213,7 @@ class RangeWatch:
             self._stream.send(**rejection_fields(reason))
             return
         self._stream.was_accepted = True
-        self._stream.write(first_frame[R_REVISION], self.id_part, encoding.CREATED)
+        self._stream.write(first_frame[R_REVISION], self.id_part, encoding.CREATED_RESPONSE)
         for reply in early_frames:
             self._process(reply)
 

@@ -30,7 +30,7 @@ class WatchStarts:
         self._in_flight: set[Startable] = set()
         self._queues: OrderedDict[object, OrderedDict[Startable, None]] = OrderedDict()
         """By call, and never empty. The first call is next."""
-        self.queued = 0
+        self.queued_count = 0
         """The number of watches in all queues."""
 
     def add(self, call: object, watch: Startable) -> None:
@@ -41,11 +41,11 @@ class WatchStarts:
         if call not in self._queues:
             self._queues[call] = OrderedDict()
         self._queues[call][watch] = None
-        self.queued += 1
+        self.queued_count += 1
 
     def drop_queue(self, call: object) -> None:
         """Forget the queued starts of a call that has ended."""
-        self.queued -= len(self._queues.pop(call, ()))
+        self.queued_count -= len(self._queues.pop(call, ()))
 
     def finish(self, call: object, watch: Startable) -> None:
         """Forget the start of this watch, if there is one, and send the next start."""
@@ -54,7 +54,7 @@ class WatchStarts:
             self._send_next()
         elif watch in self._queues.get(call, ()):
             del self._queues[call][watch]
-            self.queued -= 1
+            self.queued_count -= 1
             if not self._queues[call]:
                 del self._queues[call]
 
@@ -62,7 +62,7 @@ class WatchStarts:
         if self._queues:
             call, queue = self._queues.popitem(last=False)
             watch, _ = queue.popitem(last=False)
-            self.queued -= 1
+            self.queued_count -= 1
             if queue:
                 self._queues[call] = queue
             self._send(watch)

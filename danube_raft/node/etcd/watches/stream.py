@@ -94,7 +94,7 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self.by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if len(self.by_id) >= WATCHES_MAX or self.client.link.watches + self.starts.queued >= ALL_WATCHES_MAX:
+        if len(self.by_id) >= WATCHES_MAX or self.client.link.watches + self.starts.queued_count >= ALL_WATCHES_MAX:
             return TOO_MANY_REQUESTS
         return ""
 
