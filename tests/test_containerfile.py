@@ -204,10 +204,10 @@ def test_dockerignore_matches_gitignore():
     """If a tracked file were missing, git would report the checkout in the image as modified."""
     expected = set()
     for file in (".gitignore", "clients/rust/.gitignore"):
-        folder = file.removesuffix(".gitignore")
+        directory = file.removesuffix(".gitignore")
         for pattern in (ROOT / file).read_text().split():
             name = pattern.strip("/")
-            expected.add(f"{folder}{name}" if pattern.startswith("/") else f"{folder}**/{name}")
+            expected.add(f"{directory}{name}" if pattern.startswith("/") else f"{directory}**/{name}")
     assert set(dockerignore_patterns()) == expected
 
 

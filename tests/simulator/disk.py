@@ -28,7 +28,7 @@ from danube_raft.storage.recovery import LogPosition, is_hard_state_older
 from danube_raft.storage.snapshot_file import SUFFIX
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
-from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryFolder, MemoryMark
+from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryDirectory, MemoryMark
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER, MemoryLog
 from tests.simulator.schedule import MS, SECOND
 
@@ -53,7 +53,7 @@ class SimulatedMarkFile(MemoryMark):
 
     def __init__(self, track_write):
         super().__init__()
-        self.folder.syncs_take_time = True
+        self.directory.syncs_take_time = True
         self._track_write = track_write
 
     def create(self, slots):
@@ -70,15 +70,15 @@ LOW_FREE_BYTES = 1 << 20
 
 
 class Disk(MemoryLog):
-    """A node's log, durable `mark` and snapshot `folder`. Fsyncs take virtual time. It survives node restarts."""
+    """A node's log, durable `mark` and snapshot `directory`. Fsyncs take virtual time. It survives node restarts."""
 
     def __init__(self, rng, on_durable):
         super().__init__()
         self._refresh_bounds()
         self.database.syncs_take_time = True
         self.mark = SimulatedMarkFile(self._track_mark_write)
-        self.folder = MemoryFolder()
-        self.folder.on_open = self._protect_last_usable_snapshot
+        self.directory = MemoryDirectory()
+        self.directory.on_open = self._protect_last_usable_snapshot
         self._rng = rng
         self.on_durable = on_durable
         self._pending_changes = []
@@ -103,7 +103,7 @@ class Disk(MemoryLog):
         """Counts the effects of disk faults, such as crashes that lost or kept unsynced writes."""
         self._is_sync_hung = False
         self._is_failure_armed = self._has_injected_failure = False
-        self._folder_failures_at_boot = 0
+        self._snapshot_failures_at_boot = 0
 
     # ---------------------------------------------------------------- fault injection
 
@@ -122,7 +122,7 @@ class Disk(MemoryLog):
     def finish_sync(self):
         self.counts["syncs_hung"] += self._is_sync_hung
         self.database.sync()
-        self.mark.folder.finish_sync()
+        self.mark.directory.finish_sync()
         self._report_durable(len(self._pending_changes))
         self.acknowledged_hard_state = self._durable_hard_state
 
@@ -135,7 +135,7 @@ class Disk(MemoryLog):
         torn = self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
         self.database.crash(surviving_log_changes)
         self._refresh_bounds()
-        self.mark.folder.discard_unsynced(surviving_count - surviving_log_changes, torn=torn)
+        self.mark.directory.discard_unsynced(surviving_count - surviving_log_changes, torn=torn)
         self.mark.close()
         self.counts["unsynced_kept"] += surviving_log_changes > 0
         self.counts["unsynced_lost"] += surviving_log_changes < unsynced
@@ -143,7 +143,7 @@ class Disk(MemoryLog):
         self.counts["mark_torn"] += torn
         self._report_durable(surviving_count)
         self._pending_changes.clear()
-        self.folder.crash(self._rng)
+        self.directory.crash(self._rng)
         self._silently_corrupted.clear()
         self.busy_until = 0
 
@@ -168,25 +168,27 @@ class Disk(MemoryLog):
 
     def readable_snapshots(self):
         """Return (index, term) of each readable snapshot, newest last."""
-        return tuple(map(_parse_snapshot_name, self.folder.readable_snapshots()))
+        return tuple(map(_parse_snapshot_name, self.directory.readable_snapshots()))
 
     def presumed_intact_snapshots(self):
         """Return (index, term) of each snapshot that is readable or was silently corrupted, newest last."""
-        readable = self.folder.readable_snapshots()
+        readable = self.directory.readable_snapshots()
         return tuple(
             _parse_snapshot_name(name)
-            for name in self.folder.snapshot_names
+            for name in self.directory.snapshot_names
             if name in readable or name in self._silently_corrupted
         )
 
     def has_corrupt_snapshot_after(self, index):
         """Whether a snapshot with a higher index exists and is unreadable."""
-        readable = self.folder.readable_snapshots()
-        return any(_parse_snapshot_name(name)[0] > index for name in self.folder.snapshot_names if name not in readable)
+        readable = self.directory.readable_snapshots()
+        return any(
+            _parse_snapshot_name(name)[0] > index for name in self.directory.snapshot_names if name not in readable
+        )
 
     def corrupt_newest_silently(self):
         """Corrupt the newest snapshot while the node is running."""
-        newest = self.folder.snapshot_names[-1:]
+        newest = self.directory.snapshot_names[-1:]
         if self.corrupt_newest_snapshot():
             self._silently_corrupted.update(newest)
             self.counts["snapshots_silently_corrupted"] += 1
@@ -194,16 +196,16 @@ class Disk(MemoryLog):
     def corrupt_newest_snapshot(self):
         """Flip a bit in the newest snapshot or truncate it, unless it is the last usable one. Returns True if so."""
         readable = [
-            name for name in self.folder.readable_snapshots() if _parse_snapshot_name(name)[0] >= self.log_bounds[0]
+            name for name in self.directory.readable_snapshots() if _parse_snapshot_name(name)[0] >= self.log_bounds[0]
         ]
         if len(readable) < 2:
             return False
         name = readable[-1]
-        size = len(self.folder.files[name])
+        size = len(self.directory.files[name])
         if self._rng.random() < 0.3:
-            self.folder.truncate(name, self._rng.randrange(size))
+            self.directory.truncate(name, self._rng.randrange(size))
         else:
-            self.folder.flip_bit(name, self._rng.randrange(size), self._rng.randrange(8))
+            self.directory.flip_bit(name, self._rng.randrange(size), self._rng.randrange(8))
         return True
 
     @property
@@ -214,11 +216,11 @@ class Disk(MemoryLog):
 
     def lose_snapshots(self, *, corrupt):
         """Delete all snapshots of a stopped node or, with `corrupt`, corrupt all of them."""
-        for name in self.folder.snapshot_names:
+        for name in self.directory.snapshot_names:
             if corrupt:
-                self.folder.flip_bit(name, self._rng.randrange(len(self.folder.files[name])))
+                self.directory.flip_bit(name, self._rng.randrange(len(self.directory.files[name])))
             else:
-                del self.folder.files[name]
+                del self.directory.files[name]
         self.counts["snapshots_lost"] += 1
 
     def fail_next_write(self, mark_failure=NEVER):
@@ -234,32 +236,32 @@ class Disk(MemoryLog):
     def fail_next_snapshot(self):
         """Fail the next write or rename of a snapshot with an I/O error."""
         operation, when = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
-        self.folder.fail_next(operation, when)
+        self.directory.fail_next(operation, when)
 
     def fail_snapshot_read(self, successes_first):
         """Fail a snapshot read with an I/O error, after `successes_first` successful reads."""
-        self.folder.fail_next(READ, successes_first=successes_first)
+        self.directory.fail_next(READ, successes_first=successes_first)
 
     def _protect_last_usable_snapshot(self):
         """Disarm a read fault if only one snapshot is usable, because the node would then correctly fail to start."""
-        if READ not in self.folder.armed_operations:
+        if READ not in self.directory.armed_operations:
             return
         current_log = self._log_at(self.database.durable_batch_count)
         recovered = current_log.open()
         if recovered.purged.index and sum(self._match_snapshots_to_log(recovered, current_log)) < 2:
-            self.folder.disarm(READ)
+            self.directory.disarm(READ)
         current_log.close()
 
     def has_failed(self):
         """Whether an injected failure has occurred since the last boot."""
-        return self._has_injected_failure or self.folder.failure_count > self._folder_failures_at_boot
+        return self._has_injected_failure or self.directory.failure_count > self._snapshot_failures_at_boot
 
     def heal(self):
         """End all disk faults. An fsync that already hangs still completes at its scheduled time."""
         self.max_extra_sync_us = 0
         self.hangs_until = 0
         self.low_space_until = 0
-        self.folder.heal()
+        self.directory.heal()
         if self._is_failure_armed:
             self._is_failure_armed = False
             self.database.fail_next_write(NEVER)
@@ -318,13 +320,13 @@ class Disk(MemoryLog):
         """Return a copy of the whole disk of a stopped node, for `revert`."""
         return (
             self.database.copy_at(self.database.durable_batch_count),
-            deepcopy(self.mark.folder.files),
-            deepcopy(self.folder.files),
+            deepcopy(self.mark.directory.files),
+            deepcopy(self.directory.files),
         )
 
     def revert(self, image):
         """Replace the whole disk of a stopped node with a copy. Nothing on the disk reveals that."""
-        self.database, self.mark.folder.files, self.folder.files = image
+        self.database, self.mark.directory.files, self.directory.files = image
         self.database.syncs_take_time = True
         self._refresh_bounds()
 
@@ -336,11 +338,11 @@ class Disk(MemoryLog):
         if self.mark.read_mark() is None:
             # On a real full disk, deleting the ballast file frees the space for this write.
             fill_generation, self.fill_generation = self.fill_generation, 0
-            self.mark.folder.syncs_take_time = False
+            self.mark.directory.syncs_take_time = False
             self.mark.create(
                 durable_mark.initial_slots(durable_mark.DurableMark(node_id=old_node_id, cluster_id=cluster_id))
             )
-            self.mark.folder.syncs_take_time = True
+            self.mark.directory.syncs_take_time = True
             self.fill_generation = fill_generation
             self._pending_changes.clear()
         recovered = self._log_at(self.database.durable_batch_count).open()
@@ -393,7 +395,7 @@ class Disk(MemoryLog):
         if corruption_kind == 0:
             self.mark.delete_file()
         elif corruption_kind == 1:
-            self.mark.folder.truncate(durable_mark.FILE_NAME, 0)
+            self.mark.directory.truncate(durable_mark.FILE_NAME, 0)
         else:
             for slot_index in (0, 1):
                 self.mark.corrupt_slot(slot_index)
@@ -403,7 +405,7 @@ class Disk(MemoryLog):
 
     def open(self):
         self._has_injected_failure = False
-        self._folder_failures_at_boot = self.folder.failure_count
+        self._snapshot_failures_at_boot = self.directory.failure_count
         return super().open()
 
     def write(self, writes):
@@ -429,13 +431,13 @@ class Disk(MemoryLog):
 
     @contextmanager
     def _track_mark_write(self):
-        unsynced_before = self.mark.folder.unsynced
+        unsynced_before = self.mark.directory.unsynced
         with self._track_injected_failure():
             try:
                 yield
             finally:
                 # A failed write may still have taken effect.
-                if self.mark.folder.unsynced > unsynced_before:
+                if self.mark.directory.unsynced > unsynced_before:
                     self._pending_changes.append(None)
 
     @contextmanager

@@ -22,7 +22,7 @@ class FullDisks:
         duration_us = rng.randrange(200 * MS, 6 * SECOND)
         for node in nodes:
             node.disk.fill_generation += 1
-            node.disk.folder.is_full = True
+            node.disk.directory.is_full = True
             self._schedule.after(
                 duration_us, self._free_space, node, node.disk.fill_generation, rng.randrange(RESTART_MAX_US)
             )
@@ -37,7 +37,7 @@ class FullDisks:
         if node.disk.fill_generation != fill_generation:
             return
         node.disk.fill_generation = 0
-        node.disk.folder.is_full = False
+        node.disk.directory.is_full = False
         if node.is_up and node.read_only:
             node.crash()
             node.counts["restarts_with_free_space"] += 1

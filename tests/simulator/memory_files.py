@@ -1,7 +1,7 @@
 """An in-memory directory on a disk that can lose data, fail and corrupt files.
 
-A `MemoryFolder` is the directory and its disk. It outlives the processes that use it, each through its own `MarkFile`
-or `SnapshotDir`. All code above the file layer is the real code.
+A `MemoryDirectory` is the directory and its disk. It outlives the processes that use it, each through its own
+`MarkFile` or `SnapshotDir`. All code above the file layer is the real code.
 
 A crash reverts the unsynced changes to finished files, except for a prefix of them; the change after that prefix may be
 torn. Unfinished files, and files that were renamed before they were synced, are each kept, truncated or lost, according
@@ -31,7 +31,7 @@ SYNC = "sync"
 
 
 def _do_nothing():
-    """The default of `MemoryFolder.on_open`."""
+    """The default of `MemoryDirectory.on_open`."""
 
 
 class _Change(NamedTuple):
@@ -43,7 +43,7 @@ class _Change(NamedTuple):
     offset: int = 0
 
 
-class MemoryFolder(FileSystem):
+class MemoryDirectory(FileSystem):
     """Files by name; the directory part of a path is ignored. A name that ends in `.tmp` is an unfinished file."""
 
     def __init__(self):
@@ -216,22 +216,22 @@ class MemoryFolder(FileSystem):
 class _MemoryFile(WritableFile):
     """A file that is open for writing."""
 
-    def __init__(self, folder, name):
-        self._folder = folder
+    def __init__(self, directory, name):
+        self._memory_dir = directory
         self._name = name
-        self._content = folder.files[name]
+        self._content = directory.files[name]
         self.size = len(self._content)
 
     def write(self, data, offset):
         try:
-            self._folder.raise_if_armed(WRITE)
+            self._memory_dir.raise_if_armed(WRITE)
         except OSError:
             if offset == self.size:
                 # A failed append leaves a partial write.
                 _write_at(self._content, data[: len(data) // 2], offset)
             raise
-        self._folder.record_change(self._name, data, offset)
-        self._folder.dirty.add(self._name)
+        self._memory_dir.record_change(self._name, data, offset)
+        self._memory_dir.dirty.add(self._name)
         _write_at(self._content, data, offset)
         self.size = len(self._content)
 
@@ -240,9 +240,9 @@ class _MemoryFile(WritableFile):
         self.size = 0
 
     def sync(self):
-        self._folder.raise_if_armed(SYNC)
-        self._folder.dirty.discard(self._name)
-        self._folder.sync_directory(Path())
+        self._memory_dir.raise_if_armed(SYNC)
+        self._memory_dir.dirty.discard(self._name)
+        self._memory_dir.sync_directory(Path())
 
     def close(self):
         """See WritableFile. There is no resource to release."""
@@ -251,53 +251,53 @@ class _MemoryFile(WritableFile):
 class _MemoryPath:
     """A readable file with the `open` method of a Path."""
 
-    def __init__(self, folder, name):
-        self._folder = folder
+    def __init__(self, directory, name):
+        self._memory_dir = directory
         self.name = name
 
     def open(self, _mode, /):
-        self._folder.raise_if_armed(READ)
-        if self.name not in self._folder.files:
+        self._memory_dir.raise_if_armed(READ)
+        if self.name not in self._memory_dir.files:
             raise _not_found_error()
-        return io.BytesIO(bytes(self._folder.files[self.name]))
+        return io.BytesIO(bytes(self._memory_dir.files[self.name]))
 
     def __str__(self):
         return self.name
 
 
 class MemorySnapshots(SnapshotDir):
-    """One process's handle on the snapshots in a `MemoryFolder`."""
+    """One process's handle on the snapshots in a `MemoryDirectory`."""
 
-    def __init__(self, folder, cluster_id):
-        super().__init__(Path("memory"), cluster_id, folder)
-        self._folder = folder
+    def __init__(self, directory, cluster_id):
+        super().__init__(Path("memory"), cluster_id, directory)
+        self._memory_dir = directory
 
     def _set_aside(self, names):
         for name in names:
-            del self._folder.files[name]
+            del self._memory_dir.files[name]
 
 
 class MemoryMark(MarkFile):
-    """An initialized durable mark in its own `MemoryFolder`."""
+    """An initialized durable mark in its own `MemoryDirectory`."""
 
     def __init__(self):
-        self.folder = MemoryFolder()
-        super().__init__(Path(durable_mark.FILE_NAME), self.folder)
+        self.directory = MemoryDirectory()
+        super().__init__(Path(durable_mark.FILE_NAME), self.directory)
         super().create(initial_slots(DurableMark()))
 
     def fail_next_write(self, when=BEFORE):
         """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
         if when == NEVER:
-            self.folder.heal()
+            self.directory.heal()
         else:
-            self.folder.fail_next(WRITE if when == BEFORE else SYNC)
+            self.directory.fail_next(WRITE if when == BEFORE else SYNC)
 
     def corrupt_slot(self, slot_index):
         offset = SLOT_OFFSETS[slot_index]
-        self.folder.files[durable_mark.FILE_NAME][offset : offset + SLOT_BYTES] = bytes(SLOT_BYTES)
+        self.directory.files[durable_mark.FILE_NAME][offset : offset + SLOT_BYTES] = bytes(SLOT_BYTES)
 
     def delete_file(self):
-        del self.folder.files[durable_mark.FILE_NAME]
+        del self.directory.files[durable_mark.FILE_NAME]
 
 
 def _write_at(content, data, offset):

@@ -282,7 +282,7 @@ class Node:
             self._env.report_fact(LogStartMoved(self.node_id, *change))
 
     def _snapshots(self):
-        return MemorySnapshots(self.disk.folder, self.founding.cluster_id)
+        return MemorySnapshots(self.disk.directory, self.founding.cluster_id)
 
     def _on_snapshot_loaded(self, machine):
         self._env.report_fact(SnapshotLoaded(self.node_id, machine.applied_index, state_digest(machine)))

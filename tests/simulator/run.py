@@ -126,7 +126,7 @@ def _build_report(simulation):
     effects["clocks_drifted"] = sum(node.clock_error_ms > 0 for node in simulation.nodes.values())
     for node in simulation.nodes.values():
         effects += node.disk.counts
-        injected_failures = node.disk.folder.injected_failures
+        injected_failures = node.disk.directory.injected_failures
         effects["snapshot_writes_failed"] += injected_failures[WRITE] + injected_failures[COMMIT]
         effects["snapshot_reads_failed"] += injected_failures[READ]
     effects["slow_syncs"] = sum(node.disk.slow_syncs for node in simulation.nodes.values())

@@ -91,12 +91,12 @@ class DivergenceScenario:
             return False
         followers = [node for node in self.simulation.nodes.values() if node.is_up and node.role.role == "follower"]
         for node in followers:
-            files = [bytes(node.disk.folder.files[name]) for name in node.disk.folder.snapshot_names]
+            files = [bytes(node.disk.directory.files[name]) for name in node.disk.directory.snapshot_names]
             # A node with its whole log would immediately rebuild the correct state.
             is_purged = node.disk.log_bounds[0] and not node.disk.unsynced
             if is_purged and files and all(TRUE_VALUE in file and b"later" in file for file in files):
                 node.crash()
-                assert falsify(MemorySnapshots(node.disk.folder, CLUSTER_ID)) == len(files)
+                assert falsify(MemorySnapshots(node.disk.directory, CLUSTER_ID)) == len(files)
                 self.victim = node
                 self.simulation.checks.view.corrupted_nodes.add(node.node_id)
                 node.boot()

@@ -24,7 +24,7 @@ from danube_raft.storage.recovery import LogBase
 from danube_raft.wire import local
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry, HardState
 from tests.simulator.disk import Disk, LogStartChange
-from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
+from tests.simulator.memory_files import MemoryDirectory, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE
 from tests.simulator.network import Network
 from tests.simulator.process import MonotonicClock, Process
@@ -307,7 +307,7 @@ def disk_with_entries(entry_count, seed=1):
 
 
 def write_test_snapshot(disk, index):
-    writer = MemorySnapshots(disk.folder, 77).writer(index, 1, ZERO_CHAIN)
+    writer = MemorySnapshots(disk.directory, 77).writer(index, 1, ZERO_CHAIN)
     writer.write(b"state" * 50)
     return writer.commit()
 
@@ -345,7 +345,7 @@ def test_snapshot_install_point_is_durable_only_after_fsync():
 
 def loadable_snapshot_indexes(disk):
     """Return the indexes of the snapshots that a starting node can read."""
-    store = MemorySnapshots(disk.folder, 77)
+    store = MemorySnapshots(disk.directory, 77)
     store.open()
     return [meta.index for meta in store.list_snapshots().candidates]
 
@@ -357,7 +357,7 @@ def test_read_fault_spares_the_only_usable_snapshot():
     write_test_snapshot(disk, 8)
     disk.purge(6, LogBase())
     disk.finish_sync()
-    writer = MemorySnapshots(disk.folder, 77).writer(9, 2, ZERO_CHAIN)
+    writer = MemorySnapshots(disk.directory, 77).writer(9, 2, ZERO_CHAIN)
     writer.write(b"of another log")
     writer.commit()
     for successes_first in range(3):
@@ -377,7 +377,7 @@ def test_slow_job_writes_the_same_snapshot_in_more_steps():
     def run_job(start_job):
         job = start_job(
             SNAPSHOT_CHILD,
-            partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryFolder(), 77), Counter()), machine),
+            partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryDirectory(), 77), Counter()), machine),
         )
         job.send_input(ZERO_CHAIN)
         for polls in itertools.count(1):

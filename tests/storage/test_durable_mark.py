@@ -154,12 +154,12 @@ def test_failed_write_may_persist_and_blocks_later_writes(when, expected_seq):
     """As when pwrite succeeds and the fsync fails, the caller cannot tell whether the write took effect."""
     mark = MemoryMark()
     mark.create(slots(1, 0))
-    mark.folder.syncs_take_time = True
+    mark.directory.syncs_take_time = True
     mark.fail_next_write(when)
     for seq in (2, 3):
         with pytest.raises(DiskFailed):
             mark.write(1, slots(seq, seq)[0])
-    assert mark.folder.unsynced == expected_seq - 1, "the write is not durable"
+    assert mark.directory.unsynced == expected_seq - 1, "the write is not durable"
     mark.close()
     stored_slots = mark.read_slots()
     current = newest_slot(stored_slots)
@@ -173,15 +173,15 @@ def test_failed_write_may_persist_and_blocks_later_writes(when, expected_seq):
 def test_crash_keeps_prefix_and_tears_at_most_one_slot():
     mark = MemoryMark()
     mark.create(slots(1, 0))
-    mark.folder.syncs_take_time = True
+    mark.directory.syncs_take_time = True
     slot_2, slot_3, slot_4 = (slots(seq, seq)[0] for seq in (2, 3, 4))
     for slot_index, slot in ((1, slot_2), (0, slot_3), (1, slot_4)):
         mark.write(slot_index, slot)
     assert mark.read_slots() == (slot_3, slot_4)
-    mark.folder.discard_unsynced(2, torn=True)
+    mark.directory.discard_unsynced(2, torn=True)
     torn = mark.read_slots()
     assert newest_slot(torn) == (3, 0, DurableMark(LogPosition(3, 1, bytes(16))))
     assert decode(torn[1]) is None
     mark.write(1, slot_4)
-    mark.folder.discard_unsynced()
+    mark.directory.discard_unsynced()
     assert mark.read_slots() == torn

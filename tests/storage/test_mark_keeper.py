@@ -319,7 +319,7 @@ def test_loss_of_unmarked_entry_is_not_detected(node):
 
 def test_unreadable_mark_raises_disk_failed(node):
     node.stop()
-    node.mark_file.folder.fail_next(READ)
+    node.mark_file.directory.fail_next(READ)
     with pytest.raises(DiskFailed):
         node.open()
 

@@ -19,7 +19,7 @@ from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta
 from danube_raft.storage.snapshot_store import SnapshotDir
-from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryFolder, MemorySnapshots
+from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryDirectory, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE
 
 FRAME = 20
@@ -42,9 +42,9 @@ class DiskVersusMemory(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.directory = Path(tempfile.mkdtemp(prefix="danube-twins-")) / "snapshots"
-        self.folder = MemoryFolder()
+        self.memory_dir = MemoryDirectory()
         self.real = SnapshotDir(self.directory, CLUSTER)
-        self.memory = MemorySnapshots(self.folder, CLUSTER)
+        self.memory = MemorySnapshots(self.memory_dir, CLUSTER)
         self.metas = []
 
     def teardown(self):
@@ -103,20 +103,20 @@ class DiskVersusMemory(RuleBasedStateMachine):
 
         self.run_on_both(action)
 
-    @precondition(lambda self: self.folder.snapshot_names)
+    @precondition(lambda self: self.memory_dir.snapshot_names)
     @rule(data=st.data(), should_truncate=st.booleans())
     def damage(self, data, should_truncate):
-        name = data.draw(st.sampled_from(self.folder.snapshot_names))
-        size = len(self.folder.files[name])
+        name = data.draw(st.sampled_from(self.memory_dir.snapshot_names))
+        size = len(self.memory_dir.files[name])
         if size == 0:
             return
         offset = data.draw(st.integers(0, size - 1))
         path = self.directory / name
         if should_truncate:
-            self.folder.truncate(name, offset)
+            self.memory_dir.truncate(name, offset)
             path.write_bytes(path.read_bytes()[:offset])
         else:
-            self.folder.flip_bit(name, offset, offset % 8)
+            self.memory_dir.flip_bit(name, offset, offset % 8)
             content = bytearray(path.read_bytes())
             content[offset] ^= 1 << offset % 8
             path.write_bytes(content)
@@ -137,13 +137,13 @@ class DiskVersusMemory(RuleBasedStateMachine):
     @rule()
     def restart(self):
         self.real = SnapshotDir(self.directory, CLUSTER)
-        self.memory = MemorySnapshots(self.folder, CLUSTER)
+        self.memory = MemorySnapshots(self.memory_dir, CLUSTER)
         self.run_on_both(lambda store: store.open())
 
     @invariant()
     def files_are_equal(self):
         on_disk = {path.name: path.read_bytes() for path in self.directory.iterdir()}
-        assert {name: bytes(data) for name, data in self.folder.files.items()} == on_disk
+        assert {name: bytes(data) for name, data in self.memory_dir.files.items()} == on_disk
 
     @invariant()
     def listings_are_equal(self):
@@ -163,93 +163,93 @@ TestMemorySnapshotsMatchDisk.settings = settings(
 
 
 @pytest.fixture
-def folder():
-    return MemoryFolder()
+def memory_dir():
+    return MemoryDirectory()
 
 
-def write_snapshot(folder, index=5):
-    writer = MemorySnapshots(folder, CLUSTER).writer(index, 1, CHAIN)
+def write_snapshot(memory_dir, index=5):
+    writer = MemorySnapshots(memory_dir, CLUSTER).writer(index, 1, CHAIN)
     writer.write(b"payload" * 10)
     return writer.commit()
 
 
 @pytest.mark.parametrize(("operation", "when"), [(WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER), (READ, BEFORE)])
-def test_injected_failure_happens_once(folder, operation, when):
+def test_injected_failure_happens_once(memory_dir, operation, when):
     """A failed commit leaves either the whole file or nothing, and callers must handle both."""
-    meta = write_snapshot(folder)
-    folder.fail_next(operation, when)
-    store = MemorySnapshots(folder, CLUSTER)
-    attempt = (lambda: list(store.read(meta))) if operation == READ else (lambda: write_snapshot(folder, 6))
+    meta = write_snapshot(memory_dir)
+    memory_dir.fail_next(operation, when)
+    store = MemorySnapshots(memory_dir, CLUSTER)
+    attempt = (lambda: list(store.read(meta))) if operation == READ else (lambda: write_snapshot(memory_dir, 6))
     with pytest.raises(DiskFailed):
         attempt()
-    assert not folder.armed_operations
-    assert not folder.unfinished
-    assert len(folder.snapshot_names) == 1 + (when == AFTER)
-    write_snapshot(folder, 7)
+    assert not memory_dir.armed_operations
+    assert not memory_dir.unfinished
+    assert len(memory_dir.snapshot_names) == 1 + (when == AFTER)
+    write_snapshot(memory_dir, 7)
     assert store.list_snapshots().candidates[0].index == 7
 
 
-def test_injected_failure_waits_for_given_call_count(folder):
-    folder.fail_next(READ, successes_first=2)
-    write_snapshot(folder)
-    assert folder.armed_operations == {READ}
-    folder.raise_if_armed(READ)
-    folder.raise_if_armed(READ)
+def test_injected_failure_waits_for_given_call_count(memory_dir):
+    memory_dir.fail_next(READ, successes_first=2)
+    write_snapshot(memory_dir)
+    assert memory_dir.armed_operations == {READ}
+    memory_dir.raise_if_armed(READ)
+    memory_dir.raise_if_armed(READ)
     with pytest.raises(OSError, match="Input/output"):
-        folder.raise_if_armed(READ)
-    folder.raise_if_armed(READ)
-    assert folder.injected_failures == {READ: 1}
-    assert not folder.armed_operations
+        memory_dir.raise_if_armed(READ)
+    memory_dir.raise_if_armed(READ)
+    assert memory_dir.injected_failures == {READ: 1}
+    assert not memory_dir.armed_operations
 
 
-def test_one_injected_failure_can_be_canceled(folder):
-    folder.fail_next(READ)
-    folder.fail_next(COMMIT)
-    folder.disarm(READ)
-    assert folder.armed_operations == {COMMIT}
+def test_one_injected_failure_can_be_canceled(memory_dir):
+    memory_dir.fail_next(READ)
+    memory_dir.fail_next(COMMIT)
+    memory_dir.disarm(READ)
+    assert memory_dir.armed_operations == {COMMIT}
 
 
-def test_heal_cancels_injected_failures(folder):
-    folder.fail_next(COMMIT)
-    folder.heal()
-    assert write_snapshot(folder).index == 5
+def test_heal_cancels_injected_failures(memory_dir):
+    memory_dir.fail_next(COMMIT)
+    memory_dir.heal()
+    assert write_snapshot(memory_dir).index == 5
 
 
-def test_crash_keeps_truncates_or_loses_unfinished_file(folder):
+def test_crash_keeps_truncates_or_loses_unfinished_file(memory_dir):
     """All three outcomes must occur, or the simulator would never exercise them."""
-    write_snapshot(folder)
-    store = MemorySnapshots(folder, CLUSTER)
+    write_snapshot(memory_dir)
+    store = MemorySnapshots(memory_dir, CLUSTER)
     outcomes = set()
     for seed in range(40):
         store.writer(6, 1, CHAIN).write(b"payload" * 10)
-        (name,) = folder.unfinished
+        (name,) = memory_dir.unfinished
         assert name.endswith(TEMP_SUFFIX)
-        before = bytes(folder.files[name])
-        folder.crash(random.Random(seed))
-        after = folder.files.get(name)
+        before = bytes(memory_dir.files[name])
+        memory_dir.crash(random.Random(seed))
+        after = memory_dir.files.get(name)
         outcomes.add("lost" if after is None else "kept" if after == before else "cut")
         assert after is None or before.startswith(after)
         assert [meta.index for meta in store.list_snapshots().candidates] == [5]
     assert outcomes == {"lost", "kept", "cut"}
 
 
-def test_crash_can_truncate_file_renamed_before_fsync(folder, monkeypatch):
+def test_crash_can_truncate_file_renamed_before_fsync(memory_dir, monkeypatch):
     """The simulator notices a snapshot that is renamed before it is durable."""
-    monkeypatch.setattr(type(folder.open(Path("x.tmp"), create=True)), "sync", lambda _: None)
+    monkeypatch.setattr(type(memory_dir.open(Path("x.tmp"), create=True)), "sync", lambda _: None)
     outcomes = set()
     for seed in range(40):
-        meta = write_snapshot(folder)
-        before = len(folder.files[meta.name])
-        folder.crash(random.Random(seed))
-        outcomes.add(len(folder.files.get(meta.name, b"")) == before)
+        meta = write_snapshot(memory_dir)
+        before = len(memory_dir.files[meta.name])
+        memory_dir.crash(random.Random(seed))
+        outcomes.add(len(memory_dir.files.get(meta.name, b"")) == before)
     assert outcomes == {True, False}
 
 
-def test_truncated_transfer_resumes_and_is_verified(folder):
+def test_truncated_transfer_resumes_and_is_verified(memory_dir):
     """Otherwise a partial file could be mistaken for a complete one."""
-    meta = write_snapshot(folder)
-    content = bytes(folder.files[meta.name])
-    other = MemoryFolder()
+    meta = write_snapshot(memory_dir)
+    content = bytes(memory_dir.files[meta.name])
+    other = MemoryDirectory()
     MemorySnapshots(other, CLUSTER).start_receiving(meta).receive(0, content[:30])
     (name,) = other.unfinished
     other.truncate(name, 20)

@@ -5,8 +5,8 @@
     surface.json    every name, option, setting, route, metric and operation (`surface.py`)
 
 Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
-changes, and `released_versions.sha256` has the checksum of each of its files. A folder without checksums belongs to an
-upcoming release.
+changes, and `released_versions.sha256` has the checksum of each of its files. A directory without checksums belongs to
+an upcoming release.
 """
 
 import argparse
@@ -112,7 +112,7 @@ def _fill(store):
 
 
 def _next_release():
-    """The folder of the release named on the command line. Exits unless that is an unreleased version."""
+    """The directory of the release named on the command line. Exits unless that is an unreleased version."""
     parser = argparse.ArgumentParser(
         "scripts/record",
         description="Write the compatibility fixture of this version: its data directory, messages and public API.",
@@ -128,7 +128,7 @@ def _next_release():
 
 def main():
     """Write or replace the fixture of the next release."""
-    folder = _next_release()
+    directory = _next_release()
     frames = pack_samples()
     settings = {
         "snapshot_log_bytes": 2_000,
@@ -144,12 +144,12 @@ def main():
                 if client.operation_kind(op) != INTERNAL and op != "watch_credit":  # which has no reply
                     frames["reply", op] = _reply(node.endpoint, op, frames)
             node.kill_all()
-        shutil.rmtree(folder, ignore_errors=True)
-        shutil.copytree(node.data_dir, folder / "node", ignore=shutil.ignore_patterns(*RECREATED_FILES))
+        shutil.rmtree(directory, ignore_errors=True)
+        shutil.copytree(node.data_dir, directory / "node", ignore=shutil.ignore_patterns(*RECREATED_FILES))
     lines = [f"{kind} {name} {frame.hex()}\n" for (kind, name), frame in frames.items()]
-    (folder / "frames.txt").write_text("".join(lines))
-    (folder / "surface.json").write_text(format_surface(surface()))
-    sys.stdout.write(f"recorded {folder}\n")
+    (directory / "frames.txt").write_text("".join(lines))
+    (directory / "surface.json").write_text(format_surface(surface()))
+    sys.stdout.write(f"recorded {directory}\n")
 
 
 if __name__ == "__main__":

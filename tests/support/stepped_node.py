@@ -33,7 +33,7 @@ from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
-from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
+from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
 
 NODE_ID = 1
@@ -47,7 +47,7 @@ class MemoryDisk(NamedTuple):
 
     log: MemoryLog
     mark: MemoryMark
-    folder: MemoryFolder
+    directory: MemoryDirectory
     boot_epoch: int
 
 
@@ -60,7 +60,7 @@ class SteppedNode:
         self.founding = founding
         self.replaces = ()
         """Earlier ids of this node."""
-        self._memory_disk = memory_disk or MemoryDisk(MemoryLog(), MemoryMark(), MemoryFolder(), 0)
+        self._memory_disk = memory_disk or MemoryDisk(MemoryLog(), MemoryMark(), MemoryDirectory(), 0)
         self.boot_epoch = self._memory_disk.boot_epoch
         self.now = now
         self.wall_ms = 1_700_000_000_000
@@ -101,7 +101,7 @@ class SteppedNode:
     def _open_disks(self):
         self.disk = self._memory_disk.log
         self.mark = self._memory_disk.mark
-        self.snapshots = MemorySnapshots(self._memory_disk.folder, CLUSTER_ID)
+        self.snapshots = MemorySnapshots(self._memory_disk.directory, CLUSTER_ID)
 
     def surviving_disk(self):
         """The disk of this closed node, for use by a later node."""

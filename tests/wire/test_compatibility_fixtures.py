@@ -72,14 +72,14 @@ def test_released_fixtures_are_unchanged():
 
 def test_fixture_check_reports_changed_missing_and_added_files(tmp_path):
     shutil.copy(FIXTURES_DIR / CHECKSUMS, tmp_path)
-    folder = shutil.copytree(FIXTURES_DIR / "0.1.0", tmp_path / "0.1.0")
+    directory = shutil.copytree(FIXTURES_DIR / "0.1.0", tmp_path / "0.1.0")
     (tmp_path / "9.0.0").mkdir()
     (tmp_path / "9.0.0" / "frames.txt").touch()
     assert released_versions(tmp_path) == released_versions()
     assert [problem for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == []
-    (folder / "frames.txt").write_text("")
-    (folder / "node" / "format.json").unlink()
-    (folder / "node" / "new").touch()
+    (directory / "frames.txt").write_text("")
+    (directory / "node" / "format.json").unlink()
+    (directory / "node" / "new").touch()
     assert [problem.partition(":")[0] for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == [
         "tests/data/0.1.0/frames.txt has changed, but 0.1.0 is released",
         "tests/data/0.1.0/node/format.json is gone, but 0.1.0 is released",

@@ -23,7 +23,7 @@ from danube_raft.errors import DiskFailed
 from danube_raft.node.handler import KV
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
-from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
+from tests.simulator.memory_files import MemoryDirectory, MemorySnapshots
 
 BACKOFF_MS = SMALL_LIMITS.snapshot_backoff_max_ms
 
@@ -269,11 +269,11 @@ def test_truncated_snapshot_yields_empty_chunk(tmp_path, caplog):
 
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_first_chunk_reopens_replaced_snapshot(tmp_path, in_memory):
-    store = MemorySnapshots(folder := MemoryFolder(), CLUSTER) if in_memory else open_store(tmp_path)
+    store = MemorySnapshots(directory := MemoryDirectory(), CLUSTER) if in_memory else open_store(tmp_path)
     meta = add_snapshot(store, 9)
     original = store.read_chunk(meta, 0, 1 << 20)
     if in_memory:
-        folder.flip_bit(meta.name, 70)
+        directory.flip_bit(meta.name, 70)
     else:
         flip_bit(store.path(meta), 70)
     snapshot_io = SnapshotIo(store, CLUSTER)
@@ -295,13 +295,13 @@ SMALL_SNAPSHOTS = replace(
 
 def corrupt_snapshots(node, corruption):
     """Damage all snapshots of a running node."""
-    folder = node.surviving_disk().folder
-    assert len(folder.snapshot_names) == 2
-    for name in folder.snapshot_names:
+    directory = node.surviving_disk().directory
+    assert len(directory.snapshot_names) == 2
+    for name in directory.snapshot_names:
         if corruption == "flip":
-            folder.flip_bit(name, len(folder.files[name]) // 2)
+            directory.flip_bit(name, len(directory.files[name]) // 2)
         else:
-            folder.truncate(name, len(folder.files[name]) // 2)
+            directory.truncate(name, len(directory.files[name]) // 2)
 
 
 @pytest.mark.parametrize("corruption", ["flip", "cut"])

@@ -14,7 +14,7 @@ from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
-from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
+from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
 
 LOW_SPACE = local.FreeSpace(511 * MIB)
@@ -26,7 +26,7 @@ AMPLE_SPACE = local.FreeSpace(10_000 * MIB)
 
 def test_log_writer_measures_free_space_periodically():
     free_bytes = [3 * MIB, 2 * MIB, 1 * MIB]
-    snapshot_io = SnapshotIo(MemorySnapshots(MemoryFolder(), 7), 7)
+    snapshot_io = SnapshotIo(MemorySnapshots(MemoryDirectory(), 7), 7)
     writer = LogWriter(
         Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), snapshot_io, free_bytes=lambda: free_bytes[0]
     )

@@ -14,7 +14,7 @@ from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.wire import local
-from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
+from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
 
 
 def plant_leader_snapshot(directory, *entries):
@@ -64,21 +64,21 @@ def test_install_frees_old_state_without_garbage_collection(tmp_path):
 
 def test_read_error_during_install_is_not_treated_as_corruption():
     """If the snapshot counted as corrupt, the node would request it from the leader again."""
-    folder, machine = MemoryFolder(), machine_after(*puts(1, 20))
-    store = MemorySnapshots(folder, 77)
+    directory, machine = MemoryDirectory(), machine_after(*puts(1, 20))
+    store = MemorySnapshots(directory, 77)
     writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN)
     writer.write(encode_snapshot(machine))
     meta = writer.commit()
     files = SnapshotFiles(store, Counter())
     for successful_reads in range(3):
-        folder.fail_next(READ, successes_first=successful_reads)
+        directory.fail_next(READ, successes_first=successful_reads)
         with pytest.raises(DiskFailed):
             files.install(meta.index, meta.term)
-    assert not folder.armed_operations
+    assert not directory.armed_operations
     assert encode_snapshot(files.install(meta.index, meta.term)) == encode_snapshot(machine)
     with pytest.raises(StateLost, match="is missing"):
         files.install(meta.index + 1, meta.term)
-    folder.flip_bit(meta.name, 0)
+    directory.flip_bit(meta.name, 0)
     with pytest.raises(StateLost, match="header"):
         files.install(meta.index, meta.term)
 

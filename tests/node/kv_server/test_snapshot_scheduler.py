@@ -28,7 +28,7 @@ from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.snapshot_file import MAGIC
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
-from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
+from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
 
 # ---------------------------------------------------------------- startup
 
@@ -130,19 +130,19 @@ def test_newer_format_snapshot_is_not_counted_as_corrupt(tmp_path):
 
 def test_unreadable_snapshot_is_not_counted_as_corrupt():
     """The next start may be able to read the snapshot."""
-    folder = MemoryFolder()
-    store = MemorySnapshots(folder, CLUSTER_ID)
+    directory = MemoryDirectory()
+    store = MemorySnapshots(directory, CLUSTER_ID)
     for index in (10, 20):
         writer = store.writer(index, 1, ZERO_CHAIN)
         writer.write(encode_snapshot(machine_after(*puts(1, index))))
         writer.commit()
     name = store.list_snapshots().candidates[0].name
-    folder.fail_next(READ)
+    directory.fail_next(READ)
     node = SteppedKv(Path(), boot_epoch=2, store=store)
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable_name=name)]
     node = SteppedKv(Path(), boot_epoch=3, store=store)
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1), (10, 1)))]
-    folder.fail_next(READ)
+    directory.fail_next(READ)
     node.receive_from_consensus(local.LoadSnapshot(20, 1))
     assert node.pop_sent(local.SnapshotsFound) == [local.SnapshotsFound(((10, 1),), unreadable_name=name)]
     assert node.counters["snapshots_damaged"] == 0

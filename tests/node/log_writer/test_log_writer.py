@@ -34,7 +34,7 @@ from danube_raft.wire.local import (
     StageChunk,
     Write,
 )
-from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
+from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
 
 MAX_BYTES = 1 << 30
@@ -72,7 +72,7 @@ def make_boot(config=None, pid=42, read_only=False):
 
 
 def make_snapshot_io(snapshots=None):
-    return SnapshotIo(snapshots or MemorySnapshots(MemoryFolder(), CLUSTER), CLUSTER)
+    return SnapshotIo(snapshots or MemorySnapshots(MemoryDirectory(), CLUSTER), CLUSTER)
 
 
 def make_writer(log, snapshots=None, config=None, pid=42):
@@ -470,7 +470,7 @@ def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
     """Otherwise a slow receiver would never get a whole snapshot. The disk space is released afterwards."""
     store = source[0]
     if in_memory:
-        store = MemorySnapshots(MemoryFolder(), CLUSTER)
+        store = MemorySnapshots(MemoryDirectory(), CLUSTER)
         add_snapshot(store, 9)
     content = store.read_chunk(source[1], 0, 1 << 20)
     snapshot_io = SnapshotIo(store, CLUSTER)

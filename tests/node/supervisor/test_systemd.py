@@ -17,10 +17,10 @@ pytestmark = pytest.mark.process
 @pytest.fixture
 def systemd(monkeypatch):
     # The path of a socket must be short.
-    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as port:
-        port.bind(f"{folder}/notify")
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as port:
+        port.bind(f"{directory}/notify")
         port.settimeout(WAIT_S)
-        monkeypatch.setenv("NOTIFY_SOCKET", f"{folder}/notify")
+        monkeypatch.setenv("NOTIFY_SOCKET", f"{directory}/notify")
         monkeypatch.setenv("WATCHDOG_USEC", "30000000")
         yield port
 

@@ -39,7 +39,7 @@ def stored_keys(disk, cluster_id):
     """The keys that `node recover` would find on the disk of a stopped node."""
     log = MemoryLog(disk.database.copy_at(disk.database.durable_batch_count))
     last_index = log.open().last.index
-    snapshots = MemorySnapshots(disk.folder, cluster_id)
+    snapshots = MemorySnapshots(disk.directory, cluster_id)
     usable_snapshots = [
         meta for meta in snapshots.list_snapshots().candidates if log.chain_at(meta.index) == meta.chain
     ]
