@@ -198,6 +198,8 @@ def test_stale_mutant_is_an_error_and_does_not_count_as_caught(options):
         "ImportError: cannot import name 'former_name' from 'danube_raft'",
         "ModuleNotFoundError: No module named 'danube_raft.former_name'",
         "TypeError: tally() got an unexpected keyword argument 'former_name'",
+        "TypeError: Log.former_name() missing 1 required positional argument: 'now'",
+        "TypeError: former_name() takes 2 positional arguments but 3 were given",
     ],
 )
 def test_undefined_name_makes_mutant_stale_only_if_mutant_uses_it(output):

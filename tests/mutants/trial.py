@@ -42,9 +42,10 @@ MISSING_NAME = re.compile(
     r"|(?<!'NoneType' object) has no attribute '(\w+)'"
     r"|cannot import name '(\w+)'"
     r"|No module named '(?:\w+\.)*(\w+)'"
-    r"|unexpected keyword argument '(\w+)')"
+    r"|unexpected keyword argument '(\w+)'"
+    r"|(\w+)\(\) (?:missing \d+ required|takes (?:from \d+ to )?\d+ positional))"
 )
-"""Python's messages for a name that does not exist.
+"""Python's messages for a name that does not exist, and for a call that does not match the function's signature.
 
 An attribute of None is excluded, because a real bug causes that.
 """
