@@ -80,7 +80,7 @@ def test_request_with_origin_header_is_rejected(address, path, body):
 
 
 async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
-    monkeypatch.setattr(lease, "RENEWALS_MAX", 2, raising=False)
+    monkeypatch.setattr(lease, "RENEWALS_MAX", 2)
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for _ in range(3):
         call.send(ID=1)
