@@ -25,16 +25,12 @@ if TYPE_CHECKING:
         Listing,
         LockInfo,
         MetaOptions,
-        Place,
         PutResult,
         QueuePosition,
         Record,
         Revision,
-        Swapped,
         SwapResult,
-        Versioned,
         VersionedValue,
-        Written,
     )
     from danube_raft.client.state import State
     from danube_raft.client.sync.election import Election
@@ -47,6 +43,13 @@ if TYPE_CHECKING:
     from danube_raft.errors import DanubeRaftError, Fatal, Rejected, Uncertain
     from danube_raft.node.embed.node import Node
     from danube_raft.version import __version__
+
+    # mypy accepts an alias of a NamedTuple in a `case` pattern only if the alias is an import.
+    # isort: split
+    from danube_raft.client.record import PutResult as Written
+    from danube_raft.client.record import QueuePosition as Place
+    from danube_raft.client.record import SwapResult as Swapped
+    from danube_raft.client.record import VersionedValue as Versioned
 
 __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",

@@ -74,17 +74,22 @@ class Member(NamedTuple):
 
 
 class MemberChangeRecord(NamedTuple):
-    """A membership change, recorded for operators. `action` is added, removed, replaced, promoted, demoted or moved.
-
-    `wall_ms` is the leader's wall clock.
-    """
+    """A membership change, recorded for operators and returned by `member_history`."""
 
     wall_ms: int
+    """The time of the change by the leader's wall clock, as Unix time in milliseconds."""
     action: str
+    """`added`, `removed`, `replaced`, `promoted`, `demoted` or `moved`."""
     node_id: int
+    """The member's node ID."""
     raft_addr: str
+    """The member's Raft address, as `host:port`."""
     reason: str
+    """Human-readable text about the cause of the change."""
 
+
+Change = MemberChangeRecord
+"""The name that releases up to 0.3.0 used. Pickles of the results of `member_history` refer to it."""
 
 MAX_MEMBER_HISTORY = 32
 

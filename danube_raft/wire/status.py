@@ -81,6 +81,10 @@ class MemberChangeProgress(TypedDict):
     """The kind of an added member, when the change is done."""
 
 
+MemberAnswer = MemberChangeProgress
+"""The name that releases up to 0.3.0 used. Applications may annotate their `progress` callbacks with it."""
+
+
 # ---------------------------------------------------------------- status
 
 

@@ -22,7 +22,9 @@ from danube_raft.client.core import operation
 from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
 from danube_raft.client.transaction import RangeResult, Txn
 from danube_raft.client.value import JSON, Codec
-from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire import entry, status
+from danube_raft.wire.entry import MemberChangeRecord
+from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 from scripts.reference.markdown import escape, render_code, render_table
 
 SECTIONS = {
@@ -34,12 +36,16 @@ SECTIONS = {
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
-    "Status reports": ("NodeStatus", "MemberStatus", "NodeDiagnostics", "NodeUsage"),
+    "Status reports": (
+        "NodeStatus", "MemberStatus", "MemberChangeProgress", "MemberChangeRecord", "NodeDiagnostics", "NodeUsage",
+    ),
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
     "Embedded node": ("Node",),
 }  # fmt: skip
 UNEXPORTED_TYPES = (
     Codec,
+    MemberChangeProgress,
+    MemberChangeRecord,
     MemberStatus,
     NodeDiagnostics,
     NodeDigest,
@@ -83,7 +89,7 @@ class Member(NamedTuple):
 def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
     public_objects = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
-    aliases = _find_aliases(public_objects | vars(errors) | vars(operation))
+    aliases = _find_aliases(public_objects | vars(errors) | vars(operation) | vars(entry) | vars(status))
     public_objects |= {cls.__name__: cls for cls in UNEXPORTED_TYPES}
     listed_names = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
     assert public_objects.keys() <= listed_names, f"add {public_objects.keys() - listed_names} to SECTIONS"
