@@ -17,8 +17,8 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import unpacked_key
-from danube_raft.wire.codec import WireArray
-from danube_raft.wire.key_operations import PutOp
+from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.key_operations import PutOpResult
 from danube_raft.wire.records import WireEvent, WireRecord
 
 W = TypeVar("W")
@@ -154,7 +154,7 @@ class PutResult(NamedTuple):
     @staticmethod
     def of(values: WireArray, codec: Codec) -> PutResult:
         """Build the result from its wire representation. For internal use."""
-        result = PutOp.read_result(values)
+        result = read_as(PutOpResult, values)
         return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec))
 
 

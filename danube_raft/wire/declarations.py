@@ -129,7 +129,11 @@ class Declaration:
         count, defaults = len(values), self.defaults
         if min_count is None:
             min_count = self.max_arguments - self.added_arguments
-        while count > min_count and values[count - 1] is defaults[count - 1]:
+        while count > min_count:
+            value, default = values[count - 1], defaults[count - 1]
+            # Only text is compared by equality, because `0 == False` would hide an invalid argument from validation.
+            if value is not default and (type(value) is not str or value != default):
+                break
             count -= 1
         return values[:count]
 
@@ -206,7 +210,10 @@ class Operation(tuple[object, ...], Generic[ResultT]):
 
         Without `min_count`, only the arguments that older nodes would reject are omitted.
         """
-        return self.declaration.omit_defaults(self, min_count)
+        declaration = self.declaration
+        if min_count is None and not declaration.added_arguments:
+            return tuple(self)
+        return declaration.omit_defaults(self, min_count)
 
     def to_step(self, min_count: int | None = None) -> WireStep:
         """The operation as a transaction step. See `to_wire` for `min_count`."""

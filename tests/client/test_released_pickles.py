@@ -20,6 +20,7 @@ from danube_raft import (
 )
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.client.value import JSON
+from danube_raft.wire.entry import MemberChangeRecord
 
 # The output of `pickle.dumps(value, 4)` in release 0.2.0. Never regenerate these bytes.
 RECORD_PICKLE = (
@@ -47,6 +48,9 @@ ERROR_PICKLE = b64decode(
     "gASVWwAAAAAAAACMEmRhbnViZV9yYWZ0LmVycm9yc5SMDFByb21pc2VzTG9zdJSTlIwQdGhlIGxvZyBpcyBlbXB0eZSFlFKUfZQojAdtZXNzYWdl"
     "lGgDjAdkZXRhaWxzlEsDdWIu"
 )
+MEMBER_CHANGE_PICKLE = b64decode(
+    "gASVQQAAAAAAAACMFmRhbnViZV9yYWZ0LndpcmUuZW50cnmUjAZDaGFuZ2WUk5QoTegDjAVhZGRlZJRLAowDaDoxlIwBcpR0lIGULg=="
+)
 TXN_PICKLE = b64decode(
     "gASVQAIAAAAAAACMHmRhbnViZV9yYWZ0LmNsaWVudC50cmFuc2FjdGlvbpSMA1R4bpSTlGgAjAlDb25kaXRpb26Uk5QojAV2YWx1ZZSMAi9hlGgA"
     "jAVWYWx1ZZSTlEsBhZSBlIwBPZROdJSBlIWUKGgAjARTdGVwlJOUKYGUTn2UKIwJYXJndW1lbnRzlChoBmgISwKFlIGUiUsAiYl0lIwEbmFtZZSM"
@@ -65,8 +69,9 @@ RECORD = Record("/a", b'{"n":1}', create_revision=5, mod_revision=7, version=2, 
         (RECORD_PICKLE, RECORD),
         (EVENT_PICKLE, Event("delete", Record("/a", None, 5, 8, 0, 0, 0), previous=RECORD)),
         (LEADERSHIP_PICKLE, Leadership(is_leader=True, current_leader=3, node_id=3, term=4)),
+        (MEMBER_CHANGE_PICKLE, MemberChangeRecord(1_000, "added", 2, "h:1", "r")),
     ],
-    ids=["Record", "Event", "Leadership"],
+    ids=["Record", "Event", "Leadership", "MemberChangeRecord"],
 )
 def test_released_pickle_loads(data, expected):
     loaded = pickle.loads(data)
@@ -101,6 +106,12 @@ def test_pickled_transaction_keeps_its_request_and_decoders():
     expected = when(key.has(value=1)).then(key.put(2), key.get(), key.take(), prefix.take(), prefix.get())
     expected = expected.otherwise(when().then(key.delete()))
     loaded = pickle.loads(TXN_PICKLE)
-    assert loaded.to_wire(JSON) == pickle.loads(pickle.dumps(expected)).to_wire(JSON)
+    assert loaded.to_wire(JSON) == expected.to_wire(JSON)
     assert [step.read for step in loaded.steps] == [step.read for step in expected.steps]
     assert loaded.outcome((False, [(True, [(1,)])]), JSON)[0].results == [1]
+
+
+def test_unpickled_range_step_omits_default_order():
+    """Release 0.1.0 rejects a range step with an order."""
+    step = pickle.loads(pickle.dumps(Prefix("/p").get()))
+    assert step.to_wire(JSON) == ("range", "/p")

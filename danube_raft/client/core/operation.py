@@ -53,6 +53,7 @@ from danube_raft.wire.key_operations import (
     GetChildrenOp,
     GetChildrenResult,
     GetOp,
+    GetResult,
     PagedOp,
     PutOp,
     PutWithTtlOp,
@@ -286,7 +287,7 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
     """Read one record, at the current or a past revision."""
     op = GetOp(key=key, revision=revision)
     return Request(
-        op.declaration.name, op.to_wire(), lambda values: decode_record(op.read_result(values).record, codec)
+        op.declaration.name, op.to_wire(), lambda values: decode_record(read_as(GetResult, values).record, codec)
     )
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from danube_raft.client.core.claim import Claim, new_atomic_section
 from danube_raft.wire import limits
+from danube_raft.wire.codec import new_tuple
 
 
 class SessionToken(NamedTuple):
@@ -32,7 +33,7 @@ class RevisionTracker:
         token = self.token
         if token is not None and (token.cluster_id != cluster_id or token.revision >= revision):
             return
-        new_token = SessionToken(cluster_id, revision)
+        new_token = new_tuple(SessionToken, (cluster_id, revision))
         with self._atomic:
             token = self.token
             if token is None or (token.cluster_id == cluster_id and token.revision < revision):
