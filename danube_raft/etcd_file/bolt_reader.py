@@ -119,7 +119,7 @@ class BoltReader:
         pending = [root]
         while pending:
             page = self._read_page(pending.pop())
-            if PAGE.unpack_from(page)[1] == BRANCH:
+            if _page_kind(page) == BRANCH:
                 children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_element_table(page))]
                 if not children:
                     raise Corrupt("a branch page is empty")
@@ -145,8 +145,14 @@ class BoltReader:
         return page + self._read((page_number + 1) * page_bytes, overflow * page_bytes) if overflow else page
 
 
+def _page_kind(page: bytes) -> int:
+    _, kind, _, _ = PAGE.unpack_from(page)
+    return int(kind)
+
+
 def _element_table(page: bytes) -> bytes:
-    end = PAGE.size + PAGE.unpack_from(page)[2] * ELEMENT_BYTES
+    _, _, element_count, _ = PAGE.unpack_from(page)
+    end = PAGE.size + element_count * ELEMENT_BYTES
     if end > len(page):
         raise Corrupt("a page has more elements than fit into it")
     return page[PAGE.size : end]
@@ -154,7 +160,7 @@ def _element_table(page: bytes) -> bytes:
 
 def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """The flags, key and value of each element."""
-    if len(page) < PAGE.size or PAGE.unpack_from(page)[1] != LEAF:
+    if len(page) < PAGE.size or _page_kind(page) != LEAF:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
     elements = _element_table(page)
     element_start, end = PAGE.size, PAGE.size + len(elements)

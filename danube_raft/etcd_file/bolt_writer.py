@@ -74,7 +74,8 @@ def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
     group: list[Item] = []
     used_bytes = PAGE.size
     for item in items:
-        size = ELEMENT_BYTES + len(item[0]) + len(item[1])
+        key, value = item
+        size = ELEMENT_BYTES + len(key) + len(value)
         if used_bytes + size > PAGE_BYTES and len(group) >= 2:
             if previous_group:
                 yield previous_group
@@ -105,7 +106,8 @@ class _PageGenerator:
         """Yield the pages of a tree, and return the number of its root."""
         level: list[tuple[bytes, int]] = []
         for group in _split_into_pages(items):
-            level.append((group[0][0] if group else b"", self.next_page))
+            first_key, _ = group[0] if group else (b"", b"")
+            level.append((first_key, self.next_page))
             elements, offset = [], ELEMENT_BYTES * len(group)
             for key, value in group:
                 elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
@@ -114,13 +116,15 @@ class _PageGenerator:
         while len(level) > 1:
             children, level = dict(level), []
             for group in _split_into_pages((key, b"") for key in children):
-                level.append((group[0][0], self.next_page))
+                first_key, _ = group[0]
+                level.append((first_key, self.next_page))
                 elements, offset = [], ELEMENT_BYTES * len(group)
                 for key, _ in group:
                     elements.append(BRANCH_ELEMENT.pack(offset, len(key), children[key]))
                     offset += len(key) - ELEMENT_BYTES
                 yield self._pack_next_page(BRANCH, elements, chain.from_iterable(group))
-        return level[0][1]
+        _, root_page = level[0]
+        return root_page
 
     def _pack_next_page(self, kind: int, elements: list[bytes], data: Iterable[bytes]) -> bytes:
         page = _pack_page(self.next_page, kind, len(elements), b"".join([*elements, *data]))
