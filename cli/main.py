@@ -71,7 +71,7 @@ app = typer.Typer(
     cls=SuggestingGroup,
     epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and "
     "DANUBE_RAFT_TIMEOUT set the global options. For an option of one command, include the command name, as in "
-    "DANUBE_RAFT_GET_LIMIT. Every node setting also has a variable, such as DANUBE_RAFT_DATA_DIR. "
+    "DANUBE_RAFT_GET_LIMIT. Every node setting also has an environment variable, such as DANUBE_RAFT_DATA_DIR. "
     "DANUBE_RAFT_PROGRESS=off disables progress output.\n\nExit codes: 0 success, 1 failure, 2 usage error, 3 not "
     "found, 4 no connection, no leader or authentication failure, 5 uncertain (the write may have been applied).",
     context_settings=CONTEXT_SETTINGS,

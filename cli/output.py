@@ -46,7 +46,7 @@ _ERROR_HANDLER_NAME = "danube_raft.as_json"
 
 def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
     """Replace the characters that an encoding lacks with JSON escapes such as \\u20ac."""
-    assert isinstance(error, UnicodeEncodeError), "only for output"
+    assert isinstance(error, UnicodeEncodeError), "this error handler is only used for encoding"
     return dump_json(error.object[error.start : error.end], ensure_ascii=True)[1:-1], error.end
 
 

@@ -120,7 +120,9 @@ class Watchers:
             self.revisions[watch_id] = max(self.revisions[watch_id], frame.revision)
             return b""
         if frame.revision <= self.revisions[watch_id]:
-            raise DanubeRaftError(f"a watch went back from revision {self.revisions[watch_id]} to {frame.revision}")
+            raise DanubeRaftError(
+                f"the revision of a watch decreased from {self.revisions[watch_id]} to {frame.revision}"
+            )
         self.revisions[watch_id] = frame.revision - 1 if frame.has_more else frame.revision
         self.events[watch_id] += len(frame.events)
         self.last_event_at = now

@@ -191,9 +191,9 @@ def _describe_wait(response: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
     parts, entries, size = [f"{_format_node(response)}: {response['waiting']}"], response["entries"], response["bytes"]
     if entries is not None:
-        parts.append(f"{entries:,} entries to go")
+        parts.append(f"{entries:,} entries remaining")
     if size is not None:
-        parts.append(f"{size / (1 << 20):,.1f} MiB to go")
+        parts.append(f"{size / (1 << 20):,.1f} MiB remaining")
     return escape_controls(", ".join(parts))
 
 

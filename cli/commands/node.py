@@ -206,7 +206,7 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
         new_identity = directory.read_identity()
     finally:
         directory.release()
-    assert new_identity is not None, "a recovered directory has an identity"
+    assert new_identity is not None, "recovery must have written an identity file"
     print_line(
         f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster "
         f"{new_identity.cluster_id}"

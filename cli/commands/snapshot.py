@@ -94,7 +94,7 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
             if next_endpoint is None or isinstance(error, DiskFull):
                 raise
             warn(f"cannot save the snapshot of {endpoint}: {error.message}; trying {next_endpoint}")
-    raise AssertionError("there is an endpoint")
+    raise AssertionError("the list of endpoints is never empty")
 
 
 @app.command()

@@ -132,9 +132,9 @@ def _print_summary(dump: Dump, written_count: int, output_format: Format) -> Non
         "refused": rejected,
     }
     explanations = {
-        "without_lease_ttl": "left out, because they had a lease: {}; --lease-ttl imports them",
-        "locks": "left out, because they are lock holders or waiters: {}",
-        "users": "left out, because they are users: {}; add them with `danube-raft user add`",
+        "without_lease_ttl": "skipped, because they had a lease: {}; --lease-ttl imports them",
+        "locks": "skipped, because they are lock holders or waiters: {}",
+        "users": "skipped, because they are users: {}; add them with `danube-raft user add`",
         "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
     }
     lines = [f"imported: {fields['imported']}"]

@@ -147,8 +147,8 @@ class EtcdFollower:
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
                 raise EtcdRequestError(
-                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired here before the "
-                    "import could renew them"
+                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired in this cluster "
+                    "before the import could renew them"
                     if copy.leases.has_lost_lease
                     else "the copy differs from etcd because another client changed copied keys in this cluster. "
                     "Those changes were kept; running the import again would overwrite them"

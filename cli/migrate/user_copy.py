@@ -84,8 +84,8 @@ class UserCopy:
                 "USER`"
             )
         yield {
-            True: "authentication is enabled in etcd; the import does not enable it here, `danube-raft auth enable` "
-            "does",
+            True: "authentication is enabled in etcd; the import does not enable it here: run "
+            "`danube-raft auth enable`",
             False: "authentication is disabled in etcd",
             None: "etcd does not report whether authentication is enabled; the import does not enable it here",
         }[report["enabled_in_etcd"]]

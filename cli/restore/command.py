@@ -46,7 +46,7 @@ def restore(
     run it again.
 
     Skips users, locks, keys whose lease has expired, keys that another live lease holds now, and counters that would
-    move back. The preview lists them, and warns if the restore cannot be undone. Exit code 1 if you decline, or if a
+    decrease. The preview lists them, and warns if the restore cannot be undone. Exit code 1 if you decline, or if a
     previewed change was not applied.
 
     To replace a whole cluster with a backup, use `danube-raft node recover`.

@@ -3,7 +3,7 @@
 Rules:
 
 - Each change carries the `mod_revision` that the preview saw. It is written only if the key still has that revision.
-- A counter never moves back and is never deleted. A counter that is lower than in the source is advanced.
+- A counter is never decreased or deleted. A counter that is lower than in the source is advanced.
 - A key that had a lease is restored only under that same lease, while the lease is alive.
 - A key that another live lease holds now is neither changed nor deleted, unless the operator requests it. The client
   with that lease relies on the key, for example to be the leader or a member of a group.
@@ -51,11 +51,11 @@ class SkipReason(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
     EXPIRED_LEASE = (
-        "the lease has expired, the TTL ended when the key was deleted or overwritten, or the lease belongs to "
+        "the lease has expired, the TTL was removed when the key was deleted or overwritten, or the lease belongs to "
         "another cluster or another user (which an admin can restore)"
     )
     OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
-    COUNTER = "a counter never moves back"
+    COUNTER = "a restore never decreases a counter"
     COUNTER_CONFLICT = "the counter's name is taken by an ordinary key, or its value is too high to reach"
     LOCK = "a restore never changes locks and elections"
     USER = "a restore never changes users; use `danube-raft user`"

@@ -148,7 +148,7 @@ def _confirm() -> None:
     response = b"" if sys.stdin is None or sys.stdin.closed else sys.stdin.buffer.readline()
     if not response:
         print(file=sys.stderr)
-        fail("nothing was restored: stdin has no confirmation. Pass --yes to skip the question", FAILED)
+        fail("nothing was restored: stdin has no confirmation. Pass --yes to skip the prompt", FAILED)
     if response.strip().lower() not in (b"y", b"yes"):
         print("nothing was restored", file=sys.stderr)
         raise typer.Exit(FAILED)

@@ -23,7 +23,7 @@ class UndoLimit(StrEnum):
     )
     LEASE = "a key that is taken from its lease returns only while that lease is alive, and never if it had a TTL"
     TOO_LARGE = "a current value exceeds the size limit of a write"
-    COUNTER = "a counter never moves back"
+    COUNTER = "a restore never decreases a counter"
 
 
 class HistoryLimits(NamedTuple):

@@ -198,7 +198,7 @@ class AsyncLease(AsyncManagedResource):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         cancel_scope, self._cancel_scope = self._cancel_scope, None
-        assert cancel_scope is not None, "__aenter__ has set it"
+        assert cancel_scope is not None, "__aenter__ must have set the cancel scope"
         try:
             try:
                 await cancel_scope.__aexit__(exc_type, error, traceback)

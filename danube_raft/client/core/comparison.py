@@ -58,7 +58,7 @@ def compare_and_swap(
         if result or result.current is None or type(op.expected) is not bytes:
             return result
         stored_bytes = result.current.raw
-        assert stored_bytes is not None, "only listings leave values out"
+        assert stored_bytes is not None, "only a keys-only listing omits values"
         if not are_equal(codec, op.expected, stored_bytes):
             return result
         op = op._replace(expected=stored_bytes)

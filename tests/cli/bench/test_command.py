@@ -285,7 +285,7 @@ def test_duplicate_event_fails_the_run(run):
     with DuplicatingNode() as node:
         result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint)
         assert (result.code, result.out) == (1, "")
-        assert "went back" in result.err
+        assert "the revision of a watch decreased" in result.err
 
 
 @pytest.mark.parametrize(

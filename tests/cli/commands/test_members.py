@@ -89,8 +89,8 @@ def test_each_new_wait_reason_is_printed_to_stderr(run_fake, node):
     result = run_fake("members", "add", "h:1")
     assert result.out == "host3:7650 (node 3) is a voter now\n"
     assert result.err.splitlines() == [
-        "host3:7650 (node 3): fetches a snapshot, 3.0 MiB to go",
-        "host3:7650 (node 3): fetches the log, 1,500 entries to go, 2.0 MiB to go",
+        "host3:7650 (node 3): fetches a snapshot, 3.0 MiB remaining",
+        "host3:7650 (node 3): fetches the log, 1,500 entries remaining, 2.0 MiB remaining",
     ]
 
 

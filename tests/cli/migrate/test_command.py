@@ -107,8 +107,8 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
         0,
         [
             "imported: 3",
-            "left out, because they are lock holders or waiters: 1",
-            "left out, because they are users: 1; add them with `danube-raft user add`",
+            "skipped, because they are lock holders or waiters: 1",
+            "skipped, because they are users: 1; add them with `danube-raft user add`",
         ],
     )
     with MetadataStore(live_node.endpoint, raw=True) as store:
