@@ -154,7 +154,7 @@ def run_round(case, cluster, history):
     undo()
     repaired_at = time.monotonic()
     cluster.until(
-        lambda: history.time_when_all_wrote(history.failover_clients, injected_at), "a write of every roamer", WAIT_S
+        lambda: history.time_when_all_wrote(history.failover_clients, injected_at), "a write of every client", WAIT_S
     )
     cluster.until(
         lambda: history.time_when_all_wrote(history.pinned_clients, repaired_at), "a write through every node", WAIT_S
