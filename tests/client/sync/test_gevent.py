@@ -46,8 +46,8 @@ import gevent
 store = MetadataStore(sys.argv[1])
 lock, watch, leadership = store.lock("/held").open(), store.watch("/a"), store.leadership()
 with MetadataStore(sys.argv[1]) as observer:
-    for each in lock, leadership, watch:
-        gevent.get_hub().loop.run_callback(each.close)
+    for resource in lock, leadership, watch:
+        gevent.get_hub().loop.run_callback(resource.close)
     assert list(watch) == []
     while observer.keys("/held/"):
         pass

@@ -139,8 +139,8 @@ with zmq.Context() as context, zmq.Context() as others:
     while port.socket.poll(100):
         while port.receive() is not None:
             pass
-    for each in (*clients, port):
-        each.close()
+    for resource in (*clients, port):
+        resource.close()
 """
 
 
