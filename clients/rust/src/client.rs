@@ -272,11 +272,11 @@ impl Client {
             .await?
             .result;
         let is_swapped = result.read_bool()?;
-        let written = PutResult::read(&mut result)?;
+        let put_result = PutResult::read(&mut result)?;
         Ok(if is_swapped {
-            SwapResult::Yes(written)
+            SwapResult::Yes(put_result)
         } else {
-            SwapResult::No(written.previous)
+            SwapResult::No(put_result.previous)
         })
     }
 

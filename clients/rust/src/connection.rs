@@ -118,12 +118,12 @@ async fn serve(
 ) {
     let pending = PendingRequests::default();
     // The first message of the next frame.
-    let mut carried_over = None;
+    let mut deferred_message = None;
     let failure = match connect(&endpoint, &keyring).await {
         Ok((writer, reader)) => {
             has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
-                failure = send_all(writer, batching, &mut messages, &mut carried_over, &pending) => failure,
+                failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending) => failure,
                 failure = receive_all(reader, &pending) => failure,
             }
         }
@@ -137,7 +137,7 @@ async fn serve(
     let report_loss = |message: Message| {
         message.notifier.send(Notification::Lost(message.id, failure.clone()));
     };
-    carried_over.into_iter().for_each(report_loss);
+    deferred_message.into_iter().for_each(report_loss);
     while let Some(message) = messages.recv().await {
         report_loss(message);
     }
@@ -243,11 +243,11 @@ async fn send_all(
     mut writer: Writer,
     batching: &Batching,
     messages: &mut UnboundedReceiver<Message>,
-    carried_over: &mut Option<Message>,
+    deferred_message: &mut Option<Message>,
     pending: &PendingRequests,
 ) -> Failure {
     loop {
-        let mut next = match carried_over.take() {
+        let mut next = match deferred_message.take() {
             Some(message) => Some(message),
             None => messages.recv().await,
         };
@@ -259,7 +259,7 @@ async fn send_all(
         let (mut count, now) = (0, Instant::now());
         while let Some(mut message) = next.take() {
             if count == FRAME_REQUESTS_MAX || (count > 0 && frame.len() + message.body.len() > FRAME_BYTES_MAX) {
-                *carried_over = Some(message);
+                *deferred_message = Some(message);
                 break;
             }
             if message.token.claim() {

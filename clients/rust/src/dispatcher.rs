@@ -153,12 +153,12 @@ impl Dispatcher {
     /// Submits a request to the I/O thread and waits for its outcome.
     pub async fn call(self: &Arc<Self>, request: Request) -> Result<Reply> {
         let dispatcher = self.clone();
-        let work = || async move {
+        let make_future = || async move {
             let is_write = request.is_write();
             let reply = dispatcher.execute(request).await?;
             Ok((reply, is_write.then(|| dispatcher.batching.track_result())))
         };
-        self.io_thread.run(work).await.map(|(reply, _collected)| reply)
+        self.io_thread.run(make_future).await.map(|(reply, _collected)| reply)
     }
 
     /// Runs a request, after determining which cluster to use if necessary.
@@ -222,7 +222,7 @@ impl Dispatcher {
         };
         match &*last_discovery {
             // Reuse the result of a concurrent discovery, even a failure. Repeating it for each waiter is too slow.
-            Some((at, result)) if *at >= requested_at => return result.clone(),
+            Some((finished_at, result)) if *finished_at >= requested_at => return result.clone(),
             _ if self.endpoints.is_cluster_known() => return Ok(()),
             _ => {}
         }
@@ -316,9 +316,9 @@ impl Dispatcher {
             loop {
                 let until = queued.as_ref().map_or(call.wait_until, |queued| queued.check_at);
                 match receive_until(until, inbox.receive()).await {
-                    Some(Notification::Sent(at)) => {
+                    Some(Notification::Sent(sent_at)) => {
                         queued = None;
-                        call.on_sent(at);
+                        call.on_sent(sent_at);
                     }
                     Some(Notification::Response(response)) => {
                         if let Some(reply) = call.receive(response, Instant::now())? {

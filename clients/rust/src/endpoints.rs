@@ -116,7 +116,7 @@ impl Endpoints {
     /// Whether member discovery is due. The first call only starts the timer.
     pub fn should_discover_members(&self, now: Instant) -> bool {
         let mut state = lock_mutex(&self.0);
-        let is_due = state.discover_at.is_some_and(|at| at <= now);
+        let is_due = state.discover_at.is_some_and(|due_at| due_at <= now);
         if is_due {
             state.discover_at = Some(now + DISCOVERY_INTERVAL);
         } else if state.discover_at.is_none() {

@@ -43,8 +43,9 @@ type Job = Box<dyn FnOnce() + Send>;
 pub(crate) struct IoThread(Arc<OnceLock<UnboundedSender<Job>>>);
 
 impl IoThread {
-    /// Runs the future of `work` on the thread, starting at the first poll. Dropping the returned future cancels it.
-    pub async fn run<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> Result<T>
+    /// Runs the future that `make_future` returns on the thread, starting at the first poll. Dropping the returned
+    /// future cancels it.
+    pub async fn run<T, F>(&self, make_future: impl FnOnce() -> F + Send + 'static) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
@@ -53,7 +54,7 @@ impl IoThread {
             tokio::select! {
                 biased;
                 () = caller.closed() => {}
-                result = work() => drop(caller.send(result)),
+                result = make_future() => drop(caller.send(result)),
             }
         })
         .await

@@ -34,7 +34,7 @@ pub(crate) struct Session {
     pub client_id: u64,
     next_request_id: AtomicU64,
     /// The cluster ID and the highest revision seen.
-    seen: Mutex<Option<(u64, u64)>>,
+    seen_revision: Mutex<Option<(u64, u64)>>,
     /// Whether the session stays with its cluster even after another cluster has replaced it.
     is_pinned: AtomicBool,
     /// The first cluster that a pinned session did not switch to.
@@ -56,7 +56,7 @@ impl Session {
         Session {
             client_id: 1 + random(MAX_INTEGER - 1),
             next_request_id: AtomicU64::new(1),
-            seen: Mutex::default(),
+            seen_revision: Mutex::default(),
             is_pinned: AtomicBool::new(false),
             replacement: SetOnce::new(),
             serials: Mutex::new(Serials {
@@ -74,7 +74,7 @@ impl Session {
     }
 
     pub fn seen_revision(&self) -> Option<(u64, u64)> {
-        *lock_mutex(&self.seen)
+        *lock_mutex(&self.seen_revision)
     }
 
     /// The ID of the cluster in use, or 0 before the first response.
@@ -84,24 +84,24 @@ impl Session {
 
     /// Records a revision if it is the highest so far. Revisions of other clusters are ignored.
     pub fn observe(&self, cluster_id: u64, revision: u64) {
-        let mut seen = lock_mutex(&self.seen);
-        match &mut *seen {
+        let mut seen_revision = lock_mutex(&self.seen_revision);
+        match &mut *seen_revision {
             Some((current_cluster_id, newest_revision)) if *current_cluster_id == cluster_id => {
                 *newest_revision = revision.max(*newest_revision);
             }
             Some(_) => {}
-            None => *seen = Some((cluster_id, revision)),
+            None => *seen_revision = Some((cluster_id, revision)),
         }
     }
 
     /// Switches to this cluster, unless the session is pinned. The highest revision is reset if the cluster differs
     /// from the current one.
     pub fn adopt(&self, cluster_id: u64) {
-        let mut seen = lock_mutex(&self.seen);
-        match *seen {
+        let mut seen_revision = lock_mutex(&self.seen_revision);
+        match *seen_revision {
             Some((current_cluster_id, _)) if current_cluster_id == cluster_id => {}
             Some(_) if self.is_pinned.load(Ordering::SeqCst) => drop(self.replacement.set(cluster_id)),
-            _ => *seen = Some((cluster_id, 0)),
+            _ => *seen_revision = Some((cluster_id, 0)),
         }
     }
 

@@ -402,12 +402,12 @@ impl<'a> Call<'a> {
             // Send only the remaining wait time. Otherwise the response would arrive too late.
             arguments.to_mut()[LOCK_WAIT_INDEX] = milliseconds(lock_wait).into();
         }
-        let seen = if self.request.is_cluster_independent() {
+        let min_revision = if self.request.is_cluster_independent() {
             None
         } else {
             self.session.seen_revision()
         };
-        if let Some((cluster_id, _)) = seen {
+        if let Some((cluster_id, _)) = min_revision {
             self.cluster_id = cluster_id;
         }
         let session = self
@@ -419,7 +419,7 @@ impl<'a> Call<'a> {
             id: self.current_id,
             timeout_ms,
             consistency: self.request.consistency,
-            seen,
+            min_revision,
             session,
         };
         let mut body = Vec::with_capacity(HEADER_BYTES + payload_bytes(&arguments));
@@ -490,9 +490,9 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    fn schedule_retry(&mut self, at: Instant) {
+    fn schedule_retry(&mut self, retry_at: Instant) {
         self.current_id = 0;
-        self.wait_until = at.min(self.deadline);
+        self.wait_until = retry_at.min(self.deadline);
     }
 
     fn advance_endpoint(&mut self) {

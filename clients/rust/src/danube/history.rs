@@ -109,12 +109,12 @@ impl History {
         self.stop_error.wait().await.clone()
     }
 
-    /// Runs `work`, and cancels it when the broker is stopped.
-    pub async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Runs `future`, and cancels it when the broker is stopped.
+    pub async fn unless_stopped<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
             error = self.wait_for_stop() => Err(error),
-            result = work => result,
+            result = future => result,
         }
     }
 

@@ -93,10 +93,10 @@ impl Leadership {
             return Some(own_id);
         }
         let waiters = self.0.mirror.range(ELECTION_LOCK).ok()?;
-        let others = waiters
+        let other_waiters = waiters
             .iter()
             .filter(|waiter| waiter.value != own_id.to_string().as_bytes());
-        let leader = find_holder(ELECTION_LOCK, others.map(|waiter| &**waiter))?;
+        let leader = find_holder(ELECTION_LOCK, other_waiters.map(|waiter| &**waiter))?;
         std::str::from_utf8(&leader.value).ok()?.parse().ok()
     }
 

@@ -32,7 +32,7 @@ where
             Err(error) if should_retry(&error) => error,
             result => return result,
         };
-        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");
             logged_at = Some(Instant::now());
         }

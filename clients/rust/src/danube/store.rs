@@ -200,11 +200,11 @@ fn decode_json(record: &Arc<Record>) -> Result<Value> {
 #[async_trait]
 impl MetadataStore for Store {
     async fn get(&self, key: &str, options: MetaOptions) -> Result<Option<Value>> {
-        let found = match options {
+        let result = match options {
             MetaOptions::WithPrefix => self.readable_mirror()?.first(key),
             MetaOptions::None | MetaOptions::WithPrevKey => self.readable_mirror()?.get(key),
         };
-        found.map_err(to_metadata_error)?.as_ref().map(decode_json).transpose()
+        result.map_err(to_metadata_error)?.as_ref().map(decode_json).transpose()
     }
 
     async fn get_childrens(&self, path: &str) -> Result<Vec<String>> {

@@ -251,7 +251,7 @@ impl Mirror {
         match self.view().map(|view| view.lost_at) {
             Err(_) => State::Lost,
             // The caller's Tokio clock may be paused.
-            Ok(Some(at)) if at.into_std().elapsed() >= FAILOVER_GRACE => State::Suspended,
+            Ok(Some(lost_at)) if lost_at.into_std().elapsed() >= FAILOVER_GRACE => State::Suspended,
             Ok(_) => State::Connected,
         }
     }

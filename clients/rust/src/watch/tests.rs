@@ -107,8 +107,8 @@ fn encode_response(id: u64, status: u64, result: &[Value]) -> Vec<u8> {
     body
 }
 
-/// Counts how often other tasks are scheduled while `work` runs.
-pub async fn count_yields(work: impl Future) -> usize {
+/// Counts how often other tasks are scheduled while `future` runs.
+pub async fn count_yields(future: impl Future) -> usize {
     let mut yield_count = 0;
     let other_task = async {
         loop {
@@ -117,7 +117,7 @@ pub async fn count_yields(work: impl Future) -> usize {
         }
     };
     tokio::select! {
-        _ = work => {}
+        _ = future => {}
         () = other_task => {}
     }
     yield_count

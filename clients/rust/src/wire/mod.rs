@@ -31,7 +31,7 @@ pub(crate) struct Header {
     pub timeout_ms: u64,
     pub consistency: Option<&'static str>,
     /// The cluster ID and the highest revision seen.
-    pub seen: Option<(u64, u64)>,
+    pub min_revision: Option<(u64, u64)>,
     /// The client ID, serial and low water that deduplicate a write.
     pub session: Option<(u64, u64, u64)>,
 }
@@ -43,8 +43,8 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments:
         .map_or((None, None, None), |(client_id, serial, low_water)| {
             (Some(client_id), Some(serial), Some(low_water))
         });
-    let seen = header
-        .seen
+    let min_revision = header
+        .min_revision
         .map(|(cluster_id, revision)| Value::Array(vec![cluster_id.into(), revision.into()]));
     let fields = [
         VERSION.into(),
@@ -52,7 +52,7 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments:
         header.id.into(),
         nil_or((header.timeout_ms > 0).then_some(header.timeout_ms)),
         nil_or(header.consistency),
-        nil_or(seen),
+        nil_or(min_revision),
         nil_or(client_id),
         nil_or(serial),
         nil_or(low_water),
@@ -201,7 +201,7 @@ mod tests {
     fn from_hex(hex: &str) -> Vec<u8> {
         let digits = (0..hex.len()).step_by(2);
         digits
-            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+            .map(|offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap())
             .collect()
     }
 

@@ -260,8 +260,8 @@ pub(crate) mod tests {
         (listener, address)
     }
 
-    async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-        timeout(WAIT_LIMIT, work).await.expect("timed out")
+    async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+        timeout(WAIT_LIMIT, future).await.expect("timed out")
     }
 
     /// A read limit at which the peer never disconnects.
@@ -293,7 +293,7 @@ pub(crate) mod tests {
         let (client, (_writer, mut reader)) = with_timeout(futures_util::future::join(client, accept(&listener))).await;
         let (mut writer, _reader) = client.unwrap();
         for size in [0, 1, 255, 256, 65_535, 65_536, 3 << 20] {
-            let body: Vec<u8> = (0..size).map(|at: u32| at.to_le_bytes()[0]).collect();
+            let body: Vec<u8> = (0..size).map(|offset: u32| offset.to_le_bytes()[0]).collect();
             let sent = async { writer.send(&body).await.unwrap() };
             let ((), received) = with_timeout(futures_util::future::join(sent, reader.receive())).await;
             assert!(received.unwrap() == body, "{size} bytes");

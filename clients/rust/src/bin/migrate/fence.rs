@@ -177,7 +177,9 @@ impl Voter {
                 () = wait_for_disconnect(&address) => {}
                 failure = self.keep_renewing(vote) => return failure,
             }
-            let is_in_time = self.fenced_at.is_some_and(|at| at.elapsed() < LEADER_LEASE);
+            let is_in_time = self
+                .fenced_at
+                .is_some_and(|fenced_at| fenced_at.elapsed() < LEADER_LEASE);
             // A proxy can close the connection to a running broker, and a service manager can restart a stopped broker.
             while !self.renew(vote).await? {
                 ensure!(is_in_time, "lost contact with broker {id} before it stopped");
