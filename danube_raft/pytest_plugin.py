@@ -1,7 +1,7 @@
 """pytest fixtures for applications that use danube-raft. pytest loads them automatically if the package is installed.
 
 ```python
-def test_a_broker_registers(danube_store):
+def test_broker_registers(danube_store):
     register("b1", danube_store)
     assert danube_store.keys("/brokers/") == ["/brokers/b1"]
 ```

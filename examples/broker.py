@@ -13,7 +13,7 @@ load is reported eight times as fast.
     /policies/NAMESPACE     settings that operators change
     /leader/LEASE           the candidates in the election
 
-`scripts/bench broker-day` runs ten brokers and checks their behaviour.
+`scripts/bench broker-day` runs ten brokers and checks their behavior.
 """
 
 from __future__ import annotations

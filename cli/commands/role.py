@@ -1,7 +1,6 @@
 """`danube-raft role …` and `danube-raft auth …`: roles, their permissions, and authentication on the etcd port.
 
-These are the roles and the switch of `etcdctl role` and `etcdctl auth`, so either tool may change what the other has
-created.
+These commands manage the same state as `etcdctl role` and `etcdctl auth`, so the two tools are interchangeable.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tracks the keys that an import from etcd has written, so that a later run can delete keys that etcd no longer has.
 
-A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. So a key that a
-client has created or changed in this cluster never does. The revisions are stored as ranges in one JSON record per etcd
-cluster.
+A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. A key that a
+client has created or changed in this cluster therefore never belongs to the import. The revisions are stored as ranges
+in one JSON record per etcd cluster.
 
 Each transaction of the import also writes the record. Its value lists the earlier revisions and its own `mod_revision`
 is the latest, so the record is exact wherever the import is interrupted.

@@ -2,6 +2,7 @@
 
 command.py      the options
 procedure.py    the steps, in order
+past_state.py   reads the earlier state from a revision or a backup
 plan.py         compares the earlier state with the current state; no I/O
 undo.py         predicts what a second restore could not undo; no I/O
 cluster.py      reads the cluster's keys, and writes the plan with a guard on each key

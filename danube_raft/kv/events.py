@@ -1,7 +1,7 @@
 """Selects events for a reader, converts them to wire format, and splits them into messages.
 
 Watches and long polls share this module. A `Selection` is a set of prefixes with options. A wire event is an event as
-defined in `wire/client.py`. `scan` and `poll` read the history's event list in revision order from a given position,
+defined in `wire/records.py`. `scan` and `poll` read the history's event list in revision order from a given position,
 and use `event_index.py` to skip the events of other keys. They stop where the reader can resume without a gap:
 
 - A watch frame may end inside a revision. A flag in the frame then indicates that the revision continues.

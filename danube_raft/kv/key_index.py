@@ -1,7 +1,7 @@
-"""A sorted index of keys that adds and removes neighbouring keys in bulk.
+"""A sorted index of keys that adds and removes neighboring keys in bulk.
 
 `SortedList` stores its values in sorted blocks. It changes them one value at a time, or sorts all values again. A
-prefix delete and its compaction move long runs of neighbouring keys, so `KeyIndex` edits each affected block once. The
+prefix delete and its compaction move long runs of neighboring keys, so `KeyIndex` edits each affected block once. The
 work depends on the number of changed keys, not on the size of the index.
 
 This needs private fields of `SortedList`. `tests/kv/test_key_index.py` checks the library's own invariants after every

@@ -7,7 +7,7 @@ that writer and reader agree.
 
 Building a state with millions of keys takes as long as reading it, so this module reports its progress.
 
-The restored machine equals the encoded machine in both content and behaviour. The current record of a key and the event
+The restored machine equals the encoded machine in both content and behavior. The current record of a key and the event
 that wrote it are the same object again, and all versions of a key share one string.
 """
 

@@ -1,8 +1,8 @@
 """Rejects writes that the cluster's feature level does not include yet.
 
-Some nodes may still run an older release then, and they would apply a newer command as an invalid one. An operation
-declares the level that it needs. `level_1.py` and `level_2.py` also restrict arguments, and the former explains why the
-error is ProtocolVersion.
+Until the level rises, some nodes may still run an older release, which would treat a newer command as invalid. An
+operation declares the level that it needs. `level_1.py` and `level_2.py` also restrict arguments, and the former
+explains why the error is ProtocolVersion.
 """
 
 from __future__ import annotations

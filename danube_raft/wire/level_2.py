@@ -1,7 +1,7 @@
-"""What writes may contain while the cluster's feature level is below 3.
+"""Restrictions on writes while the cluster's feature level is below 3.
 
-Some nodes may still run release 0.2.0 then, and they would apply a newer command as an invalid one. So the node that
-receives such a request rejects it. The error is ProtocolVersion for the reason given in `level_1.py`.
+Below that level some nodes may still run release 0.2.0, which would treat a newer command as invalid. The node that
+receives such a request therefore rejects it. The error is ProtocolVersion for the reason given in `level_1.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Three nodes of danube-raft, as one side of a comparison."""
+"""The three-node danube-raft cluster that `scripts/bench --compare` measures."""
 
 from __future__ import annotations
 

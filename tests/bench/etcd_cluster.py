@@ -1,4 +1,4 @@
-"""Three nodes of etcd, as one side of a comparison."""
+"""The three-node etcd cluster that `scripts/bench --compare` measures."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Applications that coordinate through shared topics, leases and locks.
 
-- Each topic is a key `TOPICS/topic/owner`. One transaction moves it to a new owner and allocates an ID for the move.
-  Another transaction increments a count: it compares the value that the broker last read, and puts the next.
+- Each topic is a key `topic/owner` under `TOPICS_PREFIX`. One transaction moves it to a new owner and allocates an ID
+  for the move. Another transaction increments a count: it compares the value that the broker last read, and puts the
+  next.
 - A broker has one lease at a time, attached to some keys and to its waiter in a lock's queue. It either keeps the lease
   alive or lets it expire.
 - A broker that holds a lock writes the protected key in a transaction that compares the fencing token. Sometimes it

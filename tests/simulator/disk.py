@@ -2,11 +2,11 @@
 unsynced writes.
 
 The real log-writer's `write` returns when the data is durable. Here it returns immediately, with the change visible but
-not durable. The caller withholds the log-writer's output until `finish` makes the change durable, `start_sync` later. A
-crash in between keeps an arbitrary prefix of the unacknowledged writes. (The real log stores writes that are synced
-together as one record, so it keeps all or none of them.) Each write is atomic, because a torn record fails its checksum
-and is dropped when the log is opened; tests/storage tears real files. Purges and snapshot installation points are
-ordinary changes, except that nothing waits for the fsync of a purge.
+not durable. The caller withholds the log-writer's output until `finish_sync` makes the change durable, after the delay
+that `start_sync` returns. A crash in between keeps an arbitrary prefix of the unacknowledged writes. (The real log
+stores writes that are synced together as one record, so it keeps all or none of them.) Each write is atomic, because a
+torn record fails its checksum and is dropped when the log is opened; tests/storage tears real files. Purges and
+snapshot installation points are ordinary changes, except that nothing waits for the fsync of a purge.
 
 `on_durable` is called for each change when it becomes durable, including changes that survive a crash.
 

@@ -1,6 +1,6 @@
 """Subclasses of the real handlers that let the simulator inspect their state and send administrative requests.
 
-They do not change the handlers' behaviour.
+They do not change the handlers' behavior.
 """
 
 from collections.abc import Callable

@@ -1,6 +1,5 @@
-"""Every check can fail. Each test builds a minimal violation of one rule from hand-written facts or histories. The
-passing simulations cover what the checks must accept.
-"""
+"""Every check detects a violation of its rule. Each test builds a minimal violation of one rule from hand-written facts
+or histories. The passing simulations cover what the checks must accept."""
 
 import pytest
 from facts import entry, valid_stream

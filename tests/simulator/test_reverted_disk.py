@@ -1,4 +1,4 @@
-"""A few simulations with a reverted disk, and a check that they detect a missing history check."""
+"""Simulations with a reverted disk pass, and fail if the history check is disabled."""
 
 from collections import Counter
 

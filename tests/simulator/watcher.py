@@ -2,7 +2,7 @@
 
 It replaces the socket code of `client/core/watch_connection.py`: it connects, subscribes, drains frames and grants
 credit. It detects a dead node by disconnect or timeout, and resumes at the next endpoint from the first missing
-revision. The seed determines its behaviour as an application:
+revision. The seed determines its behavior as an application:
 
 - It starts at the current revision, after a listing, or in the past. After `Compacted`, it lists again.
 - Sometimes it stops reading for a while, which suspends the whole watch, as in a busy thread.

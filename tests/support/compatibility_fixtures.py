@@ -5,7 +5,7 @@
     surface.json    every name, option, setting, route, metric and operation (`surface.py`)
 
 Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
-changes, and `released_versions.sha256` has the checksum of each of its files. A directory without checksums belongs to
+changes, and `released.sha256` has the checksum of each of its files. A directory without checksums belongs to
 an upcoming release.
 """
 

@@ -1,7 +1,7 @@
 """The watch state machine, without sockets: frames go in, and complete revisions come out.
 
 `next_revision` fully describes the position of a watch: every earlier revision has arrived completely, and every
-subscription starts there. Duplicate events after a reconnect or restart are recognised by their revision and dropped. A
+subscription starts there. Duplicate events after a reconnect or restart are recognized by their revision and dropped. A
 revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
 Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the

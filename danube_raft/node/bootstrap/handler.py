@@ -1,4 +1,4 @@
-"""Cluster bootstrapping: the nodes of a seed list agree on one cluster and on the node that initialises it.
+"""Cluster bootstrapping: the nodes of a seed list agree on one cluster and on the node that initializes it.
 
 Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list and are
 not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan (`FoundingRecord`): a new
@@ -9,7 +9,7 @@ Invariant: of two clusters with a common member, at most one is ever completed (
 
 - An agreement is durable before any other node learns of it. The initialiser's own agreement is durable before it sends
   the first PrepareInit.
-- An initialiser abandons a plan (for a new one, or in favour of a lower node ID) only before it has joined, and does so
+- An initialiser abandons a plan (for a new one, or in favor of a lower node ID) only before it has joined, and does so
   durably. It never returns to that plan, because cluster IDs are random and only a plan's initialiser requests
   agreements for it.
 - A member is therefore released from its agreement only when the initialiser itself reports that it is not bound to

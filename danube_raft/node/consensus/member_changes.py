@@ -2,7 +2,7 @@
 
 - A node joins automatically by sending Join until it is a member. The leader first lets it catch up outside the
   configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up
-  concurrently; their changes are serialised.
+  concurrently; their changes are serialized.
 - A joining node replaces the member that had its address or one of its earlier IDs. That member must be silent: two
   nodes with one address, or with copies of one data directory, are a mistake that only an operator can resolve.
 - With a cluster key, an admin must add each new node, because every former member still has that key. Only the node at

@@ -1,4 +1,4 @@
-"""/metrics: the latest process reports in the Prometheus text format, with names modelled on etcd's.
+"""/metrics: the latest process reports in the Prometheus text format, with names modeled on etcd's.
 
 This module counts nothing itself. A process's counters reset when it restarts, as Prometheus expects. While a process
 is down, its metrics are absent, except for `has_leader` and `is_leader`. Memory use and CPU time are read from the

@@ -1,8 +1,8 @@
 """Background jobs on a frozen copy of the state: writing or verifying a snapshot, or computing a digest.
 
-The work is a generator that advances one step at a time while the node keeps serving. A kv-server that runs as a
-process forks a child, which sees the state as of the fork and runs all steps. A kv-server that runs as a thread or in
-the simulator cannot fork, so it runs a few steps in each event-loop iteration.
+A job is a generator (`JobSteps`) that advances one step at a time while the node keeps serving. A kv-server that runs
+as a process forks a child, which sees the state as of the fork and runs all steps. A kv-server that runs as a thread or
+in the simulator cannot fork, so it runs a few steps in each event-loop iteration.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from danube_raft.kv.snapshot import encode
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 
 JobSteps: TypeAlias = Generator[None, bytes, bytes]
-"""Work on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
+"""A job on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
 data passed to `send_input`, and each later `yield` ends a step. The generator returns its result or raises
 DiskFailed."""
 Encode: TypeAlias = Callable[[Machine], Iterator[bytes]]

@@ -1,4 +1,4 @@
-"""An acknowledged write is applied exactly once, and any other write at most once (thesis §6.3).
+"""An acknowledged write is applied exactly once, and any other write at most once (Raft dissertation §6.3).
 
 The check compares the responses that clients received with the events that the committed log produces. Every value is
 written by only one operation, so each event identifies its cause.

@@ -1,5 +1,5 @@
-"""An entry is durable on a quorum when it is committed (Raft paper, §5.3; thesis §10.2.1). From then on, it stays on
-enough disks that every quorum includes a node that has it.
+"""An entry is durable on a quorum when it is committed (Raft paper, §5.3; Raft dissertation §10.2.1). From then on, it
+stays on enough disks that every quorum includes a node that has it.
 
 A commit is observed when entries are delivered to a state machine, or when a leader sends its commit index to a peer.
 The first condition is checked when an index is first observed as committed. The second is also checked whenever a node

@@ -1,4 +1,5 @@
-"""The read index of a linearizable read is at least the highest index committed before it was requested (thesis §6.4).
+"""The read index of a linearizable read is at least the highest index committed before it was requested (Raft
+dissertation §6.4).
 
 An index counts as committed once any node has delivered it to a state machine, or sent it to a peer as its commit
 index.

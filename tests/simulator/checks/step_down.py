@@ -1,5 +1,5 @@
-"""A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (check-quorum, thesis
-§6.2). Until it does, no failover can happen.
+"""A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (CheckQuorum, Raft
+dissertation §6.2). Until it does, no failover can happen.
 
 The check runs whenever a leader sends a heartbeat, or attempts to. The bound is two maximum election timeouts plus one
 heartbeat interval: one timeout to detect the failure, and one because detection may run late. The time restarts after a

@@ -1,5 +1,5 @@
 """The frames that a node sends to a watch are correct before any client-side filtering: ordered by revision, without
-duplicates, and with progress marks only for delivered revisions (see `watch` in wire/operations.py).
+duplicates, and with progress marks only for delivered revisions (see `WatchOp` in wire/watch_operations.py).
 
 In etcd#20221, a watch from a future revision received old events. Our own client drops events that it has already seen,
 which would hide such a bug, but other clients may not.
