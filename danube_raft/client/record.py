@@ -155,7 +155,8 @@ class PutResult(NamedTuple):
     def of(values: WireArray, codec: Codec) -> PutResult:
         """Build the result from its wire representation. For internal use."""
         result = read_as(PutOpResult, values)
-        return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec))
+        previous = None if result.previous is None else Record.of(result.previous, codec)
+        return PutResult(result.mod_revision, result.version, previous)
 
 
 class SwapResult(NamedTuple):

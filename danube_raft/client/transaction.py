@@ -451,11 +451,11 @@ class Txn(NamedTuple):
 
     def then(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if all conditions hold."""
-        return self._replace(steps=self.steps + _as_steps(steps))
+        return Txn(self.conditions, self.steps + _as_steps(steps), self.else_steps)
 
     def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if any condition fails."""
-        return self._replace(else_steps=self.else_steps + _as_steps(steps))
+        return Txn(self.conditions, self.steps, self.else_steps + _as_steps(steps))
 
     def to_wire(self, codec: Codec) -> TxnOp:
         """Return the wire operation. For internal use."""

@@ -123,15 +123,14 @@ class Declaration:
     def omit_defaults(self, values: WireArray, min_count: int | None = None) -> WireArray:
         """Drop trailing arguments that have their defaults. See `Operation.to_wire`.
 
-        Values are compared by identity, so that a 0 in place of False is kept and fails validation. The default of an
-        added argument must therefore be None, a bool or 0, which keep their identity when they are decoded.
+        Values other than text are compared by identity, so that a 0 instead of False is kept and fails validation. The
+        default of an added argument should therefore be None, a bool or 0, which keep their identity when decoded.
         """
         count, defaults = len(values), self.defaults
         if min_count is None:
             min_count = self.max_arguments - self.added_arguments
         while count > min_count:
             value, default = values[count - 1], defaults[count - 1]
-            # Only text is compared by equality, because `0 == False` would hide an invalid argument from validation.
             if value is not default and (type(value) is not str or value != default):
                 break
             count -= 1
