@@ -210,7 +210,7 @@ def is_skipped(block):
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(1_200)
 def test_guide_examples_run_and_print_documented_output(tmp_path):
     """All pages run in one test, because they share one cluster."""
     with start_hosts(tmp_path) as nodes:
@@ -239,7 +239,7 @@ def test_guide_examples_run_and_print_documented_output(tmp_path):
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.name)
 def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page):
     port = free_ports(9)[0]

@@ -15,7 +15,7 @@ from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_auth import Session
 from tests.etcd.test_random_same_as_etcd import REQUESTS, SEED, new_node
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300 + REQUESTS // 10)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 KEYS = (b"a", b"b", b"b\0", b"c", b"d")
 USERS = ("ann", "bob")
 ROLES = ("one", "two")

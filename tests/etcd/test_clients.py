@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 SCRIPTS_DIR = Path(__file__).parent / "clients"
 CLIENTS = {

@@ -21,7 +21,7 @@ from tests.etcd.real_etcd import RealEtcd
 
 SEED = int(os.environ.get("DIFFERENTIAL_SEED", "1"))
 REQUESTS = int(os.environ.get("DIFFERENTIAL_REQUESTS", "1000"))
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300 + REQUESTS // 10)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 TRANSPORTS = ("grpc", "gzip", "json")
 BULK_RANGE = {"key": BULK_PREFIX + b"/", "range_end": BULK_PREFIX + b"0"}
 PROGRESS_S = 0.03

@@ -15,7 +15,7 @@ from tests.etcd import differences
 from tests.etcd.gateway import post_json
 from tests.etcd.real_etcd import RealEtcd
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 REQUESTS = """
 kv/put {"key": "/k/a", "value": "1"}

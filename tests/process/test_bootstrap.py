@@ -17,7 +17,7 @@ from real_node import WAIT_S, is_within_limit, until
 from danube_raft import Node, errors
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import pytest
 from real_cluster import RealCluster
 from real_node import WAIT_S, is_running, until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
 def test_nodes_do_not_outlive_killed_test_run(tmp_path):

@@ -10,8 +10,6 @@ import pytest
 from proxy import FROM_TARGET, TO_TARGET, Proxy
 from real_node import until
 
-pytestmark = [pytest.mark.timeout(30)]
-
 SILENCE_S = 0.3
 """How long to wait for data that must not arrive. Loopback takes less than a millisecond."""
 

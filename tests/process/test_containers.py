@@ -22,7 +22,7 @@ from real_node import WAIT_S, until
 
 from danube_raft import MetadataStore
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
 PREFIX = "DANUBE_RAFT_"

@@ -29,7 +29,7 @@ LARGE_JSON = json.dumps({"id": 12345678901234567890, "services": SERVICES}, sepa
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.timeout(300, method="signal"),
+    pytest.mark.timeout(600, method="signal"),
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
 ]
 

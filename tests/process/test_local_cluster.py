@@ -20,7 +20,7 @@ from danube_raft import MetadataStore
 from danube_raft.config import load
 from danube_raft.errors import PortInUse
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")}
 

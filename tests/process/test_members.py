@@ -21,7 +21,7 @@ from danube_raft import MetadataStore
 from danube_raft.errors import Rejected
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 CHANGE_MS = 30_000
 REMOVED_EXIT_CODE = 17

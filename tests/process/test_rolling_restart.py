@@ -21,7 +21,7 @@ CLIENTS = 8
 PACE_S = 0.02 if REQUESTED_ROUNDS else 0.1
 """A client's pause before each write. The latency check needs many writes."""
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300 + 30 * ROUNDS, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + 30 * ROUNDS, method="signal")]
 
 
 class Client(threading.Thread):

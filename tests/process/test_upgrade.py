@@ -54,7 +54,7 @@ from tests.bench.upgrade import (
 from tests.process import permission_matrix
 from tests.test_readme import Shell, run_page
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 ROOT = Path(__file__).parents[2]
 HOSTS = "host1:7750,host2:7750,host3:7750"

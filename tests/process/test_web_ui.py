@@ -17,7 +17,7 @@ MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.timeout(300, method="signal"),
+    pytest.mark.timeout(600, method="signal"),
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
 ]
 

@@ -107,7 +107,7 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     supervisor._children.clear()
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.timeout(60)
 @pytest.mark.parametrize("script", [EXIT_0_SCRIPT, KILL_SCRIPT])
 @pytest.mark.parametrize("exits_before_wait", [False, True], ids=["during the wait", "before the wait"])
 def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_before_wait):

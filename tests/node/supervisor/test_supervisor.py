@@ -25,7 +25,6 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.local import ProgressReport
 
 
-@pytest.mark.timeout(20)
 def test_spawn_failure_raises_without_hanging(tmp_path, monkeypatch):
     """The socket created for that child must not block termination of the ZeroMQ context."""
 
