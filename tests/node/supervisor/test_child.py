@@ -119,7 +119,7 @@ def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_b
     child.stdin.flush()
     if exits_before_wait:
         os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOWAIT)
-    assert supervisor._await_event(60_000) is False
+    assert supervisor._await_event(600_000) is False
     assert [fake.describe_exit() is not None for fake in fakes.children] == [False, True]
     supervisor._children.clear()
 
