@@ -24,7 +24,7 @@ class NonFiniteNumberError(ValueError):
     """NaN or Infinity: Python accepts them, JSON does not."""
 
 
-def parse_real(text: str) -> Any:
+def parse_float_literal(text: str) -> Any:
     """Parse a number that has a decimal point or an exponent."""
     value = float(text)
     return value if repr(value) == text else NumberLiteral(text)
@@ -34,16 +34,16 @@ def _parse_integer(text: str) -> Any:
     return NumberLiteral(text) if text == "-0" else int(text)
 
 
-def _reject_constant(name: str) -> Any:
+def _reject_non_finite(name: str) -> Any:
     raise NonFiniteNumberError(f"JSON does not allow {name}")
 
 
 @cache  # creating a decoder takes longer than decoding a small value
 def _decoder(parse_float: Callable[[str], Any]) -> json.JSONDecoder:
-    return json.JSONDecoder(parse_float=parse_float, parse_int=_parse_integer, parse_constant=_reject_constant)
+    return json.JSONDecoder(parse_float=parse_float, parse_int=_parse_integer, parse_constant=_reject_non_finite)
 
 
-def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_real) -> Any:
+def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_float_literal) -> Any:
     """Parse JSON. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
     if isinstance(text, bytes):
         text = text.decode(json.detect_encoding(text))

@@ -64,7 +64,7 @@ COMPLETION_VARIABLE = "_DANUBE_RAFT_COMPLETE"
 
 # UsageError, the base class of all usage errors. Some versions of typer import it from click and others vendor click,
 # but none exports it.
-_USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
+_USAGE_ERROR_CLASS: type[Any] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(
     name=NAME,
@@ -92,7 +92,7 @@ for _group in (
     key.app,
     user.app,
     role.app,
-    role.auth,
+    role.auth_app,
 ):
     app.add_typer(_group, cls=SuggestingGroup)
 
@@ -105,7 +105,7 @@ def _print_version(is_requested: bool) -> None:
         raise typer.Exit
 
 
-def _read_variable(name: str) -> str | None:
+def _read_env_variable(name: str) -> str | None:
     """Return an environment variable without the quotes that `docker --env-file` keeps, or None if it is empty."""
     return os.environ.get(name, "").strip(" '\"") or None
 
@@ -141,9 +141,9 @@ def root(
     """
     del version  # its callback has printed it
     ctx.obj = GlobalOptions(
-        endpoints or _read_variable("DANUBE_RAFT_ENDPOINTS"),
-        output or _read_variable("DANUBE_RAFT_OUTPUT"),
-        timeout or _read_variable("DANUBE_RAFT_TIMEOUT"),
+        endpoints or _read_env_variable("DANUBE_RAFT_ENDPOINTS"),
+        output or _read_env_variable("DANUBE_RAFT_OUTPUT"),
+        timeout or _read_env_variable("DANUBE_RAFT_TIMEOUT"),
         key_file,
     )
     require_subcommand(ctx)
@@ -196,7 +196,7 @@ def _run(arguments: list[str]) -> int:
         sys.stdout.flush()
     except typer.Exit as exit_request:
         return exit_request.exit_code
-    except _USAGE_ERROR as error:
+    except _USAGE_ERROR_CLASS as error:
         print_error(_format_usage_error(error))
         return USAGE
     except DanubeRaftError as error:

@@ -35,7 +35,7 @@ CLIENT_PORT = 7750
 """The default client port of a node, which the first node of `cluster start` also uses."""
 DEFAULT_ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
 DEFAULT_TIMEOUT = "5s"
-TYPO_SIMILARITY = 0.8
+MIN_TYPO_SIMILARITY = 0.8
 """Minimum similarity (0 to 1) to a known name at which an unrecognized environment variable counts as a typo."""
 
 
@@ -49,7 +49,7 @@ def count_option(help_text: str) -> Any:
     return typer.Option(metavar="N", min=1, help=help_text)
 
 
-def time_option(help_text: str) -> Any:
+def duration_option(help_text: str) -> Any:
     """An option for a duration, to be parsed with `parse_duration_ms`."""
     return typer.Option(metavar="TIME", help=help_text)
 
@@ -136,14 +136,17 @@ ConsistencyOption = Annotated[
 ]
 
 
-ADDRESS = "HOST:PORT"
+ADDRESS_METAVAR = "HOST:PORT"
 SETTING_FLAGS = {
     "data_dir": ("DIR", "Directory that holds all data of the node."),
-    "raft_listen": (ADDRESS, "Address on which to listen for other nodes."),
-    "client_listen": (ADDRESS, "Address on which to listen for clients."),
-    "raft_advertise": (ADDRESS, "Address that other nodes use to reach this node."),
-    "client_advertise": (ADDRESS, "Address that clients use to reach this node."),
-    "seed_nodes": (f"{ADDRESS},...", "Raft addresses of all nodes that bootstrap the cluster, including this node."),
+    "raft_listen": (ADDRESS_METAVAR, "Address on which to listen for other nodes."),
+    "client_listen": (ADDRESS_METAVAR, "Address on which to listen for clients."),
+    "raft_advertise": (ADDRESS_METAVAR, "Address that other nodes use to reach this node."),
+    "client_advertise": (ADDRESS_METAVAR, "Address that clients use to reach this node."),
+    "seed_nodes": (
+        f"{ADDRESS_METAVAR},...",
+        "Raft addresses of all nodes that bootstrap the cluster, including this node.",
+    ),
     "join": (
         None,
         (
@@ -160,9 +163,12 @@ SETTING_FLAGS = {
         None,
         "Allow non-loopback addresses without a cluster key. Anyone who can reach the node has full access.",
     ),
-    "etcd_listen": (ADDRESS, "Address on which to serve the etcd v3 API, over gRPC and JSON."),
-    "etcd_advertise": (ADDRESS, "Address that etcd clients use to reach this node."),
-    "health_listen": (ADDRESS, "Address on which to serve /health, /ready and /metrics, or '' to disable them."),
+    "etcd_listen": (ADDRESS_METAVAR, "Address on which to serve the etcd v3 API, over gRPC and JSON."),
+    "etcd_advertise": (ADDRESS_METAVAR, "Address that etcd clients use to reach this node."),
+    "health_listen": (
+        ADDRESS_METAVAR,
+        "Address on which to serve /health, /ready and /metrics, or '' to disable them.",
+    ),
     "log_level": ("debug|info|warning|error", "Minimum severity of logged messages."),
     "log_format": ("text|json", "Log format."),
 }
@@ -174,29 +180,29 @@ SetOption = Annotated[
     option_without_env("NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"),
 ]
 
-_SECRET = re.compile(r"danube-(cluster|user):[\w-]{20}")
+_SECRET_PATTERN = re.compile(r"danube-(cluster|user):[\w-]{20}")
 """Matches the content of a key file, but not a host that has such a name."""
 
 
-def parse_assignments(assignments: Sequence[str] | None, flags: Collection[str]) -> dict[str, str]:
+def parse_assignments(assignments: Sequence[str] | None, flag_names: Collection[str]) -> dict[str, str]:
     """Split the arguments of `--set` into setting names and values. `load` validates both.
 
-    `flags` are the settings that were given with their dedicated flags. Raises typer.BadParameter, which never quotes
-    anything but a name, because a malformed argument may be a secret.
+    `flag_names` are the settings that were given with their dedicated flags. Raises typer.BadParameter, which never
+    quotes anything but a name, because a malformed argument may be a secret.
     """
     from danube_raft.config.file import normalize_setting_name
 
     settings: dict[str, str] = {}
     for text in assignments or ():
-        if _SECRET.search(text):
+        if _SECRET_PATTERN.search(text):
             raise typer.BadParameter(
                 "--set does not accept a cluster key or an access key: pass the path of its file instead"
             )
-        raw_name, equals, value = text.partition("=")
+        raw_name, separator, value = text.partition("=")
         name = normalize_setting_name(raw_name)
-        if not equals or not name.isidentifier():
+        if not separator or not name.isidentifier():
             raise typer.BadParameter("--set expects NAME=VALUE, such as slow_request_ms=2s")
-        if name in flags:
+        if name in flag_names:
             raise typer.BadParameter(f"--set {name} conflicts with --{name.replace('_', '-')}: use only one")
         if name in settings:
             raise typer.BadParameter(f"--set {name} is given more than once")
@@ -210,7 +216,7 @@ def setting_option(name: str) -> Any:
     return option_without_env(metavar, help_text, f"--{name.replace('_', '-')}")
 
 
-UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+MS_PER_UNIT = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 """`ms` must precede `s`, because units are matched as suffixes in this order."""
 
 
@@ -256,39 +262,45 @@ class Settings:
         return AsyncMetadataStore(self.endpoints, timeout_ms=self.timeout_ms, raw=True, key_file=self.key_file)
 
 
-def with_settings(*names: str, timeout: str = DEFAULT_TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add the shared options `names` (by default all) to a command, which receives them merged as its first argument.
+def with_settings(
+    *option_names: str, timeout: str = DEFAULT_TIMEOUT
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add the named shared options (by default all) to a command, which receives them merged as its first argument.
 
     `timeout` is the default of --timeout. The callback of a command group can be decorated too. If a subcommand is
     given, the options apply to the subcommand and the callback does not run.
     """
-    shared: dict[str, Any] = {
+    shared_options: dict[str, Any] = {
         "endpoints": EndpointsOption,
         "output": OutputOption,
         "timeout": Annotated[str | None, timeout_option(timeout)],
         "key_file": KeyFileOption,
     }
-    names = names or tuple(shared)
+    option_names = option_names or tuple(shared_options)
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
-            root = ctx.find_root()
-            command_options = {name: options.pop(name) for name in names}
-            root.obj = root.obj._replace(
+            root_context = ctx.find_root()
+            command_options = {name: options.pop(name) for name in option_names}
+            root_context.obj = root_context.obj._replace(
                 **{name: value for name, value in command_options.items() if value is not None}
             )
             if ctx.invoked_subcommand is None:
-                command(_resolve_settings(root.obj, timeout), **options)
+                command(_resolve_settings(root_context.obj, timeout), **options)
 
-        return _with_options(run, command, {name: shared[name] for name in names})
+        return _with_options(run, command, {name: shared_options[name] for name in option_names})
 
     return decorate
 
 
-def with_node_settings(*names: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add `--config`, `--set` and the flags of the settings `names` to a command, which receives them by name."""
-    extra_options = {"config": ConfigOption, **{name: _setting_annotation(name) for name in names}, "set": SetOption}
+def with_node_settings(*setting_names: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add `--config`, `--set` and the flags of the named settings to a command, which receives them by name."""
+    extra_options = {
+        "config": ConfigOption,
+        **{name: _setting_annotation(name) for name in setting_names},
+        "set": SetOption,
+    }
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
@@ -309,24 +321,24 @@ def _setting_annotation(name: str) -> Any:
 
 
 def _with_options(
-    run: Callable[..., None], command: Callable[..., None], extra_options: dict[str, Any]
+    wrapper: Callable[..., None], command: Callable[..., None], extra_options: dict[str, Any]
 ) -> Callable[..., None]:
-    """Set the signature of `run`: the context, the arguments of `command` except the first, and `extra_options`."""
+    """Set the signature of `wrapper`: the context, the arguments of `command` except the first, and `extra_options`."""
     # Typer reads the options of a command from its signature.
     command_signature = signature(command, eval_str=True)
-    first, *own_parameters = command_signature.parameters.values()
+    first_parameter, *own_parameters = command_signature.parameters.values()
     parameters = [
-        first.replace(name="ctx", annotation=typer.Context),
+        first_parameter.replace(name="ctx", annotation=typer.Context),
         *own_parameters,
         *(
             Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
             for name, annotation in extra_options.items()
         ),
     ]
-    run.__signature__ = command_signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    wrapper.__signature__ = command_signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     # Typer reads `__annotations__` first. String annotations would be compiled twice more at every start.
-    run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    return run
+    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return wrapper
 
 
 def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
@@ -365,21 +377,21 @@ def _warn_about_misspelled_variables() -> None:
     if other_variables:
         from danube_raft.config import unknown_variable_warnings
 
-        for text in unknown_variable_warnings(other_variables, TYPO_SIMILARITY):
+        for text in unknown_variable_warnings(other_variables, MIN_TYPO_SIMILARITY):
             warn(text)
 
 
-def parse_duration_ms(name: str, text: str) -> int:
+def parse_duration_ms(option_name: str, text: str) -> int:
     """Parse `500ms`, `32s`, `5m`, `1h`, `7d` or a number of seconds into milliseconds. Raises typer.BadParameter."""
-    number = text.strip().lower()
-    unit = next((unit for unit in UNITS_MS if number.endswith(unit)), "")
+    duration_text = text.strip().lower()
+    unit = next((unit for unit in MS_PER_UNIT if duration_text.endswith(unit)), "")
     try:
-        value = round(float(number.removesuffix(unit)) * UNITS_MS[unit or "s"])
+        duration_ms = round(float(duration_text.removesuffix(unit)) * MS_PER_UNIT[unit or "s"])
     except (ValueError, OverflowError):
-        value = 0
-    if value < 1:
-        raise typer.BadParameter(f"{name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10")
-    return value
+        duration_ms = 0
+    if duration_ms < 1:
+        raise typer.BadParameter(f"{option_name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10")
+    return duration_ms
 
 
 def require_subcommand(ctx: typer.Context) -> None:

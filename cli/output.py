@@ -35,13 +35,13 @@ class Format(Enum):
 FORMATS = {item.value: item for item in Format}
 
 # Characters that would break a line or a column, or control the terminal: C0, DEL, C1 and the line separators.
-_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
-_ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029"}
+_CONTROL_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
+_CONTROL_ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029"}
 # The escapes for JSON text, where a newline, carriage return or tab can only be whitespace between values.
-_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _ESCAPES} | dict.fromkeys(map(ord, "\n\r\t"), " ")
-_PLAIN_BYTES = frozenset(range(0x20, 0x7F)) - set(b"'\\")
+_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _CONTROL_ESCAPES} | dict.fromkeys(map(ord, "\n\r\t"), " ")
+_UNESCAPED_BYTE_VALUES = frozenset(range(0x20, 0x7F)) - set(b"'\\")
 
-_ERROR_HANDLER_NAME = "danube_raft.as_json"
+_ENCODING_ERROR_HANDLER = "danube_raft.as_json"
 
 
 def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
@@ -50,7 +50,7 @@ def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
     return dump_json(error.object[error.start : error.end], ensure_ascii=True)[1:-1], error.end
 
 
-codecs.register_error(_ERROR_HANDLER_NAME, _escape_unencodable)
+codecs.register_error(_ENCODING_ERROR_HANDLER, _escape_unencodable)
 
 
 def configure_stdout_encoding() -> None:
@@ -61,12 +61,12 @@ def configure_stdout_encoding() -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         encoding = sys.stdout.encoding if sys.stdout.isatty() else "utf-8"
-        sys.stdout.reconfigure(encoding=encoding, errors=_ERROR_HANDLER_NAME)
+        sys.stdout.reconfigure(encoding=encoding, errors=_ENCODING_ERROR_HANDLER)
 
 
 def escape_controls(text: str) -> str:
     """The text with its control characters escaped, so that it stays on one line and in one column."""
-    return text.translate(_ESCAPES)
+    return text.translate(_CONTROL_ESCAPES)
 
 
 def format_key(key: str | bytes) -> str:
@@ -79,7 +79,7 @@ def shell_quote(key: str | bytes) -> str:
     if isinstance(key, str) and escape_controls(key) == key:
         return shlex.quote(key)
     data = key.encode() if isinstance(key, str) else key
-    return "$'" + "".join(chr(byte) if byte in _PLAIN_BYTES else f"\\x{byte:02x}" for byte in data) + "'"
+    return "$'" + "".join(chr(byte) if byte in _UNESCAPED_BYTE_VALUES else f"\\x{byte:02x}" for byte in data) + "'"
 
 
 def key_to_json(key: str | bytes) -> Any:
@@ -98,13 +98,13 @@ def format_bytes(size: float) -> str:
 
 def format_duration(ms: float) -> str:
     """A duration with two or three digits."""
-    for unit, unit_ms, limit in (
+    for unit, unit_ms, max_in_unit in (
         ("ms", 1, 1_000),
         ("s", 1_000, 120),
         ("min", 60_000, 120),
         ("h", 3_600_000, 48),
     ):
-        if ms / unit_ms < limit:
+        if ms / unit_ms < max_in_unit:
             return f"{f'{ms / unit_ms:.{0 if ms / unit_ms >= 10 else 1}f}'.removesuffix('.0')} {unit}"
     return f"{ms / 86_400_000:,.0f} days"
 

@@ -17,9 +17,9 @@ from .output import escape_controls, truncate
 
 INITIAL_DELAY_S = 1.0
 """No progress is shown for work that finishes within this time."""
-BAR_INTERVAL_S = 0.2
+BAR_REFRESH_INTERVAL_S = 0.2
 LINE_INTERVAL_S = 5.0
-BAR_CELLS = 16
+BAR_WIDTH = 16
 CLEAR_LINE = "\r\x1b[K"
 
 
@@ -43,10 +43,10 @@ class ProgressBar:
     def __init__(self, label: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None) -> None:
         self.label, self.total, self.unit = label, total, unit
         self.done = 0
-        self._count = count
+        self._poll_done_count = count
         self._stopped = threading.Event()
         self._write_lock = threading.Lock()
-        self._has_bar = False
+        self._is_bar_drawn = False
 
     def start_phase(self, label: str, total: int = 0, unit: str = "") -> None:
         """Start the next phase of the work."""
@@ -65,40 +65,40 @@ class ProgressBar:
         # The thread may be blocked on a request, so it is not joined. It writes nothing after this point.
         with self._write_lock:
             self._stopped.set()
-            if self._has_bar:
-                _write(CLEAR_LINE)
+            if self._is_bar_drawn:
+                _write_stderr(CLEAR_LINE)
 
     def _draw_loop(self, started_at: float) -> None:
         from danube_raft.errors import DanubeRaftError
 
         is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-        pause_s = INITIAL_DELAY_S
-        while not self._stopped.wait(pause_s):
-            pause_s = BAR_INTERVAL_S if is_terminal else LINE_INTERVAL_S
-            if self._count is not None:
+        delay_s = INITIAL_DELAY_S
+        while not self._stopped.wait(delay_s):
+            delay_s = BAR_REFRESH_INTERVAL_S if is_terminal else LINE_INTERVAL_S
+            if self._poll_done_count is not None:
                 with suppress(DanubeRaftError):
-                    self.done = self._count()
+                    self.done = self._poll_done_count()
             text = self.format_line(time.monotonic() - started_at, is_terminal)
             with self._write_lock:
                 if not self._stopped.is_set():
-                    self._has_bar = is_terminal
-                    _write(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
+                    self._is_bar_drawn = is_terminal
+                    _write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
 
-    def format_line(self, seconds: float, with_bar: bool) -> str:
+    def format_line(self, elapsed_s: float, with_bar: bool) -> str:
         """Format the progress as one line."""
         parts = [f"{escape_controls(self.label)}:"]
         done, total = self.done, self.total
         if total:
             fraction = min(max(done / total, 0), 1)
             if with_bar:
-                parts.append(f"[{'#' * int(fraction * BAR_CELLS):-<{BAR_CELLS}}]")
+                parts.append(f"[{'#' * int(fraction * BAR_WIDTH):-<{BAR_WIDTH}}]")
             parts.append(f"{int(100 * fraction)} %,")
         if self.unit and (done or total):
-            amounts = [
+            amount_texts = [
                 f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in (done, total)
             ]
-            parts.append(f"{' of '.join(amounts) if total else amounts[0]} {self.unit},")
-        return " ".join([*parts, f"{seconds:.0f} s"])
+            parts.append(f"{' of '.join(amount_texts) if total else amount_texts[0]} {self.unit},")
+        return " ".join([*parts, f"{elapsed_s:.0f} s"])
 
 
 def _terminal_width() -> int:
@@ -108,6 +108,6 @@ def _terminal_width() -> int:
     return 80
 
 
-def _write(text: str) -> None:
+def _write_stderr(text: str) -> None:
     with suppress(OSError, ValueError):
         print(text, end="", file=sys.stderr, flush=True)

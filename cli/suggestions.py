@@ -83,9 +83,9 @@ class SuggestingGroup(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Override click's lookup. Raises a usage error if the command does not exist."""
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
-            _, *group = ctx.command_path.split()
-            words = [word.lower() for word in [*group, *args[:MAX_COMMAND_WORDS]]]
-            for length in range(MAX_COMMAND_WORDS, len(group), -1):
-                if suggestion := COMMAND_SUGGESTIONS.get(" ".join(words[:length])):
+            _, *group_words = ctx.command_path.split()
+            words = [word.lower() for word in [*group_words, *args[:MAX_COMMAND_WORDS]]]
+            for word_count in range(MAX_COMMAND_WORDS, len(group_words), -1):
+                if suggestion := COMMAND_SUGGESTIONS.get(" ".join(words[:word_count])):
                     ctx.fail(f"No such command '{args[0]}': use `danube-raft {suggestion}`")
         return super().resolve_command(ctx, args)

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from .load import LoadGenerator, RunResult
 
 DEFAULT_WATCHERS = 100
-WATCH_SILENCE_S = 10.0
+WATCH_IDLE_TIMEOUT_S = 10.0
 """If no event arrives for this long, the missing events are counted as lost."""
 
 
-class Mode(StrEnum):
+class BenchMode(StrEnum):
     """What is measured."""
 
     PUT = "put"
@@ -50,7 +50,7 @@ def _count_option(help_text: str) -> Any:
 def bench(
     settings: Settings,
     mode: Annotated[
-        Mode,
+        BenchMode,
         typer.Argument(
             metavar="MODE",
             help="put, get, or watch (puts while watchers receive the events).",
@@ -82,23 +82,23 @@ def bench(
     On a shared machine, compare the CPU time per operation, which is more stable than throughput. The CPU time of the
     nodes is reported only if all members run on this machine.
     """
-    if consistency is not None and mode is not Mode.GET:
+    if consistency is not None and mode is not BenchMode.GET:
         raise typer.BadParameter(f"--consistency works only with get, not with {mode.value}")
-    if watchers is not None and mode is not Mode.WATCH:
+    if watchers is not None and mode is not BenchMode.WATCH:
         raise typer.BadParameter(f"--watchers works only with watch, not with {mode.value}")
     if total < clients:
         raise typer.BadParameter(f"--total {total}: each of the {clients} clients needs at least one request")
     from .cpu_time import STATUS_TIMEOUT_MS, CpuMeter, node_processes
-    from .keyspace import KEEP_PREFIX, delete_keys_on_exit, new_run_prefix
+    from .keyspace import KEPT_KEYS_PREFIX, delete_keys_on_exit, new_run_prefix
     from .load import key_name
 
-    path = KEEP_PREFIX if keep else new_run_prefix()
-    _check_size(value_size, key_name(path, keys), settings.timeout_ms, -(-clients // connections))
+    key_prefix = KEPT_KEYS_PREFIX if keep else new_run_prefix()
+    _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, -(-clients // connections))
 
     read_consistency = consistency or Consistency.SESSION
     figures: dict[str, Any] = {
         "system": "danube-raft",
-        "mode": f"get-{read_consistency}" if mode is Mode.GET else mode.value,
+        "mode": f"get-{read_consistency}" if mode is BenchMode.GET else mode.value,
         "clients": clients,
         "connections": connections,
     }
@@ -106,13 +106,13 @@ def bench(
         processes = node_processes(store)
         endpoints, figures["leader"] = _select_endpoints(store, settings.endpoints, at)
     figures["at"] = at.value
-    with contextlib.closing(_connect(settings, endpoints, connections)) as load:
+    with contextlib.closing(_connect_load_generator(settings, endpoints, connections)) as load_generator:
         cpu_meter = CpuMeter(processes)
         key_indexes, value = _random_key_indexes(clients, total, keys), _make_value(value_size)
-        benchmark = Benchmark(load, cpu_meter, key_indexes, path, keys, value, settings.timeout_ms)
-        with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load, path):
-            result, events = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
-    figures |= events | summarize(result, cpu_meter) | {"measures": "server-capacity"}
+        benchmark = Benchmark(load_generator, cpu_meter, key_indexes, key_prefix, keys, value, settings.timeout_ms)
+        with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load_generator, key_prefix):
+            result, event_figures = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
+    figures |= event_figures | summarize_run(result, cpu_meter) | {"measures": "server-capacity"}
     _print_figures(figures, settings.format())
     _raise_on_failures(figures, result)
 
@@ -127,33 +127,35 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
 
     from ..commands.node import query_statuses
 
-    names = Endpoints.parse(endpoints).addresses
+    addresses = Endpoints.parse(endpoints).addresses
     if target is not TargetNodes.ALL:
-        names = tuple(dict.fromkeys([*names, *(member["client_addr"] for member in store.members())]))
-    *_, statuses = query_statuses(store, names)
+        addresses = tuple(dict.fromkeys([*addresses, *(member["client_addr"] for member in store.members())]))
+    *_, statuses = query_statuses(store, addresses)
     if all(status.get("leader_id") == 0 for status in statuses):
-        raise NoLeader(f"{', '.join(names)} has no leader")
+        raise NoLeader(f"{', '.join(addresses)} has no leader")
     roles = {status["endpoint"]: status.get("role") for status in statuses}
-    leader = next((name for name in names if roles[name] == "leader"), None)
-    selected = names if target is TargetNodes.ALL else [name for name in names if roles[name] == target]
+    leader = next((address for address in addresses if roles[address] == "leader"), None)
+    selected = (
+        addresses if target is TargetNodes.ALL else [address for address in addresses if roles[address] == target]
+    )
     if not selected:
-        raise DanubeRaftError(f"none of {', '.join(names)} is a {target}")
+        raise DanubeRaftError(f"none of {', '.join(addresses)} is a {target}")
     return selected, leader
 
 
-def _connect(settings: Settings, names: Sequence[str], connections: int) -> LoadGenerator:
+def _connect_load_generator(settings: Settings, endpoints: Sequence[str], connections: int) -> LoadGenerator:
     from danube_raft.client.core.keyring import Keyring
 
     from .load import LoadGenerator
 
-    return LoadGenerator(names, connections, settings.timeout_ms, Keyring(key_file=settings.key_file))
+    return LoadGenerator(endpoints, connections, settings.timeout_ms, Keyring(key_file=settings.key_file))
 
 
-def _random_key_indexes(clients: int, total: int, keys: int) -> list[list[int]]:
+def _random_key_indexes(client_count: int, request_count: int, key_count: int) -> list[list[int]]:
     """The random keys of each client. Each client has its own seed, so runs are repeatable."""
     return [
-        random.Random(seed).choices(range(keys), k=total // clients)  # noqa: S311 -- repeatable, not secret
-        for seed in range(clients)
+        random.Random(seed).choices(range(key_count), k=request_count // client_count)  # noqa: S311 -- repeatable, not secret
+        for seed in range(client_count)
     ]
 
 
@@ -165,7 +167,7 @@ def _make_value(size: int) -> bytes:
     return b'"%b"' % (b"v" * (size - 2)) if size >= 2 else b"0" * size
 
 
-def _check_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
+def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
     """Raise typer.BadParameter if a put exceeds the request limit, or a connection's puts the frame limit."""
     from danube_raft.wire.limits import FRAME_BYTES, REQUEST_BYTES
 
@@ -190,39 +192,41 @@ class Benchmark:
 
     def __init__(
         self,
-        load: LoadGenerator,
+        load_generator: LoadGenerator,
         cpu_meter: CpuMeter,
         key_indexes: list[list[int]],
-        path: str,
-        keys: int,
+        key_prefix: str,
+        key_count: int,
         value: bytes,
         timeout_ms: int,
     ) -> None:
         from .load import key_name
 
-        self._load = load
+        self._load_generator = load_generator
         self._cpu_meter = cpu_meter
         self._key_indexes = key_indexes
-        self._path = path
-        self._keys = [key_name(path, number) for number in range(keys)]
+        self._key_prefix = key_prefix
+        self._keys = [key_name(key_prefix, key_index) for key_index in range(key_count)]
         self._value = value
         self._timeout_ms = timeout_ms
 
-    def run(self, mode: Mode, consistency: str, watchers: int) -> tuple[RunResult, dict[str, Any]]:
+    def run(self, mode: BenchMode, consistency: str, watcher_count: int) -> tuple[RunResult, dict[str, Any]]:
         """Run one mode; returns what it measured, and the figures about events."""
-        if mode is Mode.WATCH:
-            return self.watch(watchers)
-        return self.get(consistency) if mode is Mode.GET else self.put(), {}
+        if mode is BenchMode.WATCH:
+            return self.watch(watcher_count)
+        return self.get(consistency) if mode is BenchMode.GET else self.put(), {}
 
     def put(self) -> RunResult:
         """Puts of random keys."""
         with self._cpu_meter:
-            return self._put(self._key_indexes)
+            return self._run_puts(self._key_indexes)
 
-    def _put(self, key_indexes: list[list[int]]) -> RunResult:
+    def _run_puts(self, key_indexes: list[list[int]]) -> RunResult:
         from .load import put_templates
 
-        return self._load.run(put_templates(len(key_indexes), self._keys, self._value, self._timeout_ms), key_indexes)
+        return self._load_generator.run(
+            put_templates(len(key_indexes), self._keys, self._value, self._timeout_ms), key_indexes
+        )
 
     def get(self, consistency: str) -> RunResult:
         """Gets of random keys. Writes all keys first, and raises the first error of these puts."""
@@ -230,32 +234,38 @@ class Benchmark:
 
         from .load import get_templates
 
-        writers = min(len(self._keys), 8 * len(self._load.sockets))
-        preload = self._put([list(range(writer, len(self._keys), writers)) for writer in range(writers)])
-        if preload.first_error is not None:
-            raise preload.first_error
-        reply = self._load.get(self._path)
-        token = (reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
-        templates = get_templates(len(self._key_indexes), self._keys, consistency, token, self._timeout_ms)
+        writer_count = min(len(self._keys), 8 * len(self._load_generator.sockets))
+        preload_result = self._run_puts(
+            [list(range(writer, len(self._keys), writer_count)) for writer in range(writer_count)]
+        )
+        if preload_result.first_error is not None:
+            raise preload_result.first_error
+        reply = self._load_generator.get(self._key_prefix)
+        session_token = (reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
+        templates = get_templates(len(self._key_indexes), self._keys, consistency, session_token, self._timeout_ms)
         with self._cpu_meter:
-            return self._load.run(templates, self._key_indexes)
+            return self._load_generator.run(templates, self._key_indexes)
 
-    def watch(self, count: int) -> tuple[RunResult, dict[str, Any]]:
+    def watch(self, watcher_count: int) -> tuple[RunResult, dict[str, Any]]:
         """Put random keys and count the events that reach the watchers."""
         import time
 
-        watchers = self._load.watch([self._path] * count)
+        watchers = self._load_generator.watch([self._key_prefix] * watcher_count)
         started_at = time.perf_counter()
         with self._cpu_meter:
-            result = self._put(self._key_indexes)
-            expected_events = len(result.latencies) * count
-            self._load.receive_events(lambda: sum(watchers.events) >= expected_events, WATCH_SILENCE_S)
-        events = sum(watchers.events)
+            result = self._run_puts(self._key_indexes)
+            expected_events = len(result.latencies) * watcher_count
+            self._load_generator.receive_events(lambda: sum(watchers.events) >= expected_events, WATCH_IDLE_TIMEOUT_S)
+        event_count = sum(watchers.events)
         elapsed_s = max(watchers.last_event_at - started_at, 1e-9)
-        return result, {"events": events, "events_wanted": expected_events, "events_per_s": events / elapsed_s}
+        return result, {
+            "events": event_count,
+            "events_wanted": expected_events,
+            "events_per_s": event_count / elapsed_s,
+        }
 
 
-def summarize(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
+def summarize_run(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
     """Return throughput, latencies, error count and CPU time per operation. Unknown figures are None."""
     latencies = sorted(result.latencies)
     op_count = len(latencies)
@@ -273,8 +283,8 @@ def summarize(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
         "p99_ms": ms(latencies[op_count * 99 // 100]) if op_count else None,
         "max_ms": ms(latencies[-1]) if op_count else None,
         "errors": result.errors,
-        "nodes_cpu_us_per_op": us_per_op(cpu_meter.nodes_s),
-        "generator_cpu_us_per_op": us_per_op(cpu_meter.generator_s),
+        "nodes_cpu_us_per_op": us_per_op(cpu_meter.nodes_cpu_s),
+        "generator_cpu_us_per_op": us_per_op(cpu_meter.generator_cpu_s),
     }
 
 

@@ -29,31 +29,31 @@ STATUS_TIMEOUT_MS = 2_000
 class CpuMeter:
     """A context manager that measures CPU time in seconds.
 
-    `nodes` are the processes of the nodes. If `nodes` is None, `nodes_s` is None too.
+    `nodes` are the processes of the nodes. If `nodes` is None, `nodes_cpu_s` is None too.
     """
 
     def __init__(self, nodes: Sequence[psutil.Process] | None) -> None:
-        self.nodes_s: float | None = None
-        self.generator_s = 0.0
-        self._nodes = nodes
+        self.nodes_cpu_s: float | None = None
+        self.generator_cpu_s = 0.0
+        self._node_processes = nodes
 
     def __enter__(self) -> Self:
-        self.nodes_s, self.generator_s = self._read()
+        self.nodes_cpu_s, self.generator_cpu_s = self._read_cpu_times()
         return self
 
     def __exit__(self, *_: object) -> None:
-        nodes_s, generator_s = self._read()
-        self.generator_s = generator_s - self.generator_s
-        self.nodes_s = None if nodes_s is None or self.nodes_s is None else nodes_s - self.nodes_s
+        nodes_cpu_s, generator_cpu_s = self._read_cpu_times()
+        self.generator_cpu_s = generator_cpu_s - self.generator_cpu_s
+        self.nodes_cpu_s = None if nodes_cpu_s is None or self.nodes_cpu_s is None else nodes_cpu_s - self.nodes_cpu_s
 
-    def _read(self) -> tuple[float | None, float]:
-        nodes_s = None
-        if self._nodes is not None:
+    def _read_cpu_times(self) -> tuple[float | None, float]:
+        nodes_cpu_s = None
+        if self._node_processes is not None:
             # If a node has restarted its processes, the CPU time of the old processes is lost.
             with contextlib.suppress(psutil.Error):
-                times = [process.cpu_times() for process in self._nodes]
-                nodes_s = sum(process_times.user + process_times.system for process_times in times)
-        return nodes_s, time.process_time()
+                times = [process.cpu_times() for process in self._node_processes]
+                nodes_cpu_s = sum(process_times.user + process_times.system for process_times in times)
+        return nodes_cpu_s, time.process_time()
 
 
 def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
@@ -62,7 +62,7 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
     Raises Unauthenticated if the nodes reject the client's access key.
     """
     try:
-        addresses = [row["client_addr"] for row in store.members()]
+        addresses = [member["client_addr"] for member in store.members()]
     except Unauthenticated:
         raise
     except DanubeRaftError:
@@ -73,9 +73,11 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
     if any("error" in status for status in statuses):
         return None
     try:
-        processes = [(name, psutil.Process(pid)) for status in statuses for name, pid in status["pids"].items()]
+        processes = [
+            (process_name, psutil.Process(pid)) for status in statuses for process_name, pid in status["pids"].items()
+        ]
         # The pids of a node in a container belong to other processes here.
-        are_node_processes = all(process.name() == f"dr-{name}" for name, process in processes)
+        are_node_processes = all(process.name() == f"dr-{process_name}" for process_name, process in processes)
     except psutil.Error:
         return None
     return [process for _, process in processes] if are_node_processes else None
@@ -85,9 +87,9 @@ def _is_local_address(address: str) -> bool:
     """Whether `host:port` is a local address, which is the case if a socket can be bound to the host."""
     host = address.rpartition(":")[0].strip("[]")
     try:
-        family, kind, protocol, _, bind_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.bind(bind_address)
+        family, socket_type, protocol, _, bind_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, socket_type, protocol) as probe_socket:
+            probe_socket.bind(bind_address)
     except OSError:
         return False
     return True

@@ -22,9 +22,9 @@ from ..output import warn
 from .load import LoadGenerator
 
 BENCH_PREFIX = "/danube-raft-bench/"
-INTERRUPTED_CLEANUP_MS = 1_000
+INTERRUPTED_CLEANUP_TIMEOUT_MS = 1_000
 """Timeout of each cleanup step after an interrupted run. It is short because the user is waiting."""
-KEEP_PREFIX = BENCH_PREFIX + "kept/"
+KEPT_KEYS_PREFIX = BENCH_PREFIX + "kept/"
 
 
 def new_run_prefix() -> str:
@@ -33,7 +33,7 @@ def new_run_prefix() -> str:
 
 
 @contextmanager
-def delete_keys_on_exit(settings: Settings, load: LoadGenerator, path: str) -> Iterator[None]:
+def delete_keys_on_exit(settings: Settings, load_generator: LoadGenerator, key_prefix: str) -> Iterator[None]:
     """Delete what was written below the path, however the run ends. SIGTERM and SIGHUP interrupt it like Ctrl-C."""
     # Windows has no SIGHUP.
     stop_signals = {signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)}
@@ -42,23 +42,23 @@ def delete_keys_on_exit(settings: Settings, load: LoadGenerator, path: str) -> I
     ]
     for signal_number in caught_signals:
         signal.signal(signal_number, signal.default_int_handler)
-    timeout_ms = min(settings.timeout_ms, INTERRUPTED_CLEANUP_MS)
+    timeout_ms = min(settings.timeout_ms, INTERRUPTED_CLEANUP_TIMEOUT_MS)
     try:
         yield
         timeout_ms = settings.timeout_ms
     finally:
-        _delete(settings, load, path, timeout_ms)
+        _delete_run_keys(settings, load_generator, key_prefix, timeout_ms)
         for signal_number in caught_signals:
             signal.signal(signal_number, signal.SIG_DFL)
 
 
-def _delete(settings: Settings, load: LoadGenerator, path: str, timeout_ms: int) -> None:
+def _delete_run_keys(settings: Settings, load_generator: LoadGenerator, key_prefix: str, timeout_ms: int) -> None:
     try:
-        load.drain_writes(path, timeout_ms)
+        load_generator.drain_writes(key_prefix, timeout_ms)
         with replace(settings, timeout_ms=timeout_ms).store() as store:
-            store.delete_prefix(path)
+            store.delete_prefix(key_prefix)
     except DanubeRaftError as error:
         warn(
-            f"cannot delete the keys below {path} ({code_name(type(error))}: {error.message}); run: danube-raft delete "
-            f"{path} --prefix"
+            f"cannot delete the keys below {key_prefix} ({code_name(type(error))}: {error.message}); run: "
+            f"danube-raft delete {key_prefix} --prefix"
         )

@@ -40,20 +40,20 @@ from danube_raft.wire.watch_operations import WatchCreditOp, WatchOp
 
 from ..progress import ProgressBar
 
-TIMEOUT_CHECK_S = 0.25
+TIMEOUT_CHECK_INTERVAL_S = 0.25
 """Interval between checks for requests that have timed out."""
-CREDIT_BYTES = 8 << 20
+WATCH_CREDIT_BYTES = 8 << 20
 """More than the usual credit of a watch: the generator must not slow down the events that it measures."""
-KEEP_ALIVE_S = PROBE_INTERVAL_MS / 1000
+KEEP_ALIVE_INTERVAL_S = PROBE_INTERVAL_MS / 1000
 """Time between two keep-alives of a watch: a node closes a watch whose client sends nothing for 30 s."""
 
 _UINT32_TAG = b"\xce"
 """MessagePack: an unsigned 32-bit number follows."""
 
 
-def key_name(path: str, index: int) -> str:
+def key_name(key_prefix: str, index: int) -> str:
     """The name of a key below a path that ends with a slash. In the etcd baseline, that is `/topics/default/`."""
-    return f"{path}t{index}"
+    return f"{key_prefix}t{index}"
 
 
 class RequestTemplates(NamedTuple):
@@ -62,19 +62,19 @@ class RequestTemplates(NamedTuple):
     A write has the ID twice more before the tail.
     """
 
-    head: bytes
-    middles: list[bytes]
+    header_start: bytes
+    client_parts: list[bytes]
     is_write: bool
-    tails: list[bytes]
+    key_parts: list[bytes]
 
 
 def _encode_header(
-    op: str, field_count: int, timeout_ms: int, consistency: str | None, token: tuple[int, int] | None
+    op: str, field_count: int, timeout_ms: int, consistency: str | None, session_token: tuple[int, int] | None
 ) -> tuple[bytes, bytes]:
     """The bytes before and after the request id, up to the client id."""
     # The length of the array is the low half of its first byte.
     array_start = bytes([0x90 | field_count, wire.VERSION])
-    return array_start + pack(op) + _UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(token)
+    return array_start + pack(op) + _UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(session_token)
 
 
 def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
@@ -84,30 +84,32 @@ def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = 
 
 def put_templates(clients: int, keys: list[str], value: bytes, timeout_ms: int) -> RequestTemplates:
     """Puts. Each client has a session of its own, with one serial in flight."""
-    head, middle = _encode_header("put", wire.ARGS + 2, timeout_ms, None, None)
+    header_start, header_end = _encode_header("put", wire.ARGS + 2, timeout_ms, None, None)
     session_ids = [random.SystemRandom().randrange(1, MAX_INTEGER) for _ in range(clients)]
-    middles = [middle + pack(session_id) + _UINT32_TAG for session_id in session_ids]
-    return RequestTemplates(head, middles, True, [pack(key) + pack(value) for key in keys])
+    client_parts = [header_end + pack(session_id) + _UINT32_TAG for session_id in session_ids]
+    return RequestTemplates(header_start, client_parts, True, [pack(key) + pack(value) for key in keys])
 
 
 def get_templates(
-    clients: int, keys: list[str], consistency: str, token: tuple[int, int], timeout_ms: int
+    clients: int, keys: list[str], consistency: str, session_token: tuple[int, int], timeout_ms: int
 ) -> RequestTemplates:
     """Gets, with the token of a client that has seen all keys."""
-    head, middle = _encode_header("get", wire.ARGS + 1, timeout_ms, consistency, token)
-    no_session = pack(None) * 3
-    return RequestTemplates(head, [middle + no_session] * clients, False, [pack(key) for key in keys])
+    header_start, header_end = _encode_header("get", wire.ARGS + 1, timeout_ms, consistency, session_token)
+    empty_session_fields = pack(None) * 3
+    return RequestTemplates(
+        header_start, [header_end + empty_session_fields] * clients, False, [pack(key) for key in keys]
+    )
 
 
 class Watchers:
     """The watches of a run, and the events that they have received. Their request ids are 1, 2, 3…"""
 
-    def __init__(self, count: int) -> None:
-        self.events = [0] * (count + 1)
-        self.revisions = [0] * (count + 1)
+    def __init__(self, watch_count: int) -> None:
+        self.events = [0] * (watch_count + 1)
+        self.revisions = [0] * (watch_count + 1)
         self.open_count = 0
         self.last_event_at = 0.0
-        self._used_credit = [0] * (count + 1)
+        self._used_credit = [0] * (watch_count + 1)
 
     def handle_frame(self, reply: WireReply, size_bytes: int, now: float) -> bytes:
         """Process one watch frame and return the credit to send, if any. Raises the error that closed the watch."""
@@ -127,7 +129,7 @@ class Watchers:
         self.events[watch_id] += len(frame.events)
         self.last_event_at = now
         self._used_credit[watch_id] += size_bytes
-        return self.credit_request(watch_id) if self._used_credit[watch_id] >= CREDIT_BYTES // 4 else b""
+        return self.credit_request(watch_id) if self._used_credit[watch_id] >= WATCH_CREDIT_BYTES // 4 else b""
 
     def credit_request(self, watch_id: int) -> bytes:
         """The request that returns the credit that a watch has used.
@@ -157,7 +159,7 @@ class LoadGenerator:
         self._poller = zmq.Poller()
         self._unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=1 << 26)
         self.watchers = Watchers(0)
-        self._kept_alive_at = 0.0
+        self._last_keep_alive_at = 0.0
         self._next_request_id = 1
         self.sockets: list[zmq.Socket[bytes]] = []
         with contextlib.ExitStack() as cleanup:
@@ -207,50 +209,52 @@ class LoadGenerator:
 
     def watch(self, prefixes: Sequence[str]) -> Watchers:
         """Open a watch for each prefix, from the next revision on. Raises Timeout if one is not open in time."""
-        count = len(prefixes)
-        self.watchers = Watchers(count)
-        start = self.get(prefixes[0])[wire.R_REVISION] + 1
+        watch_count = len(prefixes)
+        self.watchers = Watchers(watch_count)
+        from_revision = self.get(prefixes[0])[wire.R_REVISION] + 1
         for socket_index, socket in enumerate(self.sockets):
             requests = [
                 _pack_request(
-                    WatchOp(prefixes=(prefixes[watch_id - 1],), from_revision=start, credit_bytes=CREDIT_BYTES),
+                    WatchOp(
+                        prefixes=(prefixes[watch_id - 1],), from_revision=from_revision, credit_bytes=WATCH_CREDIT_BYTES
+                    ),
                     watch_id,
                 )
                 for watch_id in self._watch_ids(socket_index)
             ]
             if requests:
                 self._send(socket, b"".join(requests))
-        self._kept_alive_at = time.perf_counter()
-        self.receive_events(lambda: self.watchers.open_count == count, self._timeout_ms / 1000)
-        if self.watchers.open_count < count:
-            raise Timeout(f"{self.watchers.open_count} of {count} watches are open after {self._timeout_ms} ms")
+        self._last_keep_alive_at = time.perf_counter()
+        self.receive_events(lambda: self.watchers.open_count == watch_count, self._timeout_ms / 1000)
+        if self.watchers.open_count < watch_count:
+            raise Timeout(f"{self.watchers.open_count} of {watch_count} watches are open after {self._timeout_ms} ms")
         return self.watchers
 
     def _watch_ids(self, socket_index: int) -> range:
         """The watches that share a connection."""
         return range(1, len(self.watchers.events))[socket_index :: len(self.sockets)]
 
-    def _keep_alive(self, now: float) -> None:
-        if now - self._kept_alive_at < KEEP_ALIVE_S:
+    def _keep_watches_alive(self, now: float) -> None:
+        if now - self._last_keep_alive_at < KEEP_ALIVE_INTERVAL_S:
             return
-        self._kept_alive_at = now
+        self._last_keep_alive_at = now
         for socket_index, socket in enumerate(self.sockets):
-            credits = b"".join(map(self.watchers.credit_request, self._watch_ids(socket_index)))
-            if credits:
-                self._send(socket, credits)
+            credit_requests = b"".join(map(self.watchers.credit_request, self._watch_ids(socket_index)))
+            if credit_requests:
+                self._send(socket, credit_requests)
 
-    def receive_events(self, is_done: Callable[[], bool], silence_s: float) -> None:
-        """Receive watch frames until `is_done` returns true, or until no frame has arrived for `silence_s`."""
+    def receive_events(self, is_done: Callable[[], bool], idle_timeout_s: float) -> None:
+        """Receive watch frames until `is_done` returns true, or until no frame has arrived for `idle_timeout_s`."""
         last_frame_at = time.perf_counter()
-        while not is_done() and time.perf_counter() - last_frame_at < silence_s:
+        while not is_done() and time.perf_counter() - last_frame_at < idle_timeout_s:
             for socket, _ in self._poller.poll(100):
                 last_frame_at = time.perf_counter()
-                credit = b"".join([self._handle_frame(reply, last_frame_at) for reply in self._receive(socket)])
+                credit = b"".join([self._handle_frame(reply, last_frame_at) for reply in self._receive_replies(socket)])
                 if credit:
                     self._send(socket, credit)
-            self._keep_alive(time.perf_counter())
+            self._keep_watches_alive(time.perf_counter())
 
-    def _receive(self, socket: zmq.Socket[bytes]) -> msgpack.Unpacker:
+    def _receive_replies(self, socket: zmq.Socket[bytes]) -> msgpack.Unpacker:
         """The replies in all messages that have arrived on a connection."""
         unpacker = self._unpacker
         while True:
@@ -268,9 +272,9 @@ class LoadGenerator:
             raise NoConnection("a connection was lost while requests were in flight") from None
 
     def _handle_frame(self, reply: WireReply, now: float) -> bytes:
-        end = self._unpacker.tell()
-        size, self._frame_offset = end - self._frame_offset, end
-        return self.watchers.handle_frame(reply, size, now)
+        end_offset = self._unpacker.tell()
+        frame_bytes, self._frame_offset = end_offset - self._frame_offset, end_offset
+        return self.watchers.handle_frame(reply, frame_bytes, now)
 
     @gc_paused()  # a garbage collection pause here would be attributed to the nodes
     def run(self, templates: RequestTemplates, key_indexes: list[list[int]]) -> RunResult:
@@ -283,9 +287,9 @@ class LoadGenerator:
         with ProgressBar(
             "running", sum(map(len, key_indexes)), "requests", lambda: len(group.latencies) + group.error_count
         ):
-            return self._run(group, key_indexes)
+            return self._run_clients(group, key_indexes)
 
-    def _run(self, group: ClientGroup, key_indexes: list[list[int]]) -> RunResult:
+    def _run_clients(self, group: ClientGroup, key_indexes: list[list[int]]) -> RunResult:
         try:
             started_at = time.perf_counter()
             for socket_index, socket in enumerate(self.sockets):
@@ -294,25 +298,25 @@ class LoadGenerator:
                         socket,
                         group.first_requests(range(socket_index, len(key_indexes), len(self.sockets)), started_at),
                     )
-            now = checked_at = started_at
+            now = timeouts_checked_at = started_at
             while group.active_clients:
-                for socket, _ in self._poller.poll(int(TIMEOUT_CHECK_S * 1000)):
+                for socket, _ in self._poller.poll(int(TIMEOUT_CHECK_INTERVAL_S * 1000)):
                     now = time.perf_counter()
-                    body = group.handle_replies(self._receive(socket), self._handle_frame, now)
+                    body = group.handle_replies(self._receive_replies(socket), self._handle_frame, now)
                     if body:
                         self._send(socket, body)
-                if time.perf_counter() - checked_at > TIMEOUT_CHECK_S:
-                    checked_at = time.perf_counter()
-                    group.check_timeouts(checked_at, self._timeout_ms / 1000)
-                    self._keep_alive(checked_at)
+                if time.perf_counter() - timeouts_checked_at > TIMEOUT_CHECK_INTERVAL_S:
+                    timeouts_checked_at = time.perf_counter()
+                    group.check_timeouts(timeouts_checked_at, self._timeout_ms / 1000)
+                    self._keep_watches_alive(timeouts_checked_at)
         except ValueError as error:
             raise DanubeRaftError(f"a response is not valid MessagePack: {type(error).__name__}") from None
         return RunResult(group.latencies, now - started_at, group.error_count, group.first_error)
 
-    def _reserve_request_ids(self, clients: int, per_client: int) -> int:
+    def _reserve_request_ids(self, clients: int, requests_per_client: int) -> int:
         """Return the first request ID of a run: a multiple of `clients`, above the IDs of watches and earlier runs."""
         first_request_id = (max(self._next_request_id, len(self.watchers.events)) // clients + 1) * clients
-        self._next_request_id = first_request_id + clients * (per_client + 1)
+        self._next_request_id = first_request_id + clients * (requests_per_client + 1)
         assert self._next_request_id < 1 << 32
         return first_request_id
 
@@ -332,7 +336,7 @@ class ClientGroup:
         self.first_error: DanubeRaftError | None = None
         self.active_clients = len(key_indexes)
         self._templates = templates
-        self._tails = [map(templates.tails.__getitem__, indexes) for indexes in key_indexes]
+        self._remaining_key_parts = [map(templates.key_parts.__getitem__, indexes) for indexes in key_indexes]
         self._first_request_id = first_request_id
         self._in_flight_ids = [first_request_id + client for client in range(len(key_indexes))]
         self._sent_at = [0.0] * len(key_indexes)
@@ -343,10 +347,10 @@ class ClientGroup:
         for client in clients:
             self._sent_at[client] = now
             request_id = self._in_flight_ids[client].to_bytes(4, "big")
-            parts += (self._templates.head, request_id, self._templates.middles[client])
+            parts += (self._templates.header_start, request_id, self._templates.client_parts[client])
             if self._templates.is_write:
                 parts += (request_id, _UINT32_TAG, request_id)
-            parts.append(next(self._tails[client]))
+            parts.append(next(self._remaining_key_parts[client]))
         return b"".join(parts)
 
     def handle_replies(
@@ -356,8 +360,8 @@ class ClientGroup:
         now: float,
     ) -> bytes:
         """Process responses and return the next requests of their clients. This is the hot loop of a run."""
-        head, middles, is_write, _ = self._templates
-        in_flight_ids, sent_at, tails = self._in_flight_ids, self._sent_at, self._tails
+        header_start, client_parts, is_write, _ = self._templates
+        in_flight_ids, sent_at, key_parts = self._in_flight_ids, self._sent_at, self._remaining_key_parts
         record_latency = self.latencies.append
         first_request_id, clients = self._first_request_id, len(in_flight_ids)
         parts: list[bytes] = []
@@ -376,8 +380,8 @@ class ClientGroup:
                 self._record_error(reply)
             else:
                 record_latency(now - sent_at[client])
-            tail = next(tails[client], None)
-            if tail is None:
+            key_part = next(key_parts[client], None)
+            if key_part is None:
                 in_flight_ids[client] = 0
                 self.active_clients -= 1
                 continue
@@ -386,9 +390,9 @@ class ClientGroup:
             sent_at[client] = now
             id_bytes = request_id.to_bytes(4, "big")
             if is_write:
-                parts += (head, id_bytes, middles[client], id_bytes, _UINT32_TAG, id_bytes, tail)
+                parts += (header_start, id_bytes, client_parts[client], id_bytes, _UINT32_TAG, id_bytes, key_part)
             else:
-                parts += (head, id_bytes, middles[client], tail)
+                parts += (header_start, id_bytes, client_parts[client], key_part)
         return b"".join(parts)
 
     def _record_error(self, reply: WireReply) -> None:

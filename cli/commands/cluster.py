@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 app = command_group("cluster", "Run a local cluster for development and testing.")
 
-DEFAULT_NODES = 3
-NODES_MAX = 7
-DATA_DIR = "./danube-cluster"
+DEFAULT_NODE_COUNT = 3
+MAX_NODE_COUNT = 7
+DEFAULT_DATA_DIR = "./danube-cluster"
 PER_NODE_SETTINGS = frozenset(
     ("data_dir", "seed_nodes", "raft_listen", "client_listen", "health_listen", "etcd_listen", "raft_advertise",
      "client_advertise", "etcd_advertise")
@@ -34,11 +34,11 @@ PER_NODE_SETTINGS = frozenset(
 def start(
     nodes: Annotated[
         int | None,
-        option_without_env("N", f"Number of nodes. [default: {DEFAULT_NODES}]", min=1, max=NODES_MAX),
+        option_without_env("N", f"Number of nodes. [default: {DEFAULT_NODE_COUNT}]", min=1, max=MAX_NODE_COUNT),
     ] = None,
     data_dir: Annotated[
         str, option_without_env("DIR", "Directory for the data and the log files of all nodes.")
-    ] = DATA_DIR,
+    ] = DEFAULT_DATA_DIR,
     base_port: Annotated[
         int | None,
         option_without_env(
@@ -66,22 +66,22 @@ def start(
 
     settings = _shared_settings(assignments, cluster_key_file)
     cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
-    stop = StopRequest()
+    stop_request = StopRequest()
     directory = parse_path("--data-dir", data_dir)
-    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODES, CLIENT_PORT))
-    keeps_ports = has_data(directory)
+    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODE_COUNT, CLIENT_PORT))
+    is_existing_cluster = has_data(directory)
     try:
         with (
             running(directory, plan, cluster_key_file, etcd, **settings) as members,
             selectors.DefaultSelector() as selector,
         ):
-            selector.register(stop.descriptor, selectors.EVENT_READ)
+            selector.register(stop_request.descriptor, selectors.EVENT_READ)
             for node in members:
                 selector.register(node.stdout, selectors.EVENT_READ, node)
-            raise typer.Exit(_supervise(selector, members, data_dir) or stop.exit_code)
+            raise typer.Exit(_supervise(selector, members, data_dir) or stop_request.exit_code)
     except PortInUse as error:
         advice = "choose other ports with `cluster start --base-port PORT`"
-        if keeps_ports:
+        if is_existing_cluster:
             advice = "stop the process that uses the port, because an existing cluster keeps its ports"
         raise PortInUse(f"{error.message}; {advice}") from None
 
@@ -91,10 +91,10 @@ def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None
     from danube_raft.config import load, setting_descriptions
 
     settings = parse_assignments(assignments, () if cluster_key_file is None else ("cluster_key_file",))
-    if per_node := sorted(PER_NODE_SETTINGS & settings.keys()):
+    if per_node_names := sorted(PER_NODE_SETTINGS & settings.keys()):
         raise typer.BadParameter(
-            f"--set {per_node[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and "
-            "--etcd"
+            f"--set {per_node_names[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port "
+            "and --etcd"
         )
     if not settings.keys() <= setting_descriptions().keys():
         # Reject an unknown setting now, because its name could match an argument of `running`.
@@ -106,8 +106,8 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
     """Wait for a signal or until all nodes have exited, and return the exit code."""
     starting_nodes, running_count = {member.number for member in members}, len(members)
     while running_count:
-        for key, _ in selector.select():
-            node: LocalNode | None = key.data
+        for selector_key, _ in selector.select():
+            node: LocalNode | None = selector_key.data
             if node is None:
                 return SUCCESS
             if node.number in starting_nodes:
@@ -121,10 +121,12 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
                     print_line(f"ready endpoints={endpoints} data_dir={data_dir}")
                     print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr, flush=True)
                     if members[0].config.etcd_listen:
-                        ports = ",".join(member.config.etcd_listen for member in members)
-                        print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={ports}", file=sys.stderr, flush=True)
+                        etcd_endpoints = ",".join(member.config.etcd_listen for member in members)
+                        print(
+                            f"Or with etcdctl: export ETCDCTL_ENDPOINTS={etcd_endpoints}", file=sys.stderr, flush=True
+                        )
             else:
-                selector.unregister(key.fileobj)
+                selector.unregister(selector_key.fileobj)
                 running_count -= 1
                 _report_exit(node)
     return FAILED
@@ -141,10 +143,10 @@ def _cli_command() -> list[str]:
 
 def _example_command(node: LocalNode) -> str:
     """Return an example command for this cluster that the user can paste."""
-    words = _cli_command()
+    command_words = _cli_command()
     if node.config.client_address != f"127.0.0.1:{CLIENT_PORT}":
-        words += ["--endpoints", node.config.client_address]
-    return shlex.join([*words, "put", "/topics/orders", '{"partitions": 3}'])
+        command_words += ["--endpoints", node.config.client_address]
+    return shlex.join([*command_words, "put", "/topics/orders", '{"partitions": 3}'])
 
 
 def _report_exit(node: LocalNode) -> None:

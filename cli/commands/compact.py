@@ -38,11 +38,13 @@ def compact(
         revision = revision or current_revision
         if revision > current_revision:
             raise typer.BadParameter(f"REVISION {revision}: the store is at revision {current_revision}")
-        compacted_before = store.status()["compaction_revision"]
-        with ProgressBar("compacting", max(0, revision - compacted_before), "revisions") as progress:
-            for step in range(compacted_before + BATCH_REVISIONS, revision, BATCH_REVISIONS):
+        old_compaction_revision = store.status()["compaction_revision"]
+        with ProgressBar("compacting", max(0, revision - old_compaction_revision), "revisions") as progress:
+            for batch_revision in range(old_compaction_revision + BATCH_REVISIONS, revision, BATCH_REVISIONS):
                 with suppress(Compacted):  # automatic compaction may run concurrently
-                    store.compact(step)
-                progress.done = step - compacted_before
-            compacted = store.compact(revision)
-    show_result(settings.format(), {"compaction_revision": compacted}, f"compacted to revision {compacted}")
+                    store.compact(batch_revision)
+                progress.done = batch_revision - old_compaction_revision
+            compaction_revision = store.compact(revision)
+    show_result(
+        settings.format(), {"compaction_revision": compaction_revision}, f"compacted to revision {compaction_revision}"
+    )

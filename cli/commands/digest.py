@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED
-from ..options import Settings, parse_duration_ms, time_option, with_settings
+from ..options import Settings, duration_option, parse_duration_ms, with_settings
 from ..output import show
 from ..progress import ProgressBar
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.1
 """Interval at which the reports are polled."""
-RETRY_S = 1.0
+INITIAL_RETRY_DELAY_S = 1.0
 """Another digest is requested after this time without a new report. The time doubles with each new digest."""
 
 
 @with_settings()
 def digest(
     settings: Settings,
-    wait: Annotated[str, time_option("How long to wait for the hashes.")] = "1m",
+    wait: Annotated[str, duration_option("How long to wait for the hashes.")] = "1m",
 ) -> None:
     """Check that all nodes have the same state.
 
@@ -72,7 +72,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:
         digests: dict[int, dict[int, Report]] = {_request_digest(store, deadline): {}}
-        known_reports, quiet_since = 0, time.monotonic()
+        last_report_count, quiet_since = 0, time.monotonic()
         while True:
             for index, reports in digests.items():
                 _, rows = store.digest_reports(index)
@@ -81,9 +81,9 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
             now, report_count = time.monotonic(), sum(map(len, digests.values()))
             if progress.done == len(members) or now >= deadline:
                 return digests
-            if report_count > known_reports:
-                known_reports, quiet_since = report_count, now
-            elif now - quiet_since >= RETRY_S * 2 ** (len(digests) - 1):
+            if report_count > last_report_count:
+                last_report_count, quiet_since = report_count, now
+            elif now - quiet_since >= INITIAL_RETRY_DELAY_S * 2 ** (len(digests) - 1):
                 with suppress(*RETRYABLE_ERRORS):
                     # Another digest cannot help a member that is down.
                     reachable_ids = {row["node_id"] for row in store.members() if row.get("reachable") is not False}

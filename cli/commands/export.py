@@ -54,16 +54,16 @@ def export(
 
 def _print_dump(records: Iterator[Record], count_keys: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
-    count, opening = 0, '{"kvs":['
+    count, json_opening = 0, '{"kvs":['
     progress = ProgressBar("exporting", unit="keys")
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
         for record in records:
-            sys.stdout.write(("," if count else opening) + compact_json(_to_etcdctl_json(record)))
+            sys.stdout.write(("," if count else json_opening) + compact_json(_to_etcdctl_json(record)))
             progress.done = count = count + 1
             if count == PROGRESS_MIN_KEYS:
                 progress.total = count_keys()
-    print_line(f'{"" if count else opening}],"count":{count}}}')
+    print_line(f'{"" if count else json_opening}],"count":{count}}}')
 
 
 def _to_etcdctl_json(record: Record) -> dict[str, Any]:

@@ -54,18 +54,18 @@ def history(
     revision N-1.
     """
     output_format = settings.format()
-    compacted: list[int] = []
+    compaction_revisions: list[int] = []
     with settings.store() as store:
-        if from_revision and from_revision > (current := store.revision(consistency="linearizable")) + 1:
-            raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current}")
+        if from_revision and from_revision > (current_revision := store.revision(consistency="linearizable")) + 1:
+            raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current_revision}")
         events = retained_changes(
             store,
             key,
             prefix=prefix,
             from_revision=from_revision or 0,
             keys_only=keys_only or summary,
-            puts=not deletes,
-            on_compacted=compacted.append,
+            include_puts=not deletes,
+            on_compacted=compaction_revisions.append,
         )
         if summary:
             printed_count = _show_summaries(list(deque(_summarize_revisions(events), limit)), output_format)
@@ -75,8 +75,8 @@ def history(
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if may_be_prefix else ""
         print(f"no retained changes match {format_key(key)}{hint}", file=sys.stderr)
-    if compacted:
-        print(f"changes up to revision {compacted[0]} are compacted and not listed", file=sys.stderr)
+    if compaction_revisions:
+        print(f"changes up to revision {compaction_revisions[0]} are compacted and not listed", file=sys.stderr)
 
 
 def _summarize_revisions(events: Iterable[Event]) -> Iterator[RevisionSummary]:

@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 app = command_group("key", "Generate, inspect and rotate cluster and access keys.")
 
-CLUSTER_FILE = "cluster.key"
-ADMIN_FILE = "admin.key"
+CLUSTER_KEY_FILE = "cluster.key"
+ADMIN_KEY_FILE = "admin.key"
 RESTART_ADVICE = (
     "Copy it to every host and restart the nodes one at a time, waiting for each node to reappear in "
     "`danube-raft node status`"
 )
 
-ClusterFile = Annotated[Path, file_argument("The cluster key file.")]
+ClusterKeyFileArgument = Annotated[Path, file_argument("The cluster key file.")]
 
 
 @app.command()
@@ -43,11 +43,11 @@ def new() -> None:
     from danube_raft.wire.credentials import ClusterKey
 
     secret = secrets.token_bytes(32)
-    cluster = ClusterKey(secrets.token_bytes(32), _public_key(secret))
-    create_key_files({CLUSTER_FILE: [cluster], ADMIN_FILE: [_make_access_key(cluster, secret)]})
+    cluster_key = ClusterKey(secrets.token_bytes(32), _public_key(secret))
+    create_key_files({CLUSTER_KEY_FILE: [cluster_key], ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret)]})
     print_line(
-        f"{CLUSTER_FILE} contains the cluster key: copy it to every host, and start each node with --cluster-key-file "
-        f"{CLUSTER_FILE}"
+        f"{CLUSTER_KEY_FILE} contains the cluster key: copy it to every host, and start each node with "
+        f"--cluster-key-file {CLUSTER_KEY_FILE}"
     )
     _print_admin_key_advice()
 
@@ -84,28 +84,30 @@ def _describe_cluster_key(file: Path) -> dict[str, Any]:
             credentials.public_key(credentials.derive_secret(cluster_key.secret, credentials.CLIENT_PORT_LABEL))
             for cluster_key in keys
         ],
-        "admin": [_z85(cluster_key.admin) for cluster_key in keys],
+        "admin": [_encode_z85(cluster_key.admin) for cluster_key in keys],
     }
 
 
-def _describe_access_key(file: str | Path | None, zmq: bool) -> dict[str, Any]:
+def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict[str, Any]:
     from danube_raft.client.core.keyring import load_keys
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import public_key
 
-    keys, source = load_keys(None, file)
+    keys, key_source = load_keys(None, file)
     if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
-    port, secret = keys[0]
-    if zmq:
-        names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
-        return dict(zip(names, (_z85(port), public_key(secret), _z85(secret)), strict=True))
-    ports = [_z85(cluster_key.port) for cluster_key in keys]
-    return {"file": source, "for": "a user", "client_port": ports, "public_key": public_key(secret)}
+    port_public_key, secret = keys[0]
+    if show_curve_keys:
+        option_names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
+        return dict(
+            zip(option_names, (_encode_z85(port_public_key), public_key(secret), _encode_z85(secret)), strict=True)
+        )
+    port_public_keys = [_encode_z85(access_key.port) for access_key in keys]
+    return {"file": key_source, "for": "a user", "client_port": port_public_keys, "public_key": public_key(secret)}
 
 
 @app.command("next")
-def add_next(file: ClusterFile) -> None:
+def add_next(file: ClusterKeyFileArgument) -> None:
     """Start a rotation by adding a new cluster key.
 
     Nodes and clients accept every key in their file and use the first, so the cluster key can be rotated without
@@ -125,7 +127,7 @@ def add_next(file: ClusterFile) -> None:
 
 
 @app.command()
-def switch(file: ClusterFile) -> None:
+def switch(file: ClusterKeyFileArgument) -> None:
     """Switch to the new cluster key.
 
     The old cluster key is still accepted until you delete it from the file.
@@ -156,8 +158,8 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
 
     keys = read_file(file, UserKey)
     with replace(settings, key_file=str(file)).store() as store:
-        ports = store.whoami()["client_port"]
-    current_keys = tuple(UserKey(z85.decode(port), keys[0].secret) for port in ports)
+        port_public_keys = store.whoami()["client_port"]
+    current_keys = tuple(UserKey(z85.decode(port_public_key), keys[0].secret) for port_public_key in port_public_keys)
     if current_keys != keys:
         rewrite_key_file(file, current_keys)
     elif len(current_keys) == 1:
@@ -170,29 +172,29 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
 
 
 @app.command()
-def admin(file: ClusterFile) -> None:
+def admin(file: ClusterKeyFileArgument) -> None:
     """Generate a new admin.key to replace a lost one."""
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     secret = secrets.token_bytes(32)
     keys = [ClusterKey(cluster_key.secret, _public_key(secret)) for cluster_key in read_file(file, ClusterKey)]
-    create_key_files({ADMIN_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
+    create_key_files({ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
     rewrite_key_file(file, keys)
     print_line(
-        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART_ADVICE}. The new {ADMIN_FILE} is then accepted, and "
-        "the old one is rejected"
+        f"{file} now authorizes the new {ADMIN_KEY_FILE}. {RESTART_ADVICE}. The new {ADMIN_KEY_FILE} is then "
+        "accepted, and the old one is rejected"
     )
     _print_admin_key_advice()
 
 
 def _print_admin_key_advice() -> None:
     print_line(
-        f"{ADMIN_FILE} contains your access key, which has all permissions: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, "
-        "or move it to ~/.config/danube-raft/key"
+        f"{ADMIN_KEY_FILE} contains your access key, which has all permissions: "
+        f"export DANUBE_RAFT_KEY_FILE={ADMIN_KEY_FILE}, or move it to ~/.config/danube-raft/key"
     )
 
 
-def _z85(key: bytes) -> str:
+def _encode_z85(key: bytes) -> str:
     from zmq.utils import z85
 
     return z85.encode(key).decode()
@@ -206,11 +208,11 @@ def _public_key(secret: bytes) -> bytes:
     return z85.decode(public_key(secret))
 
 
-def _make_access_key(cluster: ClusterKey, secret: bytes) -> UserKey:
+def _make_access_key(cluster_key: ClusterKey, secret: bytes) -> UserKey:
     """Build the access key with this secret for the client ports of a cluster."""
     from danube_raft.wire.credentials import CLIENT_PORT_LABEL, UserKey, derive_secret
 
-    return UserKey(_public_key(derive_secret(cluster.secret, CLIENT_PORT_LABEL)), secret)
+    return UserKey(_public_key(derive_secret(cluster_key.secret, CLIENT_PORT_LABEL)), secret)
 
 
 def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
@@ -226,7 +228,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
         path = Path(name)
         path.touch(0o600, exist_ok=False)
         with path.open("w") as file:
-            file.write("".join(f"{to_line(cluster_key)}\n" for cluster_key in keys))
+            file.write("".join(f"{to_line(key)}\n" for key in keys))
             _fsync(file)
         sync_directory(path.parent)
 

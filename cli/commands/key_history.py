@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from danube_raft.client.record import Event
     from danube_raft.client.sync.store import MetadataStore
 
-STALLED_MS = 30_000
+STALL_TIMEOUT_MS = 30_000
 """The read fails if the watch makes no progress for this long."""
 
 
@@ -29,7 +29,7 @@ def retained_changes(
     prefix: bool = False,
     from_revision: int = 0,
     keys_only: bool = False,
-    puts: bool = True,
+    include_puts: bool = True,
     on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from `from_revision` on, oldest first, including deletes.
@@ -41,21 +41,21 @@ def retained_changes(
     from danube_raft.errors import Compacted, Timeout
 
     last_revision = store.revision(consistency="linearizable")
-    first_revision, has_started = max(from_revision, compaction_revision(store) + 1), False
+    first_revision, has_yielded = max(from_revision, compaction_revision(store) + 1), False
     while first_revision <= last_revision:
         try:
             with store.watch(
-                key, from_revision=first_revision, keys_only=keys_only, puts=puts, exact=not prefix
+                key, from_revision=first_revision, keys_only=keys_only, puts=include_puts, exact=not prefix
             ) as watch:
                 while (previous_revision := watch.revision) < last_revision:
-                    for event in watch.changes(STALLED_MS, up_to=last_revision):
+                    for event in watch.changes(STALL_TIMEOUT_MS, up_to=last_revision):
                         if event.revision <= last_revision:
-                            has_started = True
+                            has_yielded = True
                             yield event
                     if watch.revision == previous_revision:
                         raise Timeout(f"reading the history stalled at revision {previous_revision} of {last_revision}")
         except Compacted as error:
-            if has_started:
+            if has_yielded:
                 raise
             first_revision = max(first_revision, error.details) + 1
         else:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..json_text import NonFiniteNumberError, dump_json, parse_json, parse_real
+from ..json_text import NonFiniteNumberError, dump_json, parse_float_literal, parse_json
 from ..options import (
     ConsistencyOption,
     KeyArgument,
@@ -32,10 +32,10 @@ from ..options import (
     PrefixOption,
     Settings,
     count_option,
+    duration_option,
     parse_duration_ms,
     parse_key_argument,
     parse_text_argument,
-    time_option,
     with_settings,
 )
 from ..output import (
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 LS_PAGE_KEYS = 1_000
 """Keys in one page of `ls`."""
-AFTER_SLASH = b"0"
+BYTE_AFTER_SLASH = b"0"
 
 BYTE_ORDER_MARK = "\ufeff"
 """Windows editors prepend it to text. It is never part of a value."""
@@ -105,7 +105,7 @@ def encode_json(value: Any) -> bytes:
 def _parse_finite_float(text: str) -> Any:
     if float(text) in (float("inf"), float("-inf")):
         raise typer.BadParameter(f"the number {text[:40]} is out of range: quote it to store a string")
-    return parse_real(text)
+    return parse_float_literal(text)
 
 
 def _read_stdin_text() -> str:
@@ -202,17 +202,17 @@ def _list_children(store: MetadataStore, prefix: str | bytes) -> list[str | byte
     from danube_raft.wire.byte_key import key_bytes, next_key, prefix_end, to_key
 
     children: dict[bytes, bool] = {}  # whether it has keys below it
-    start, end = to_key(key_bytes(prefix)), prefix_end(to_key(key_bytes(prefix)))
-    while records := store.range(start, end, limit=LS_PAGE_KEYS, keys_only=True):
+    start_key, end_key = to_key(key_bytes(prefix)), prefix_end(to_key(key_bytes(prefix)))
+    while records := store.range(start_key, end_key, limit=LS_PAGE_KEYS, keys_only=True):
         for record in records:
             # A leading slash is not a separator.
             key = key_bytes(record.key)
-            slash = key.find(b"/", max(1, len(key_bytes(prefix))))
-            child = key if slash < 0 else key[:slash]
-            children[child] = children.get(child, False) or slash >= 0
+            slash_index = key.find(b"/", max(1, len(key_bytes(prefix))))
+            child = key if slash_index < 0 else key[:slash_index]
+            children[child] = children.get(child, False) or slash_index >= 0
         if len(records) < LS_PAGE_KEYS:
             break
-        start = next_key(record.key) if slash < 0 else to_key(child + AFTER_SLASH)
+        start_key = next_key(record.key) if slash_index < 0 else to_key(child + BYTE_AFTER_SLASH)
     return [to_key(child + b"/" * has_children) for child, has_children in sorted(children.items())]
 
 
@@ -223,7 +223,7 @@ def put(
     value: Annotated[str, typer.Argument(metavar="VALUE", help=VALUE_HELP)],
     ttl: Annotated[
         str | None,
-        time_option("Delete the key after this time, such as 500ms, 32s or 5m. A bare number means seconds."),
+        duration_option("Delete the key after this time, such as 500ms, 32s or 5m. A bare number means seconds."),
     ] = None,
     lease: Annotated[
         int | None,
@@ -248,22 +248,26 @@ def put(
     data = _raw_value_argument(value) if raw else encode_value_argument(value)
     with settings.store() as store:
         if ttl_ms is None:
-            written = store.put(key, data, prev=prev, lease=lease or 0)
+            put_result = store.put(key, data, prev=prev, lease=lease or 0)
         else:
-            written = store.put_with_ttl(key, data, ttl_ms, prev=prev)
-    fields: dict[str, Any] = {"key": key_to_json(key), "revision": written.revision, "version": written.version}
-    header, row, lines = ["KEY", "REVISION", "VERSION"], [format_key(key), written.revision, written.version], ["OK"]
+            put_result = store.put_with_ttl(key, data, ttl_ms, prev=prev)
+    fields: dict[str, Any] = {"key": key_to_json(key), "revision": put_result.revision, "version": put_result.version}
+    header, row, lines = (
+        ["KEY", "REVISION", "VERSION"],
+        [format_key(key), put_result.revision, put_result.version],
+        ["OK"],
+    )
     if ttl_ms is not None:
-        fields["renewed"] = written.renewed
+        fields["renewed"] = put_result.renewed
     if prev:
-        previous = written.previous
+        previous = put_result.previous
         fields["previous"] = None if previous is None else record_to_json(previous)
         header.append("PREVIOUS")
         row.append("" if previous is None else format_value(previous.raw))
         lines += [] if previous is None else [format_value(previous.raw)]
     show(settings.format(), fields, header, [row], lines)
-    if value == "-" and not written.renewed:
-        _warn_if_empty(settings, key, data, raw, written.revision, is_leased=bool(ttl_ms or lease))
+    if value == "-" and not put_result.renewed:
+        _warn_if_empty(settings, key, data, raw, put_result.revision, is_leased=bool(ttl_ms or lease))
 
 
 def _warn_if_empty(
@@ -276,8 +280,8 @@ def _warn_if_empty(
             options += " --include-leased"
         if settings.key_file is not None:
             options += f" --key-file {shell_quote(settings.key_file)}"
-        argument = shell_quote(key)
-        command = f"{options} -- {argument}" if argument.startswith("-") else f"{argument} {options}"
+        key_argument = shell_quote(key)
+        command = f"{options} -- {key_argument}" if key_argument.startswith("-") else f"{key_argument} {options}"
         warn(
             f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft "
             f"restore {command}"
@@ -291,18 +295,18 @@ def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -
     Prints the number of deleted keys. It is not an error if no key matches.
     """
     with settings.store() as store:
-        removed = _delete_prefix(store, key) if prefix else store.delete(key)
-    show_result(settings.format(), {"removed": removed}, str(removed))
+        removed_count = _delete_prefix(store, key) if prefix else store.delete(key)
+    show_result(settings.format(), {"removed": removed_count}, str(removed_count))
 
 
 def _delete_prefix(store: MetadataStore, prefix: str) -> int:
-    def count() -> int:
+    def count_deleted() -> int:
         # The total is the number of keys left at the first progress update, so a quick delete needs no extra request.
-        remaining = store.count(prefix, consistency="stale")
-        progress.total = max(progress.total, remaining)
-        return progress.total - remaining
+        remaining_keys = store.count(prefix, consistency="stale")
+        progress.total = max(progress.total, remaining_keys)
+        return progress.total - remaining_keys
 
-    with ProgressBar("deleting the remaining keys", unit="keys", count=count) as progress:
+    with ProgressBar("deleting the remaining keys", unit="keys", count=count_deleted) as progress:
         return store.delete_prefix(prefix)
 
 
@@ -319,7 +323,7 @@ def cas(
     ],
     absent: Annotated[bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")] = False,
     revision: Annotated[int | None, count_option("Store NEW only if the key was last changed at revision N.")] = None,
-    ttl: Annotated[str | None, time_option("Delete the key after this time.")] = None,
+    ttl: Annotated[str | None, duration_option("Delete the key after this time.")] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
 ) -> None:
     """Compare and swap the value of a key.
@@ -349,23 +353,23 @@ def cas(
     expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
     with settings.store(raw=raw) as store:
         result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms)
-    _show_swapped(key, result, settings.format())
+    _show_swap_result(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
         _warn_if_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
 
 
-def _show_swapped(key: str, result: SwapResult, output_format: Format) -> None:
+def _show_swap_result(key: str, result: SwapResult, output_format: Format) -> None:
     fields: dict[str, Any] = {"key": key_to_json(key), "swapped": result.swapped}
     if result.swapped:
         fields |= {"revision": result.revision, "version": result.version}
     else:
         fields["current"] = None if result.current is None else record_to_json(result.current)
-    current = "" if result.current is None else format_value(result.current.raw)
-    text = "swapped" if result.swapped else f"not swapped: {current if result.current else 'absent'}"
-    numbers = (result.revision, result.version) if result.swapped else ("", "")
-    row = (format_key(key), str(result.swapped).lower(), *numbers, current)
+    current_text = "" if result.current is None else format_value(result.current.raw)
+    text = "swapped" if result.swapped else f"not swapped: {current_text if result.current else 'absent'}"
+    revision_and_version = (result.revision, result.version) if result.swapped else ("", "")
+    row = (format_key(key), str(result.swapped).lower(), *revision_and_version, current_text)
     show(output_format, fields, ("KEY", "SWAPPED", "REVISION", "VERSION", "CURRENT"), [row], [text])
 
 
@@ -385,5 +389,5 @@ def next_id(
     No ID is allocated twice. With --count, prints the first of the allocated IDs.
     """
     with settings.store() as store:
-        first = store.allocate_monotonic_id(counter, count)
-    show_result(settings.format(), {"counter": counter, "first": first, "count": count}, str(first))
+        first_id = store.allocate_monotonic_id(counter, count)
+    show_result(settings.format(), {"counter": counter, "first": first_id, "count": count}, str(first_id))

@@ -73,8 +73,8 @@ def keep_alive(
             ttls_ms = store.lease_keep_alive(*leases)
             if once:
                 rows = list(zip(leases, ttls_ms, strict=True))
-                as_json = [{"lease": lease, "ttl_ms": ttl_ms} for lease, ttl_ms in rows]
-                show(settings.format(), as_json, ("LEASE", "TTL MS"), rows, ["OK"])
+                json_output = [{"lease": lease, "ttl_ms": ttl_ms} for lease, ttl_ms in rows]
+                show(settings.format(), json_output, ("LEASE", "TTL MS"), rows, ["OK"])
                 return
             time.sleep(min(ttls_ms) / 1_000 / RENEWALS_PER_TTL)
 
@@ -87,8 +87,8 @@ def revoke(settings: Settings, lease: LeaseArgument) -> None:
     Prints the number of deleted keys.
     """
     with settings.store() as store:
-        removed = store.lease_revoke(lease)
-    show_result(settings.format(), {"removed": removed}, str(removed))
+        removed_count = store.lease_revoke(lease)
+    show_result(settings.format(), {"removed": removed_count}, str(removed_count))
 
 
 @app.command("show")
@@ -101,9 +101,9 @@ def show_lease(
     """Show the remaining TTL and key count of a lease."""
     with settings.store() as store:
         if keys:
-            names = store.lease_keys(lease)
-            lines = [format_key(name) for name in names]
-            show(settings.format(), list(map(key_to_json, names)), ("KEY",), [(name,) for name in lines], lines)
+            attached_keys = store.lease_keys(lease)
+            lines = [format_key(key) for key in attached_keys]
+            show(settings.format(), list(map(key_to_json, attached_keys)), ("KEY",), [(key,) for key in lines], lines)
             return
         info = store.lease_time_to_live(lease)
     _show_leases([info], settings, info._asdict())
@@ -121,7 +121,9 @@ def list_leases(settings: Settings) -> None:
     _show_leases(leases, settings, [info._asdict() for info in leases])
 
 
-def _show_leases(leases: list[LeaseInfo], settings: Settings, as_json: object) -> None:
+def _show_leases(leases: list[LeaseInfo], settings: Settings, json_output: object) -> None:
     rows = [(info.lease, f"{info.ttl_ms / 1_000:g} s", f"{info.left_ms / 1_000:g} s", info.keys) for info in leases]
-    lines = [f"{lease}\tleft: {remaining} of {ttl}\tkeys: {keys}" for lease, ttl, remaining, keys in rows]
-    show(settings.format(), as_json, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)
+    lines = [
+        f"{lease}\tleft: {remaining_ttl} of {ttl}\tkeys: {key_count}" for lease, ttl, remaining_ttl, key_count in rows
+    ]
+    show(settings.format(), json_output, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)

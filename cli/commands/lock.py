@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..options import Settings, option_without_env, parse_duration_ms, parse_text_argument, time_option, with_settings
+from ..options import (
+    Settings,
+    duration_option,
+    option_without_env,
+    parse_duration_ms,
+    parse_text_argument,
+    with_settings,
+)
 from ..output import Format, escape_controls, fail, format_value, show, value_to_json
 from .kv import encode_value_argument
 
@@ -23,7 +30,7 @@ if TYPE_CHECKING:
 COMMAND_NOT_FOUND = 127
 """The exit code of a shell for a command that is not found."""
 DEFAULT_TTL = "30s"
-LOCK_TIMEOUT = "10s"
+REQUEST_TIMEOUT = "10s"
 """Long enough for a cluster to elect a new leader."""
 
 NameArgument = Annotated[
@@ -34,11 +41,11 @@ CommandArgument = Annotated[
     typer.Argument(metavar="COMMAND", help="Command to run, preceded by `--`.", show_default=False),
 ]
 TtlOption = Annotated[
-    str, time_option("TTL of the lock's lease. If this host fails, the lock is released after this time.")
+    str, duration_option("TTL of the lock's lease. If this host fails, the lock is released after this time.")
 ]
 WaitOption = Annotated[
     str | None,
-    time_option("Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"),
+    duration_option("Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"),
 ]
 WhoOption = Annotated[
     bool, option_without_env(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
@@ -48,7 +55,7 @@ BreakOption = Annotated[
 ]
 
 
-@with_settings(timeout=LOCK_TIMEOUT)
+@with_settings(timeout=REQUEST_TIMEOUT)
 def lock(
     settings: Settings,
     name: NameArgument,
@@ -73,7 +80,7 @@ def lock(
     _run_or_show_holder(settings, name, command, ttl, wait, who, break_, None)
 
 
-@with_settings(timeout=LOCK_TIMEOUT)
+@with_settings(timeout=REQUEST_TIMEOUT)
 def elect(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the election, such as /leaders/jobs.")],
@@ -107,14 +114,14 @@ def _run_or_show_holder(
     command: list[str] | None,
     ttl: str,
     wait: str | None,
-    who: bool,
-    break_: bool,
+    should_show_holder: bool,
+    should_break: bool,
     value: str | None,
 ) -> None:
-    if who + break_ + bool(command) != 1:
+    if should_show_holder + should_break + bool(command) != 1:
         raise typer.BadParameter("expected one of: `-- COMMAND`, --who, --break")
     if not command:
-        _show_holder(settings, name, break_)
+        _show_holder(settings, name, should_break)
         return
     if not hasattr(os, "fork"):
         fail(
@@ -128,40 +135,40 @@ def _run_or_show_holder(
 
     from .lock_runner import run_while_held
 
-    data = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
+    encoded_value = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
     ttl_ms = parse_duration_ms("--ttl", ttl)
     wait_ms = None if wait is None else 0 if wait == "0" else parse_duration_ms("--wait", wait)
     store = settings.async_store()
-    raise typer.Exit(asyncio.run(run_while_held(store, command, name, data, ttl_ms, wait_ms)))
+    raise typer.Exit(asyncio.run(run_while_held(store, command, name, encoded_value, ttl_ms, wait_ms)))
 
 
-def _show_holder(settings: Settings, name: str, break_: bool) -> None:
-    """Show the holder of the lock. With `break_`, also delete the holder's key."""
+def _show_holder(settings: Settings, name: str, should_break: bool) -> None:
+    """Show the holder of the lock. With `should_break`, also delete the holder's key."""
     from danube_raft.client.record import sort_lock_queue
 
     with settings.store() as store:
         queue = sort_lock_queue(name, store.get_prefix(f"{name}/", consistency="linearizable"))
         if not queue:
             fail(f"lock {name!r} is not held", NOT_FOUND)
-        if break_:
+        if should_break:
             store.delete(queue[0].key)
-    _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=break_)
+    _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_break)
 
 
 def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:
     created_at = time.localtime(holder.created_at_ms / 1_000)
-    since = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
-    name = value_to_json(holder.raw)
+    since_text = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
+    holder_value = value_to_json(holder.raw)
     fields: dict[str, Any] = {
-        "holder": name,
+        "holder": holder_value,
         "since_ms": holder.created_at_ms,
         "key": holder.key,
         "token": holder.create_revision,
         "waiting": waiter_count,
     }
-    text = escape_controls(name) if isinstance(name, str) else format_value(holder.raw)
-    if name in (None, ""):  # a client acquired the lock without a value
+    text = escape_controls(holder_value) if isinstance(holder_value, str) else format_value(holder.raw)
+    if holder_value in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.key.rpartition('/')[2]}"
-    summary = f"released the lock held by {text} since {since}" if was_released else f"{text}\tsince {since}"
-    row = (text, since, holder.key, holder.create_revision, waiter_count)
+    summary = f"released the lock held by {text} since {since_text}" if was_released else f"{text}\tsince {since_text}"
+    row = (text, since_text, holder.key, holder.create_revision, waiter_count)
     show(output_format, fields, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [summary])

@@ -29,12 +29,12 @@ from danube_raft.node.system.prctl import die_with_parent
 
 from ..options import key_to_env_value
 
-KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
-TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
+LOCK_KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
+FENCING_TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 
 POLL_INTERVAL_S = 0.02
 """Interval at which terminating processes are polled."""
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 async def run_while_held(
@@ -67,7 +67,7 @@ class _CommandRunner:
         self._process: asyncio.subprocess.Process | None = None
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
-        for signal_number in _SIGNALS:
+        for signal_number in _FORWARDED_SIGNALS:
             # `nohup` and background jobs ignore some signals. The command inherits that disposition.
             if signal.getsignal(signal_number) is not signal.SIG_IGN:
                 loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
@@ -84,15 +84,15 @@ class _CommandRunner:
         """Run the command to completion. Losing the lock cancels this coroutine, which terminates the command."""
         self._process = await asyncio.create_subprocess_exec(
             *command,
-            env={**os.environ, KEY_VARIABLE: key_to_env_value(lock.key), TOKEN_VARIABLE: str(lock.token)},
+            env={**os.environ, LOCK_KEY_VARIABLE: key_to_env_value(lock.key), FENCING_TOKEN_VARIABLE: str(lock.token)},
             preexec_fn=partial(die_with_parent, os.getpid()),
         )
         try:
-            code = await self._process.wait()
+            exit_code = await self._process.wait()
         except asyncio.CancelledError:
             await self._terminate(lock.ttl_ms / 3_000)
             raise
-        return code if code >= 0 else 128 - code
+        return exit_code if exit_code >= 0 else 128 - exit_code
 
     async def _terminate(self, grace_period_s: float) -> None:
         """Send SIGTERM to all processes of the command, and SIGKILL to any that remain after `grace_period_s`."""

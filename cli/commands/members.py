@@ -34,7 +34,7 @@ app = typer.Typer(name="members", rich_markup_mode=None)
 
 CHANGE_TIMEOUT = "10m"
 """Long, because a new node must first receive all data."""
-REQUEST_MS = 5_000
+REQUEST_TIMEOUT_MS = 5_000
 """A command fails if no node responds for this long, regardless of the timeout of the change."""
 
 _COLUMNS: Final = (
@@ -139,20 +139,24 @@ def transfer(
     _run_change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
-def _run_change(settings: Settings, outcome: str, change: Callable[..., MemberChangeProgress]) -> None:
+def _run_change(settings: Settings, outcome_template: str, request_change: Callable[..., MemberChangeProgress]) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
-    `outcome` is the end of that line, and may contain format fields of the response.
+    `outcome_template` is the end of that line, and may contain format fields of the response.
     """
-    request_settings = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_MS))
+    request_settings = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_TIMEOUT_MS))
     try:
         with request_settings.store() as store, _progress_printer() as progress:
-            response = change(store, timeout_ms=settings.timeout_ms, progress=progress)
+            response = request_change(store, timeout_ms=settings.timeout_ms, progress=progress)
     except KeyboardInterrupt:
         warn("the cluster may still complete the change; run the same command again to wait for it")
         raise
-    node = {name: response[name] for name in ("raft_addr", "node_id")}
-    show_result(settings.format(), node, escape_controls(f"{_format_node(response)} {outcome.format(**response)}"))
+    node_fields = {name: response[name] for name in ("raft_addr", "node_id")}
+    show_result(
+        settings.format(),
+        node_fields,
+        escape_controls(f"{_format_node(response)} {outcome_template.format(**response)}"),
+    )
 
 
 @contextmanager
@@ -171,7 +175,7 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
         with suppress(OSError):
             print(text, end="", file=sys.stderr, flush=True)
 
-    def progress(response: MemberChangeProgress) -> None:
+    def print_progress(response: MemberChangeProgress) -> None:
         nonlocal last_reason
         text = _describe_wait(response)
         if is_terminal:
@@ -181,7 +185,7 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
         last_reason = response["waiting"]
 
     try:
-        yield progress
+        yield print_progress
     finally:
         if is_terminal and last_reason:
             write("\r\x1b[K")
@@ -189,11 +193,15 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
 
 def _describe_wait(response: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
-    parts, entries, size = [f"{_format_node(response)}: {response['waiting']}"], response["entries"], response["bytes"]
-    if entries is not None:
-        parts.append(f"{entries:,} entries remaining")
-    if size is not None:
-        parts.append(f"{size / (1 << 20):,.1f} MiB remaining")
+    parts, remaining_entries, remaining_bytes = (
+        [f"{_format_node(response)}: {response['waiting']}"],
+        response["entries"],
+        response["bytes"],
+    )
+    if remaining_entries is not None:
+        parts.append(f"{remaining_entries:,} entries remaining")
+    if remaining_bytes is not None:
+        parts.append(f"{remaining_bytes / (1 << 20):,.1f} MiB remaining")
     return escape_controls(", ".join(parts))
 
 
@@ -215,15 +223,15 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)
 
 
-def _query_versions(rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
+def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
     """Return the version of each responding node, by client address."""
-    addresses = [row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False]
+    addresses = [row["client_addr"] for row in member_rows if row["client_addr"] and row.get("reachable") is not False]
     if not addresses:
         return {}
-    short_timeout = replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS))
-    with short_timeout.store() as store:
-        *_, entries = query_statuses(store, addresses)
-    return {entry["endpoint"]: entry["version"] for entry in entries if "version" in entry}
+    query_settings = replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS))
+    with query_settings.store() as store:
+        *_, statuses = query_statuses(store, addresses)
+    return {status["endpoint"]: status["version"] for status in statuses if "version" in status}
 
 
 def _show_history(store: MetadataStore, settings: Settings) -> None:

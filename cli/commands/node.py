@@ -43,10 +43,10 @@ app = command_group("node", "Start, inspect, verify or recover a node.")
 
 STATUS_TIMEOUT = "1s"
 """Short, because the status is often requested when a node is down."""
-FIRST_BATCH_S = 0.2
+FAST_RESPONSE_WINDOW_S = 0.2
 """`node status` prints the nodes that respond within this time without waiting for the others."""
 
-SEEDS_WAIT_MS = 1_000
+SEED_PROBE_TIMEOUT_MS = 1_000
 """Time that `node recover` waits for responses from the seed nodes."""
 
 
@@ -74,20 +74,20 @@ def status(settings: Settings) -> None:
     """
     from danube_raft.client.core.endpoints import Endpoints
 
-    names = Endpoints.parse(settings.endpoints).addresses
+    endpoints = Endpoints.parse(settings.endpoints).addresses
     output_format = settings.format(Format.TABLE)
-    entries: list[EndpointStatus] = []
+    statuses: list[EndpointStatus] = []
     printed_lines = 0
     with settings.store() as store:
-        for entries in query_statuses(store, names):
-            if output_format is not Format.JSON and entries:
-                lines = _format_statuses(entries, output_format)
+        for statuses in query_statuses(store, endpoints):
+            if output_format is not Format.JSON and statuses:
+                lines = _format_statuses(statuses, output_format)
                 for text in lines[printed_lines:]:
                     print_line(text)
                 printed_lines = len(lines)
     if output_format is Format.JSON:
-        show_json(sorted(entries, key=lambda entry: names.index(entry["endpoint"])))
-    if all("error" in entry for entry in entries):
+        show_json(sorted(statuses, key=lambda endpoint_status: endpoints.index(endpoint_status["endpoint"])))
+    if all("error" in endpoint_status for endpoint_status in statuses):
         raise typer.Exit(NO_CONNECTION)
 
 
@@ -135,10 +135,10 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
-    node = _load_node_config(options)
+    config = _load_node_config(options)
     _warn_about_unknown_variables()
-    _reject_if_cluster_has_leader(node)
-    _recover(node, None if snapshot is None else _read_snapshot(snapshot, skip_unsupported, bump_revision), yes)
+    _reject_if_cluster_has_leader(config)
+    _recover(config, None if snapshot is None else _read_snapshot(snapshot, skip_unsupported, bump_revision), yes)
 
 
 def _load_node_config(options: Mapping[str, Any]) -> Config:
@@ -149,11 +149,11 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
     # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
-    files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
-    if len(files) > 1:
-        warn(f"--config was given more than once; only the last file is read: {files[-1]}")
+    config_files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
+    if len(config_files) > 1:
+        warn(f"--config was given more than once; only the last file is read: {config_files[-1]}")
     assignments = flags.pop("set", None)
-    return load(files[-1], flags | parse_assignments(assignments, flags))
+    return load(config_files[-1], flags | parse_assignments(assignments, flags))
 
 
 def _warn_about_unknown_variables() -> None:
@@ -183,7 +183,7 @@ def _read_snapshot(snapshot: Path, skip_unsupported: bool, bump_revision: bool) 
     return state
 
 
-def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> None:
+def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: str | None) -> None:
     import secrets
 
     from danube_raft.offline.recover import create_cluster, read_data_dir
@@ -191,16 +191,16 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
     from danube_raft.storage.recovered_dir import RecoveredDir
 
     directory = RecoveredDir(config.data_dir)
-    is_finished = directory.acquire_for_recovery(empty=state is not None)
+    is_already_recovered = directory.acquire_for_recovery(empty=state is not None)
     try:
-        if not is_finished:
+        if not is_already_recovered:
             old_identity = directory.last_known_identity()
             with ProgressBar("reading the data directory"):
                 state = state or read_data_dir(directory.path, old_identity)
             for text in state.describe():
                 print_line(escape_controls(text))
             if old_identity is not None:
-                _confirm(old_identity.node_id, yes)
+                _confirm_node_id(old_identity.node_id, confirmed_node_id)
             with ProgressBar("writing the new cluster"):
                 create_cluster(directory, state, config.raft_address, config.client_address, secrets.randbelow)
         new_identity = directory.read_identity()
@@ -225,22 +225,22 @@ def _recover(config: Config, state: SurvivingState | None, yes: str | None) -> N
     )
 
 
-def _reject_if_cluster_has_leader(node: Config) -> None:
+def _reject_if_cluster_has_leader(config: Config) -> None:
     """Raise ConfigInvalid if a seed node belongs to a cluster that has a leader, which needs no recovery."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.node.boot import read_cluster_keys
     from danube_raft.node.transport.peer_probe import probe_seeds
 
-    for address, info in probe_seeds(node, read_cluster_keys(node), SEEDS_WAIT_MS).items():
-        if info.initialised and info.leader_id:
+    for address, seed_info in probe_seeds(config, read_cluster_keys(config), SEED_PROBE_TIMEOUT_MS).items():
+        if seed_info.initialised and seed_info.leader_id:
             raise ConfigInvalid(
-                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To add this node to that "
+                f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
                 "cluster, move its data directory away and start the node, which logs the command that adds it. To "
                 "replace that cluster with this state, stop all its nodes first"
             )
 
 
-def _confirm(node_id: int, entered_id: str | None) -> None:
+def _confirm_node_id(node_id: int, entered_id: str | None) -> None:
     """Prompt for the node ID unless it was given. Raises typer.BadParameter if it does not match."""
     if entered_id is None:
         print_line(
@@ -258,8 +258,8 @@ def _confirm(node_id: int, entered_id: str | None) -> None:
 def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[EndpointStatus]]:
     """Query the status of all endpoints concurrently, and yield two lists of entries.
 
-    The first list has the endpoints that finished within `FIRST_BATCH_S` of the fastest. The second has the same
-    entries, followed by the entries of all other endpoints.
+    The first list has the endpoints that finished within `FAST_RESPONSE_WINDOW_S` of the fastest. The second has the
+    same entries, followed by the entries of all other endpoints.
     """
     import threading
     import time
@@ -269,7 +269,7 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     statuses: dict[int, EndpointStatus] = {}
     first_response = threading.Event()
 
-    def query(index: int, endpoint: str) -> None:
+    def query_status(index: int, endpoint: str) -> None:
         try:
             statuses[index] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
         except DanubeRaftError as error:
@@ -280,18 +280,18 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
             first_response.set()
 
     # Daemon threads let Ctrl-C exit without waiting for them.
-    threads = [threading.Thread(target=query, args=arguments, daemon=True) for arguments in enumerate(endpoints)]
+    threads = [threading.Thread(target=query_status, args=arguments, daemon=True) for arguments in enumerate(endpoints)]
     for thread in threads:
         thread.start()
     first_response.wait()
-    deadline = time.monotonic() + FIRST_BATCH_S
+    deadline = time.monotonic() + FAST_RESPONSE_WINDOW_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    first_batch = [index for index in range(len(endpoints)) if index in statuses]
-    yield [statuses[index] for index in first_batch]
+    fast_indexes = [index for index in range(len(endpoints)) if index in statuses]
+    yield [statuses[index] for index in fast_indexes]
     for thread in threads:
         thread.join()
-    yield [statuses[index] for index in [*first_batch, *(index for index in statuses if index not in first_batch)]]
+    yield [statuses[index] for index in [*fast_indexes, *(index for index in statuses if index not in fast_indexes)]]
 
 
 @app.command()
@@ -313,11 +313,11 @@ def verify(
     from danube_raft.errors import DiskFailed, NewerFormat, code_name
     from danube_raft.offline.verify import exit_code, verify_data_dir
 
-    node = _load_node_config({"config": config, "data_dir": data_dir, "set": assignments})
+    node_config = _load_node_config({"config": config, "data_dir": data_dir, "set": assignments})
     _warn_about_unknown_variables()
     with ProgressBar("checking the data directory"):
-        reports = verify_data_dir(Path(node.data_dir))
-    code = exit_code(reports)
+        reports = verify_data_dir(Path(node_config.data_dir))
+    verify_exit_code = exit_code(reports)
     rows = [(report.part, code_name(type(report.error)) if report.error else "ok", report.detail) for report in reports]
     verdicts = {
         0: "sound",
@@ -328,10 +328,16 @@ def verify(
         escape_controls(f"{part}: {detail}" if state == "ok" else f"{part}: {state.upper()}: {detail}")
         for part, state, detail in rows
     ]
-    lines.append(verdicts.get(code, "damaged: see above"))
-    parts = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
-    show(settings.format(), {"sound": code == 0, "parts": parts}, ("PART", "STATE", "DETAILS"), rows, lines)
-    raise typer.Exit(code)
+    lines.append(verdicts.get(verify_exit_code, "damaged: see above"))
+    parts_json = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
+    show(
+        settings.format(),
+        {"sound": verify_exit_code == 0, "parts": parts_json},
+        ("PART", "STATE", "DETAILS"),
+        rows,
+        lines,
+    )
+    raise typer.Exit(verify_exit_code)
 
 
 _COLUMNS: Final = (
@@ -341,14 +347,14 @@ UNKNOWN_VERSION = "unknown"
 """Nodes of release 0.1.0 do not report their version."""
 
 
-def _format_statuses(entries: Sequence[EndpointStatus], output_format: Format) -> list[str]:
+def _format_statuses(statuses: Sequence[EndpointStatus], output_format: Format) -> list[str]:
     if output_format is Format.SIMPLE:
-        return [" ".join(f"{name}={_format_cell(value)}" for name, value in entry.items()) for entry in entries]
+        return [" ".join(f"{name}={_format_cell(value)}" for name, value in entry.items()) for entry in statuses]
     rows = [
         [entry["endpoint"], entry["error"]]
         if "error" in entry
         else [_format_cell(entry.get(name, UNKNOWN_VERSION if name == "version" else None)) for name in _COLUMNS]
-        for entry in entries
+        for entry in statuses
     ]
     return format_table(column_headers(_COLUMNS), rows)
 

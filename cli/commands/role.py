@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from danube_raft.wire.byte_key import AnyKey
 
 app = command_group("role", "Manage roles and their permissions.")
-auth = command_group("auth", "Enable or disable authentication on the etcd port.")
+auth_app = command_group("auth", "Enable or disable authentication on the etcd port.")
 
 
 class AccessKind(StrEnum):
@@ -90,7 +90,7 @@ def show_role(settings: Settings, role: RoleArgument) -> None:
 
 
 def _print_roles(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) -> None:
-    as_json = {
+    json_output = {
         role: [
             permission
             | {"key": key_to_json(permission["key"]), "end": permission["end"] and key_to_json(permission["end"])}
@@ -104,7 +104,7 @@ def _print_roles(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) 
         for cells in [(permission["access"], _format_key_range(**permission)) for permission in permissions]
         or [("", "")]
     ]
-    show(settings.format(Format.TABLE), as_json, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
+    show(settings.format(Format.TABLE), json_output, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
 
 
 def _format_key_range(key: AnyKey, end: AnyKey | None, **_: str) -> str:
@@ -187,7 +187,7 @@ def _resolve_range_end(end: str | None, prefix: bool, from_key: bool) -> str | N
     return "\0" if from_key else end
 
 
-@auth.command()
+@auth_app.command()
 @with_settings()
 def enable(settings: Settings) -> None:
     """Enable authentication on the etcd port.
@@ -200,7 +200,7 @@ def enable(settings: Settings) -> None:
     print_line("authentication is enabled")
 
 
-@auth.command()
+@auth_app.command()
 @with_settings()
 def disable(settings: Settings) -> None:
     """Disable authentication on the etcd port.
@@ -212,7 +212,7 @@ def disable(settings: Settings) -> None:
     print_line("authentication is disabled")
 
 
-@auth.command()
+@auth_app.command()
 @with_settings()
 def status(settings: Settings) -> None:
     """Show whether authentication is enabled.

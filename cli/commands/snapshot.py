@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..options import Settings, command_group, parse_duration_ms, time_option, with_settings
+from ..options import Settings, command_group, duration_option, parse_duration_ms, with_settings
 from ..output import Format, escape_controls, show_fields, warn
 from ..progress import ProgressBar
 
@@ -43,7 +43,7 @@ def save(
             help="File to write; `-` writes to stdout. An existing file is replaced.",
         ),
     ],
-    wait: Annotated[str, time_option("Maximum time to wait for a node to take the snapshot.")] = "10m",
+    wait: Annotated[str, duration_option("Maximum time to wait for a node to take the snapshot.")] = "10m",
 ) -> None:
     """Save a snapshot of the running cluster to a file.
 
@@ -63,14 +63,14 @@ def save(
     wait_ms = parse_duration_ms("--wait", wait)
     output_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
     with staged_output(file) as path:
-        endpoint, meta = _save(settings, path, wait_ms)
+        endpoint, meta = _save_with_failover(settings, path, wait_ms)
     fields = meta._asdict() | {"file": str(file), "endpoint": endpoint, "sha256": meta.sha256.hex()}
     field_names = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
     with output_redirect:
         show_fields({key: fields[key] for key in field_names}, settings.format())
 
 
-def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
+def _save_with_failover(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
     """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout

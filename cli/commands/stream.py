@@ -23,12 +23,12 @@ import typer
 
 from ..progress import ProgressBar
 
-DASH = Path("-")
+STDIO_PATH = Path("-")
 
 
 def is_stdout(file: Path) -> bool:
     """Whether `file` refers to standard output: `-`, or a name such as /dev/stdout."""
-    if file == DASH:
+    if file == STDIO_PATH:
         return True
     try:
         return os.path.samestat(file.stat(), os.fstat(sys.stdout.fileno()))
@@ -97,30 +97,30 @@ def staged_input(file: Path) -> Iterator[Path]:
     from danube_raft.errors import DanubeRaftError
     from danube_raft.offline import archive
 
-    name = "stdin" if file == DASH else str(file)
+    display_name = "stdin" if file == STDIO_PATH else str(file)
     with _as_regular_file(file) as path, path.open("rb") as source, ExitStack() as cleanup:
-        chunks, snapshot = archive.extract(source, name, archive.SNAPSHOT), path
+        chunks, snapshot_path = archive.extract(source, display_name, archive.SNAPSHOT), path
         if chunks is not None:
-            snapshot = Path(cleanup.enter_context(TemporaryDirectory(prefix="danube-raft-")), "snapshot")
-            _stage(chunks, snapshot, name)
+            snapshot_path = Path(cleanup.enter_context(TemporaryDirectory(prefix="danube-raft-")), "snapshot")
+            _write_decompressed(chunks, snapshot_path, display_name)
         try:
-            yield snapshot
+            yield snapshot_path
         except DanubeRaftError as error:
-            raise type(error)(error.message.replace(str(snapshot), name), error.details) from None
+            raise type(error)(error.message.replace(str(snapshot_path), display_name), error.details) from None
 
 
-def _stage(chunks: Iterator[bytes], path: Path, name: str) -> None:
-    """Write the decompressed content of the file `name` to `path`."""
+def _write_decompressed(chunks: Iterator[bytes], path: Path, display_name: str) -> None:
+    """Write the decompressed content of the file `display_name` to `path`."""
     from danube_raft.storage.files import disk_error
 
     try:
-        with ProgressBar("decompressing the snapshot"), path.open("wb") as copy:
-            copy.writelines(chunks)
+        with ProgressBar("decompressing the snapshot"), path.open("wb") as temp_file:
+            temp_file.writelines(chunks)
     except OSError as error:
         raise disk_error(
             error,
-            f"cannot decompress {name} into {path.parent}: {error.strerror or error}; if that disk is full, set "
-            "TMPDIR to a directory with enough space",
+            f"cannot decompress {display_name} into {path.parent}: {error.strerror or error}; if that disk is full, "
+            "set TMPDIR to a directory with enough space",
         ) from None
 
 
@@ -129,14 +129,14 @@ def _as_regular_file(file: Path) -> Iterator[Path]:
     """Yield the path of a regular file with the content of `file`, which is staged if it is a stream."""
     from danube_raft.storage.files import file_type
 
-    kind = stat.S_IFIFO if file == DASH else file_type(file)
+    kind = stat.S_IFIFO if file == STDIO_PATH else file_type(file)
     if kind == stat.S_IFREG:
         yield file
         return
     if kind is None:
         raise typer.BadParameter(f"file {str(file)!r} does not exist")
     with TemporaryDirectory(prefix="danube-raft-") as temp_dir:
-        path = Path(temp_dir, "stdin" if file == DASH else file.name)
-        with path.open("wb") as copy, sys.stdin.buffer if file == DASH else file.open("rb") as stream:
-            shutil.copyfileobj(stream, copy)
+        path = Path(temp_dir, "stdin" if file == STDIO_PATH else file.name)
+        with path.open("wb") as temp_file, sys.stdin.buffer if file == STDIO_PATH else file.open("rb") as stream:
+            shutil.copyfileobj(stream, temp_file)
         yield path

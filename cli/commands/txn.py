@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from danube_raft.client.value import Codec
     from danube_raft.wire.codec import WireArray
 
-Item = dict[str, Any]
+JsonObject = dict[str, Any]
 _KEY_FIELDS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
 """The fields of an item whose value is a key or a prefix."""
 
@@ -37,7 +37,7 @@ class _StepOutput(NamedTuple):
     """The result of one step, formatted for printing."""
 
     key: str | bytes
-    fields: Item
+    fields: JsonObject
     """The result as JSON."""
     rows: list[tuple[str, str]]
     """The result as pairs of key and text."""
@@ -120,23 +120,23 @@ def _build_txn(document: Any, location: str) -> Txn:
     )
 
 
-def _parse_items(document: Item, name: str, parse_item: Callable[[Item], Any]) -> list[Any]:
+def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[JsonObject], Any]) -> list[Any]:
     """Read the items of one list."""
     from danube_raft.errors import Rejected
 
-    items = document.get(name, [])
+    items = document.get(list_name, [])
     if not isinstance(items, list):
-        raise typer.BadParameter(f"{name} must be a list")
+        raise typer.BadParameter(f"{list_name} must be a list")
     parsed_items = []
     for index, item in enumerate(items):
         if not isinstance(item, dict):
-            raise typer.BadParameter(f"{name}[{index}] must be an object")
+            raise typer.BadParameter(f"{list_name}[{index}] must be an object")
         try:
             parsed_items.append(
                 parse_item({**item, **{field: _decode_key(item[field]) for field in _KEY_FIELDS if field in item}})
             )
         except (typer.BadParameter, Rejected) as error:
-            raise typer.BadParameter(f"{name}[{index}]: {error.message}") from None
+            raise typer.BadParameter(f"{list_name}[{index}]: {error.message}") from None
     return parsed_items
 
 
@@ -152,35 +152,35 @@ def _decode_key(value: Any) -> Any:
         raise typer.BadParameter("a key is not valid base64") from None
 
 
-def _parse_conditions(item: Item) -> list[Condition]:
+def _parse_conditions(item: JsonObject) -> list[Condition]:
     """The conditions of one item, one for each field."""
     from danube_raft.client.transaction import Condition
     from danube_raft.client.value import RAW
     from danube_raft.wire import arguments, transactions
     from danube_raft.wire.byte_key import prefix_end
 
-    target = next((name for name in ("prefix", "start") if name in item), "key")
-    expected = {
+    key_field = next((name for name in ("prefix", "start") if name in item), "key")
+    expected_fields = {
         name: value
         for name, value in item.items()
-        if name not in (target, "relation", "end" if target == "start" else target)
+        if name not in (key_field, "relation", "end" if key_field == "start" else key_field)
     }
-    known_fields = transactions.FIELDS.keys() - {transactions.EXISTS if target != "key" else transactions.EMPTY}
-    if target == "start":
+    known_fields = transactions.FIELDS.keys() - {transactions.EXISTS if key_field != "key" else transactions.EMPTY}
+    if key_field == "start":
         known_fields.remove(transactions.EMPTY)
-    if target not in item or not expected or not expected.keys() <= known_fields:
+    if key_field not in item or not expected_fields or not expected_fields.keys() <= known_fields:
         raise typer.BadParameter(
             'expected {"prefix": P, "empty": true}, or {"key": K} with any of '
             + ", ".join(name for name in transactions.FIELDS if name != transactions.EMPTY)
         )
-    key, end = item[target], None
-    if target == "start":
+    key, end = item[key_field], None
+    if key_field == "start":
         end = "" if item.get("end") is None else item["end"]
-    elif target == "prefix":
+    elif key_field == "prefix":
         arguments.check_prefix("the prefix", key)
         end = prefix_end(key) or ""
     conditions = []
-    for field, value in expected.items():
+    for field, value in expected_fields.items():
         relation = item.get("relation", transactions.EQUAL)
         if field == "value":
             value = encode_json(value)
@@ -191,7 +191,7 @@ def _parse_conditions(item: Item) -> list[Condition]:
     return conditions
 
 
-def _parse_step(item: Item) -> Step[Any]:
+def _parse_step(item: JsonObject) -> Step[Any]:
     """Parse one step. The field that is named after the operation holds its first argument."""
     from danube_raft.client.transaction import Nested, Step
     from danube_raft.client.value import RAW
@@ -199,23 +199,25 @@ def _parse_step(item: Item) -> Step[Any]:
 
     if item.keys() == {transactions.TXN}:
         return Nested(_build_txn(item[transactions.TXN], f"in {transactions.TXN}"))
-    name = next((name for name in transactions.STEPS if name in item), None)
-    if name is None:
+    step_name = next((step_name for step_name in transactions.STEPS if step_name in item), None)
+    if step_name is None:
         raise typer.BadParameter(f"expected a step: one of {', '.join((*transactions.STEPS, transactions.TXN))}")
-    _, *parameters = transactions.STEPS[name].arguments
-    named_arguments = {key: value for key, value in item.items() if key != name}
-    unknown = named_arguments.keys() - {argument.name for argument in parameters}
-    if unknown:
-        accepted = ", ".join(sorted(argument.name for argument in parameters)) or "no other arguments"
-        raise typer.BadParameter(f"{name} does not accept {', '.join(sorted(unknown))}: it takes {accepted}")
-    if name == "put":
+    _, *parameters = transactions.STEPS[step_name].arguments
+    named_arguments = {key: value for key, value in item.items() if key != step_name}
+    unknown_names = named_arguments.keys() - {argument.name for argument in parameters}
+    if unknown_names:
+        accepted_names = ", ".join(sorted(argument.name for argument in parameters)) or "no other arguments"
+        raise typer.BadParameter(
+            f"{step_name} does not accept {', '.join(sorted(unknown_names))}: it takes {accepted_names}"
+        )
+    if step_name == "put":
         if "value" not in named_arguments and not named_arguments.get("keep_value"):
             raise typer.BadParameter("put needs a value")
         named_arguments["value"] = encode_json(named_arguments["value"]) if "value" in named_arguments else b""
     step: Step[Any] = Step(
-        name,
-        (item[name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
-        partial(_format_result, name, item[name]),
+        step_name,
+        (item[step_name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),
+        partial(_format_result, step_name, item[step_name]),
     )
     transactions.check_branch("this step", (step.to_wire(RAW),))
     return step
@@ -229,9 +231,9 @@ def _print_outcome(transaction: Txn, outcome: Outcome, settings: Settings) -> No
     show(settings.format(), fields, ("STEP", "KEY", "RESULT"), rows, [headline, *lines])
 
 
-def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, str]]]:
+def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[JsonObject, list[tuple[str, str, str]]]:
     """Format an outcome as JSON, and as table rows of step, key and result."""
-    results: list[Item] = []
+    results: list[JsonObject] = []
     rows: list[tuple[str, str, str]] = []
     for step, result in zip(transaction.steps if outcome else transaction.else_steps, outcome.results, strict=True):
         if isinstance(result, _StepOutput):
@@ -245,60 +247,60 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[Item, list[tupl
     return {"held": outcome.held, "results": results}, rows
 
 
-def _format_result(name: str, key: str | bytes, values: WireArray, codec: Codec) -> _StepOutput:
-    """Format the wire result of the step `name`, whose first argument is `key`."""
+def _format_result(step_name: str, key: str | bytes, wire_result: WireArray, codec: Codec) -> _StepOutput:
+    """Format the wire result of the step `step_name`, whose first argument is `key`."""
     from danube_raft.client.record import Record
     from danube_raft.wire.key_operations import AllocateIdOp
     from danube_raft.wire.transactions import GetStep, PutStep, RangeStep
 
-    def output(fields: Item, text: str) -> _StepOutput:
+    def step_output(fields: JsonObject, text: str) -> _StepOutput:
         return _StepOutput(key, fields, [(key if isinstance(key, str) else format_key(key), text)])
 
-    fields: Item
-    if name == "put":
-        put = PutStep.read_result(values)
-        fields = {"revision": put.mod_revision, "version": put.version}
-        if put.previous is not None:
-            fields["previous"] = record_to_json(Record.of(put.previous, codec))
-        return output(fields, f"version {put.version}")
-    if name == "get":
-        if (wire_record := GetStep.read_result(values).record) is None:
-            return output({"record": None}, "absent")
+    fields: JsonObject
+    if step_name == "put":
+        put_result = PutStep.read_result(wire_result)
+        fields = {"revision": put_result.mod_revision, "version": put_result.version}
+        if put_result.previous is not None:
+            fields["previous"] = record_to_json(Record.of(put_result.previous, codec))
+        return step_output(fields, f"version {put_result.version}")
+    if step_name == "get":
+        if (wire_record := GetStep.read_result(wire_result).record) is None:
+            return step_output({"record": None}, "absent")
         record = Record.of(wire_record, codec)
-        return output({"record": record_to_json(record)}, format_value(record.raw))
-    if name == "range":
-        page = RangeStep.read_result(values)
+        return step_output({"record": record_to_json(record)}, format_value(record.raw))
+    if step_name == "range":
+        page = RangeStep.read_result(wire_result)
         records = [Record.of(wire_record, codec) for wire_record in page.records]
         fields = {"records": list(map(record_to_json, records)), "more": page.has_more}
         if page.total is not None:
             fields["total"] = page.total
         return _StepOutput(key, fields, [(format_key(record.key), format_value(record.raw)) for record in records])
-    if name == "allocate_id":
-        first_id = AllocateIdOp.read_result(values).first_id
-        return output({"first": first_id}, str(first_id))
-    fields = _delete_result_to_json(name, values, codec)
-    return output(fields, f"{fields['removed']} removed")
+    if step_name == "allocate_id":
+        first_id = AllocateIdOp.read_result(wire_result).first_id
+        return step_output({"first": first_id}, str(first_id))
+    fields = _delete_result_to_json(step_name, wire_result, codec)
+    return step_output(fields, f"{fields['removed']} removed")
 
 
-def _delete_result_to_json(name: str, values: WireArray, codec: Codec) -> Item:
+def _delete_result_to_json(step_name: str, wire_result: WireArray, codec: Codec) -> JsonObject:
     """Convert the wire result of `delete`, `delete_range` or `delete_prefix`."""
     from danube_raft.client.record import Record
     from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
     from danube_raft.wire.transactions import DeleteRangeStep
 
-    fields: Item
-    if name == "delete":
-        result = DeleteOp.read_result(values)
+    fields: JsonObject
+    if step_name == "delete":
+        result = DeleteOp.read_result(wire_result)
         fields = {"removed": result.removed_count}
         if result.previous is not None:
             fields["previous"] = record_to_json(Record.of(result.previous, codec))
-    elif name == "delete_range":
-        range_result = DeleteRangeStep.read_result(values)
+    elif step_name == "delete_range":
+        range_result = DeleteRangeStep.read_result(wire_result)
         fields = {"removed": range_result.removed_count}
         if range_result.previous_records is not None:
             fields["previous"] = [
                 record_to_json(Record.of(wire_record, codec)) for wire_record in range_result.previous_records
             ]
     else:
-        fields = {"removed": DeletePrefixOp.read_result(values).removed_count}
+        fields = {"removed": DeletePrefixOp.read_result(wire_result).removed_count}
     return fields

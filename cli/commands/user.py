@@ -88,7 +88,11 @@ def show_user(settings: Settings, name: UserArgument) -> None:
 def _print_users(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
     header = ["USER", "ADMIN", "READ", "WRITE", "HOLDERS"]
     rows = [
-        [name, "yes" if user["admin"] else "", *(",".join(user[part]) for part in ("read", "write", "keys"))]
+        [
+            name,
+            "yes" if user["admin"] else "",
+            *(",".join(user[field_name]) for field_name in ("read", "write", "keys")),
+        ]
         for name, user in users.items()
     ]
     # Scripts that expect five columns keep working on a cluster without roles and passwords.
@@ -157,25 +161,25 @@ def add(
 
 
 def _add_without_key(
-    settings: Settings, name: str, has_password: bool, read: list[str], write: list[str], admin: bool
+    settings: Settings, name: str, has_password: bool, read_paths: list[str], write_paths: list[str], admin: bool
 ) -> None:
     from danube_raft.wire.client import check_call
     from danube_raft.wire.user_operations import UserSetOp
 
-    has_paths = bool(read or write or admin)
+    has_paths = bool(read_paths or write_paths or admin)
     if has_paths:
         # A bad path must not leave a user behind.
-        op = UserSetOp(name=name, read=tuple(read), write=tuple(write), admin=admin)
+        op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
         check_call(op.declaration.name, op.to_wire())
     password = _read_password(name) if has_password else None
     with settings.store() as store:
         store.create_user(name, password)
         if has_paths:
-            store.set_user(name, read, write, admin=admin)
+            store.set_user(name, read_paths, write_paths, admin=admin)
     print_line(f"added user {escape_controls(name)}")
 
 
-def _read_password(name: str) -> str | bytes:
+def _read_password(user_name: str) -> str | bytes:
     """Prompt twice on a terminal; otherwise read standard input, without its final line break."""
     if sys.stdin is None or not sys.stdin.isatty():
         password = read_stdin().removesuffix(b"\n").removesuffix(b"\r")
@@ -183,12 +187,15 @@ def _read_password(name: str) -> str | bytes:
             raise typer.BadParameter("standard input must contain only the password, on one line")
         return password
     try:
-        entered, repeated = getpass(f"Password for {escape_controls(name)}: "), getpass("Repeat the password: ")
+        entered_password, repeated_password = (
+            getpass(f"Password for {escape_controls(user_name)}: "),
+            getpass("Repeat the password: "),
+        )
     except (EOFError, UnicodeError):
         raise typer.BadParameter("cannot read a password from the terminal") from None
-    if entered != repeated:
+    if entered_password != repeated_password:
         raise typer.BadParameter("the two passwords differ")
-    return entered
+    return entered_password
 
 
 @password_app.command("set")
@@ -294,8 +301,8 @@ def disable_copies(settings: Settings) -> None:
     Other keys under /users/ are not changed. Only clients of release 0.1.0 read the copies, to list the users.
     """
     with settings.store() as store:
-        count = store.disable_user_copies()
-    print_line(f"user copies are disabled; copies deleted: {count}")
+        deleted_count = store.disable_user_copies()
+    print_line(f"user copies are disabled; copies deleted: {deleted_count}")
 
 
 @copies_app.command("enable")
@@ -306,14 +313,14 @@ def enable_copies(settings: Settings) -> None:
     A key that already exists under /users/ is not changed.
     """
     with settings.store() as store:
-        count = store.enable_user_copies()
-    print_line(f"user copies are enabled; copies created: {count}")
+        created_count = store.enable_user_copies()
+    print_line(f"user copies are enabled; copies created: {created_count}")
 
 
 def _add_key(
-    settings: Settings, name: str, key_owner: str, path: str, prepare: Callable[[MetadataStore], None]
+    settings: Settings, user_name: str, key_owner: str, path: str, before_registration: Callable[[MetadataStore], None]
 ) -> None:
-    """Generate an access key, write it to a file, and register its public key. `prepare` runs before the registration.
+    """Generate an access key, write it to a file, and register its public key.
 
     The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if
     the cluster rejects the request.
@@ -323,25 +330,25 @@ def _add_key(
     from danube_raft.wire.arguments import check_user_name
     from danube_raft.wire.credentials import UserKey, public_key
 
-    check_user_name("USER", name)
+    check_user_name("USER", user_name)
     check_user_name("HOLDER", key_owner)
-    own_keys, _ = load_keys(None, settings.key_file)
-    if not own_keys:
+    caller_keys, _ = load_keys(None, settings.key_file)
+    if not caller_keys:
         raise ConfigInvalid(
             "adding an access key requires your own access key, and none was found. If the cluster has a cluster "
             "key, set DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with "
             "cluster.key first. `user add --password` needs no access key"
         )
     secret = secrets.token_bytes(32)
-    create_key_files({path: [UserKey(own_key.port, secret) for own_key in own_keys]})
+    create_key_files({path: [UserKey(caller_key.port, secret) for caller_key in caller_keys]})
     try:
         with settings.store() as store:
-            prepare(store)
-            store.add_user_key(name, key_owner, public_key(secret))
+            before_registration(store)
+            store.add_user_key(user_name, key_owner, public_key(secret))
     except Rejected:
         Path(path).unlink()
         raise
-    owner_text = f"user {name}" if key_owner == name else f"user {name} for {key_owner}"
+    owner_text = f"user {user_name}" if key_owner == user_name else f"user {user_name} for {key_owner}"
     print_line(
         f"{path} is the key of {owner_text}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"
     )

@@ -88,7 +88,7 @@ def watch(
 
 def run_event_command(command: str, event: Event) -> None:
     """Run a shell command for one event. Raises Rejected if it fails."""
-    variables = {
+    event_environment = {
         "DANUBE_RAFT_EVENT": event.kind,
         "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
@@ -97,7 +97,7 @@ def run_event_command(command: str, event: Event) -> None:
         command,
         shell=True,
         input=compact_json(event_to_json(event)).encode(),
-        env=os.environ | variables,
+        env=os.environ | event_environment,
         check=False,
     )
     if process.returncode:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from danube_raft.node.readiness import NOT_CAUGHT_UP, fault_reasons, missing_member_reasons
 
-from .data_loss import find_conflicts
+from .data_loss import find_history_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, SurveyedNode
 
@@ -52,13 +52,15 @@ def _is_down(node: SurveyedNode) -> bool:
 
 
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
-    if node.member.get("node_id") in find_conflicts(survey):
+    if node.member.get("node_id") in find_history_conflicts(survey):
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
-    is_in_contact = node.member.get("reachable")
+    is_reachable_by_leader = node.member.get("reachable")
     if not node.client_port_probe:
-        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _ADVERTISE_ADVICE if is_in_contact else "")
+        return Finding(
+            PROBLEM, f"{node.name} is not serving: {node.error}", _ADVERTISE_ADVICE if is_reachable_by_leader else ""
+        )
     cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
-    if is_in_contact:
+    if is_reachable_by_leader:
         cause = f"it participates in Raft, but {_ADDRESS_FAULTS[node.client_port_probe]}"
         advice = (
             f"{advice}; {_ADVERTISE_ADVICE}"
@@ -136,10 +138,10 @@ def check_nodes(survey: Survey) -> list[Finding]:
         for node in survey.nodes
         for finding in (_diagnose_unready(node, survey) if node.status else [_diagnose_unresponsive(node, survey)])
     ]
-    count, leader = len(survey.nodes), survey.leader
+    node_count, leader = len(survey.nodes), survey.leader
     leader_text = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
     return findings_or_ok(
-        findings, f"{'the only node is' if count == 1 else f'all {count} nodes are'} ready{leader_text}"
+        findings, f"{'the only node is' if node_count == 1 else f'all {node_count} nodes are'} ready{leader_text}"
     )
 
 
@@ -181,10 +183,10 @@ def _diagnose_quorum_loss(survey: Survey, health_text: str, unknown_count: int, 
 
 def check_quorum(survey: Survey) -> list[Finding]:
     """Check that the cluster has a quorum, and report how many voter failures it tolerates."""
-    states = [_is_healthy_voter(node, survey) for node in survey.nodes if node.member.get("kind") == "voter"]
-    if not states:
+    voter_health = [_is_healthy_voter(node, survey) for node in survey.nodes if node.member.get("kind") == "voter"]
+    if not voter_health:
         return []
-    voter_count, healthy_count, unknown_count = len(states), states.count(True), states.count(None)
+    voter_count, healthy_count, unknown_count = len(voter_health), voter_health.count(True), voter_health.count(None)
     quorum = voter_count // 2 + 1
     spare_voters, health_text = (
         healthy_count - quorum,

@@ -19,7 +19,7 @@ from danube_raft.wire.codec import read_as
 from ..output import format_bytes, format_duration
 from .availability import check_nodes, check_quorum
 from .data_loss import check_data_loss
-from .election_log import election_lines
+from .election_log import merge_election_events
 from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey, SurveyedNode
 from .users_prefix import check_users_prefix
@@ -28,13 +28,13 @@ __all__ = ["FSYNC_STALL_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Chec
 
 SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
-RECENT_MS = 900_000
+RECENT_EVENT_WINDOW_MS = 900_000
 """How long an election or a restart is reported as a warning."""
 FSYNC_STALL_MS = 1_000
 MAX_CLOCK_SKEW_MS = 1_000
 MAX_LAG_ENTRIES = 1_000
-STALE_LEARNER_MS = 3_600_000
-EXPIRY_DAYS = 14
+STALE_LEARNER_AGE_MS = 3_600_000
+CERTIFICATE_WARNING_DAYS = 14
 """A certificate that expires within this time is a warning."""
 MIN_FREE_MEMORY_BYTES = 100 * MIB
 """Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
@@ -81,7 +81,7 @@ class _Latency(NamedTuple):
         return f"{format_duration(self.mean_ms)} on average (max {format_duration(self.max_ms)})"
 
 
-class _Clock(NamedTuple):
+class _NodeClock(NamedTuple):
     """A node's clock, as measured from this host."""
 
     offset_ms: float
@@ -114,12 +114,12 @@ def check_learners(survey: Survey) -> list[Finding]:
     findings = []
     for node in survey.nodes:
         if node.member.get("kind") == "learner":
-            changed_ms = [change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]]
-            age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
+            change_times_ms = [change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]]
+            age_ms = time.time() * 1_000 - change_times_ms[-1] if change_times_ms else None
             age_text = "" if age_ms is None else f" for {format_duration(age_ms)}"
             address = node.member["raft_addr"]
             findings.append(Finding(
-                NOTE if age_ms is not None and age_ms < STALE_LEARNER_MS else WARNING,
+                NOTE if age_ms is not None and age_ms < STALE_LEARNER_AGE_MS else WARNING,
                 f"{node.name} has been a non-voting learner{age_text}",
                 f"unless it should remain a learner, run `danube-raft members promote {address}`",
             ))  # fmt: skip
@@ -135,15 +135,15 @@ def check_lag(survey: Survey) -> list[Finding]:
         if (lag_entries := node.member.get("lag_entries")) is not None
     ]
     for node, lag_count in lags:
-        unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
+        unapplied_entries = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
         if lag_count > MAX_LAG_ENTRIES:
             text = f"{node.name} lags the leader by {lag_count:,} entries"
             findings.append(Finding(WARNING, text, "if the lag does not shrink, check its disk and its network"))
-        elif unapplied > MAX_LAG_ENTRIES:
+        elif unapplied_entries > MAX_LAG_ENTRIES:
             findings.append(
                 Finding(
                     WARNING,
-                    f"{node.name} has {unapplied:,} committed entries left to apply",
+                    f"{node.name} has {unapplied_entries:,} committed entries left to apply",
                     "check for CPU contention on its host",
                 )
             )
@@ -156,34 +156,38 @@ def check_lag(survey: Survey) -> list[Finding]:
 def _recent_latency(samples: Sequence[_LatencySample]) -> _Latency | None:
     """Return the recent mean and maximum duration, or None if nothing was measured."""
     samples = [sample for sample in samples if sample.sample_count]
-    recent = [sample for sample in samples if sample.age_ms <= SAMPLE_WINDOW_MS] or samples[-1:]
-    if not recent:
+    recent_samples = [sample for sample in samples if sample.age_ms <= SAMPLE_WINDOW_MS] or samples[-1:]
+    if not recent_samples:
         return None
-    mean_ms = sum(sample.sum_ms for sample in recent) / sum(sample.sample_count for sample in recent)
-    return _Latency(mean_ms, max(sample.max_ms for sample in recent))
+    mean_ms = sum(sample.sum_ms for sample in recent_samples) / sum(sample.sample_count for sample in recent_samples)
+    return _Latency(mean_ms, max(sample.max_ms for sample in recent_samples))
 
 
 def check_disk(survey: Survey) -> list[Finding]:
     """Check fsync latency, because every write waits for an fsync on a quorum."""
-    findings, means = [], []
+    findings, mean_latencies_ms = [], []
     advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in _nodes_with_diagnostics(survey):
-        pending_ms = node.diagnostics["sync_waits_ms"]
+        pending_fsync_ms = node.diagnostics["sync_waits_ms"]
         latency = _recent_latency([read_as(_LatencySample, tuple(row)) for row in node.diagnostics["syncs"]])
-        if pending_ms > FSYNC_STALL_MS:
+        if pending_fsync_ms > FSYNC_STALL_MS:
             findings.append(
                 Finding(
-                    PROBLEM, f"an fsync on {node.name} is still pending after {format_duration(pending_ms)}", advice
+                    PROBLEM,
+                    f"an fsync on {node.name} is still pending after {format_duration(pending_fsync_ms)}",
+                    advice,
                 )
             )
         elif latency is not None:
-            means.append(latency.mean_ms)
+            mean_latencies_ms.append(latency.mean_ms)
             level = _severity_level(latency.mean_ms, FSYNC_THRESHOLDS)
             if level != OK or latency.max_ms > FSYNC_STALL_MS:
                 text = f"fsync on {node.name} takes {latency.describe()}"
                 findings.append(Finding(WARNING if level == OK else level, text, advice))
     ok_text = (
-        f"mean fsync latency is {format_duration(max(means))} on the slowest node" if means else "no fsync measured yet"
+        f"mean fsync latency is {format_duration(max(mean_latencies_ms))} on the slowest node"
+        if mean_latencies_ms
+        else "no fsync measured yet"
     )
     return findings_or_ok(findings, ok_text) if _nodes_with_diagnostics(survey) else []
 
@@ -197,25 +201,26 @@ def check_round_trips(survey: Survey) -> list[Finding]:
     findings = [
         Finding(
             level,
-            f"the round-trip time from the leader to {survey.node_name(node_id)} is {format_duration(ms)}",
+            f"the round-trip time from the leader to {survey.node_name(node_id)} is {format_duration(round_trip_ms)}",
             "check the network link and the load on both hosts",
         )
-        for node_id, ms in round_trip_times
-        if (level := _severity_level(ms, ROUND_TRIP_THRESHOLDS)) != OK
+        for node_id, round_trip_ms in round_trip_times
+        if (level := _severity_level(round_trip_ms, ROUND_TRIP_THRESHOLDS)) != OK
     ]
     return findings_or_ok(
-        findings, f"round trips from the leader take at most {max(1, *(ms for _, ms in round_trip_times))} ms"
+        findings,
+        f"round trips from the leader take at most {max(1, *(rtt_ms for _, rtt_ms in round_trip_times))} ms",
     )
 
 
 def check_writes(survey: Survey) -> list[Finding]:
     """Check the write latency that clients experience."""
-    findings, rate = [], 0.0
+    findings, requests_per_s = [], 0.0
     for node in _nodes_with_diagnostics(survey):
         samples = [read_as(_RequestSample, tuple(row)) for row in node.diagnostics["requests"]]
         if len(samples) > 1:
-            previous, latest = samples[-2:]
-            rate += 1_000 * latest.requests / max(1, previous.age_ms - latest.age_ms)
+            previous_sample, latest_sample = samples[-2:]
+            requests_per_s += 1_000 * latest_sample.requests / max(1, previous_sample.age_ms - latest_sample.age_ms)
         latency = _recent_latency(
             [
                 _LatencySample(sample.age_ms, sample.write_count, sample.write_sum_ms, sample.write_max_ms)
@@ -233,7 +238,7 @@ def check_writes(survey: Survey) -> list[Finding]:
                 )
             )
     return (
-        findings_or_ok(findings, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client")
+        findings_or_ok(findings, f"{requests_per_s:,.0f} requests/s; `danube-raft top` lists them by client")
         if _nodes_with_diagnostics(survey)
         else []
     )
@@ -247,9 +252,9 @@ def check_space(survey: Survey) -> list[Finding]:
     statuses = [node.status for node in survey.responding_nodes if node.status.get("disk_free_bytes") is not None]
     if not statuses or any(status["low_space"] or status["read_only"] or status["full"] for status in statuses):
         return []
-    size = max(status["state_bytes"] for status in statuses)
-    text = f"the store uses {format_bytes(size)} of {format_bytes(MAX_STATE_BYTES)}"
-    if size > 0.8 * MAX_STATE_BYTES:
+    state_bytes = max(status["state_bytes"] for status in statuses)
+    text = f"the store uses {format_bytes(state_bytes)} of {format_bytes(MAX_STATE_BYTES)}"
+    if state_bytes > 0.8 * MAX_STATE_BYTES:
         return [
             Finding(
                 WARNING,
@@ -257,18 +262,18 @@ def check_space(survey: Survey) -> list[Finding]:
                 "save a backup, then delete unused keys or compact the history that you no longer need",
             )
         ]
-    free = min(status["disk_free_bytes"] or 0 for status in statuses)
-    return [Finding(OK, f"{text}; the fullest disk has {format_bytes(free)} free")]
+    free_bytes = min(status["disk_free_bytes"] or 0 for status in statuses)
+    return [Finding(OK, f"{text}; the fullest disk has {format_bytes(free_bytes)} free")]
 
 
 def check_memory(survey: Survey) -> list[Finding]:
     """Check that each node has enough memory for a snapshot, which may copy the whole state."""
-    findings, available = [], []
+    findings, free_bytes_per_node = [], []
     for node in _nodes_with_diagnostics(survey):
         free_bytes, used_bytes = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
         if free_bytes is None:
             continue
-        available.append(free_bytes)
+        free_bytes_per_node.append(free_bytes)
         if free_bytes < MIN_FREE_MEMORY_BYTES + used_bytes:
             text = (
                 f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot may need "
@@ -282,8 +287,8 @@ def check_memory(survey: Survey) -> list[Finding]:
                 )
             )
     return (
-        findings_or_ok(findings, f"each node has at least {format_bytes(min(available))} available")
-        if available
+        findings_or_ok(findings, f"each node has at least {format_bytes(min(free_bytes_per_node))} available")
+        if free_bytes_per_node
         else []
     )
 
@@ -292,34 +297,40 @@ def check_descriptors(survey: Survey) -> list[Finding]:
     """Check file descriptor use. A node accepts connections up to half of its descriptor limit."""
     findings = []
     for node in _nodes_with_diagnostics(survey):
-        used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
-        if used > 0.4 * limit:
+        open_descriptors, descriptor_limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
+        if open_descriptors > 0.4 * descriptor_limit:
             findings.append(Finding(
-                PROBLEM if used >= limit // 2 else WARNING,
-                f"{node.name} has {used:,} open file descriptors, and rejects new clients at {limit // 2:,}",
+                PROBLEM if open_descriptors >= descriptor_limit // 2 else WARNING,
+                f"{node.name} has {open_descriptors:,} open file descriptors, and rejects new clients at "
+                f"{descriptor_limit // 2:,}",
                 "find the client that leaks connections (`ss -tnp`), or raise the limit (LimitNOFILE=)",
             ))  # fmt: skip
-    fullest = max(_nodes_with_diagnostics(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
-    if fullest is None:
+    busiest_node = max(_nodes_with_diagnostics(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
+    if busiest_node is None:
         return []
-    used, limit = fullest.diagnostics["descriptors"], fullest.diagnostics["descriptors_max"]
-    return findings_or_ok(findings, f"at most {used:,} of {limit:,} file descriptors are in use")
+    open_descriptors, descriptor_limit = (
+        busiest_node.diagnostics["descriptors"],
+        busiest_node.diagnostics["descriptors_max"],
+    )
+    return findings_or_ok(findings, f"at most {open_descriptors:,} of {descriptor_limit:,} file descriptors are in use")
 
 
 def check_clocks(survey: Survey) -> list[Finding]:
     """Check clock skew between the nodes. Correctness does not depend on their wall clocks."""
     clocks = [
-        _Clock(node.clock_offset_ms, node.round_trip_ms, node.name)
+        _NodeClock(node.clock_offset_ms, node.round_trip_ms, node.name)
         for node in survey.nodes
         if node.clock_offset_ms is not None
     ]
     if len(clocks) < 2:
         return []
-    earliest, latest = min(clocks), max(clocks)
-    skew_ms = latest.offset_ms - earliest.offset_ms
-    uncertainty_ms = (earliest.round_trip_ms + latest.round_trip_ms) / 2
+    earliest_clock, latest_clock = min(clocks), max(clocks)
+    skew_ms = latest_clock.offset_ms - earliest_clock.offset_ms
+    uncertainty_ms = (earliest_clock.round_trip_ms + latest_clock.round_trip_ms) / 2
     if skew_ms - uncertainty_ms > MAX_CLOCK_SKEW_MS:
-        text = f"the clock of {latest.node_name} is {format_duration(skew_ms)} ahead of {earliest.node_name}"
+        text = (
+            f"the clock of {latest_clock.node_name} is {format_duration(skew_ms)} ahead of {earliest_clock.node_name}"
+        )
         return [
             Finding(
                 WARNING,
@@ -336,17 +347,17 @@ def check_versions(survey: Survey) -> list[Finding]:
     for node in survey.responding_nodes:
         nodes_by_version.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
     if len(nodes_by_version) > 1:
-        text = "; ".join(f"{version} on {', '.join(names)}" for version, names in nodes_by_version.items())
+        text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
-    level = max((node.status.get("feature_level", 1) for node in survey.responding_nodes), default=0)
-    if 0 < level < FEATURE_LEVEL:
-        text = f"{next(iter(nodes_by_version))}, with feature level {level} of {FEATURE_LEVEL}"
-        blocking_keys = "the key /danube-raft/hold-feature-level"
-        if level == 1:
-            blocking_keys += " or a key below /danube-raft/counters/"
+    feature_level = max((node.status.get("feature_level", 1) for node in survey.responding_nodes), default=0)
+    if 0 < feature_level < FEATURE_LEVEL:
+        text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
+        blocking_keys_text = "the key /danube-raft/hold-feature-level"
+        if feature_level == 1:
+            blocking_keys_text += " or a key below /danube-raft/counters/"
         advice = (
-            f"the level rises automatically once all members are upgraded, unless {blocking_keys} exists; a downgrade "
-            "is then impossible"
+            f"the level rises automatically once all members are upgraded, unless {blocking_keys_text} exists; a "
+            "downgrade is then impossible"
         )
         return [Finding(NOTE, text, advice)]
     return [Finding(OK, f"{version} on all responding nodes") for version in nodes_by_version]
@@ -357,25 +368,29 @@ def check_versions(survey: Survey) -> list[Finding]:
 
 def check_elections(survey: Survey) -> list[Finding]:
     """Report the latest election, preferably with the cause that the previous leader logged."""
-    recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
-    if not recent:
+    recent_events = [line for line in merge_election_events(survey) if line.age_ms < RECENT_EVENT_WINDOW_MS]
+    if not recent_events:
         return (
-            [Finding(OK, f"no elections in the last {format_duration(RECENT_MS)}")]
+            [Finding(OK, f"no elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")]
             if _nodes_with_diagnostics(survey)
             else []
         )
-    newest = recent[0]
+    newest_event = recent_events[0]
     previous_term = max(
-        (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
+        (line.term for line in recent_events if line.event == "elected" and line.term < newest_event.term), default=0
     )
-    losses = (
+    leadership_losses = (
         line
-        for line in recent
-        if line.event == "lost" and line.term >= previous_term and line.age_ms - newest.age_ms < SAMPLE_WINDOW_MS
+        for line in recent_events
+        if line.event == "lost" and line.term >= previous_term and line.age_ms - newest_event.age_ms < SAMPLE_WINDOW_MS
     )
-    cause = next(losses, newest)
-    count = sum(line.event == "elected" for line in recent)
-    count_text = f" ({count} elections in the last {format_duration(RECENT_MS)})" if count > 1 else ""
+    cause = next(leadership_losses, newest_event)
+    election_count = sum(line.event == "elected" for line in recent_events)
+    count_text = (
+        f" ({election_count} elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)})"
+        if election_count > 1
+        else ""
+    )
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
     if "handed over" in cause.text:
         return [Finding(NOTE, text)]
@@ -394,11 +409,11 @@ def check_restarts(survey: Survey) -> list[Finding]:
     for node in _nodes_with_diagnostics(survey):
         diagnostics = node.diagnostics
         age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
-        if age_ms < RECENT_MS:
-            times = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
+        if age_ms < RECENT_EVENT_WINDOW_MS:
+            restart_count_text = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
             text = (
-                f"{node.name} has restarted a process {times}, most recently {format_duration(age_ms)} ago: "
-                f"{diagnostics['restart_reason']}"
+                f"{node.name} has restarted a process {restart_count_text}, most recently "
+                f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
             )
             is_killed = "SIGKILL" in diagnostics["restart_reason"]
             findings.append(
@@ -411,7 +426,7 @@ def check_restarts(survey: Survey) -> list[Finding]:
                 )
             )
     return (
-        findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_MS)}")
+        findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")
         if _nodes_with_diagnostics(survey)
         else []
     )
@@ -430,7 +445,7 @@ def check_jobs(survey: Survey) -> list[Finding]:
             (node.diagnostics.get("snapshots_failed_at_ms"), "write a snapshot"),
             (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
         )
-        if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_MS
+        if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_EVENT_WINDOW_MS
     ]
 
 
@@ -497,25 +512,29 @@ def check_alarms(survey: Survey) -> list[Finding]:
 
 def check_certificates(survey: Survey) -> list[Finding]:
     """The certificates that the etcd ports use: expiry by the node's clock, and failed reloads."""
-    findings, days = [], []
+    findings, days_until_expiry = [], []
     for node in _nodes_with_diagnostics(survey):
         diagnostics = node.diagnostics
         if error := diagnostics.get("etcd_reload_error"):
             text = f"{node.name} cannot reload its certificates: {error}"
             findings.append(Finding(WARNING, text, "fix the files before the node restarts"))
-        for expiry, setting in (
+        for expires_at_s, setting in (
             (diagnostics.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
             (diagnostics.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
         ):
-            if expiry is None:
+            if expires_at_s is None:
                 continue
-            days.append(remaining_days := (expiry - diagnostics["wall_ms"] / 1_000) / 86_400)
-            if remaining_days < EXPIRY_DAYS:
-                level, verb = (WARNING, "expires") if remaining_days > 0 else (PROBLEM, "expired")
-                expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry))
-                text = f"a certificate in {setting} of {node.name} {verb} on {expiry_text}"
+            days_until_expiry.append(remaining_days := (expires_at_s - diagnostics["wall_ms"] / 1_000) / 86_400)
+            if remaining_days < CERTIFICATE_WARNING_DAYS:
+                level, expiry_verb = (WARNING, "expires") if remaining_days > 0 else (PROBLEM, "expired")
+                expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
+                text = f"a certificate in {setting} of {node.name} {expiry_verb} on {expiry_text}"
                 findings.append(Finding(level, text, "replace it; the node reloads the file automatically"))
-    return findings_or_ok(findings, f"the next certificate expires in {int(min(days)):,} days") if days else findings
+    return (
+        findings_or_ok(findings, f"the next certificate expires in {int(min(days_until_expiry)):,} days")
+        if days_until_expiry
+        else findings
+    )
 
 
 def check_permissions(survey: Survey) -> list[Finding]:

@@ -9,29 +9,29 @@ from ..output import format_duration
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
-LOST_ACK_REPORT_MS = 24 * 3_600_000
+LOST_ACK_MAX_AGE_MS = 24 * 3_600_000
 """How long a loss of acknowledged entries is reported."""
 
 _EXPORT_ADVICE = (
     "keep its data directory. To export its keys, run `danube-raft node recover` on a copy of that directory, with "
     "other ports and no seed_nodes, and start the copy. "
 )
-_CHOOSE_WITH_QUORUM = (
+_ADVICE_WITH_QUORUM = (
     "To keep the running cluster's history, then start the node with an empty directory. To keep the node's history, "
     "stop all nodes and run `danube-raft node recover` on it. "
 )
-_CHOOSE_WITHOUT_QUORUM = (
+_ADVICE_WITHOUT_QUORUM = (
     "To keep the history of the exited nodes, stop the other nodes and start the exited nodes. To keep the other "
     "history, stop all nodes and run `danube-raft node recover` on a node that has it. "
 )
-_GUIDE = 'See "Conflicting histories" in docs/guides/recover.md'
+_GUIDE_REFERENCE = 'See "Conflicting histories" in docs/guides/recover.md'
 _LOST_ACK_ADVICE = (
     "the leader has resent them. Check its disk, and that its VM or volume was not reverted or cloned, because that "
     "can lose acknowledged writes"
 )
 
 
-def find_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
+def find_history_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
     """Return, by the ID of each member that has another history, the reporting node's name and the entry index."""
     # A member that serves clients again has passed the history check of a later leader.
     serving_ids = {node.status["node_id"] for node in survey.responding_nodes if node.status.get("serves")}
@@ -44,15 +44,17 @@ def find_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
 
 
 def _conflict_findings(survey: Survey) -> list[Finding]:
-    conflicts = find_conflicts(survey)
+    conflicts = find_history_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.nodes if node.member.get("kind") == "voter"}
-    choice = _CHOOSE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _CHOOSE_WITHOUT_QUORUM
+    recovery_advice = (
+        _ADVICE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _ADVICE_WITHOUT_QUORUM
+    )
     return [
         Finding(
             PROBLEM,
             f"{survey.node_name(node_id)} has exited because its log conflicts with the log of {leader} at entry "
             f"{index}: it may have the only copy of acknowledged writes",
-            _EXPORT_ADVICE + choice + _GUIDE,
+            _EXPORT_ADVICE + recovery_advice + _GUIDE_REFERENCE,
         )
         for node_id, (leader, index) in conflicts.items()
     ]
@@ -61,18 +63,18 @@ def _conflict_findings(survey: Survey) -> list[Finding]:
 def check_data_loss(survey: Survey) -> list[Finding]:
     """Report the newest evidence of each kind for each member."""
     reporting_nodes = [node for node in survey.responding_nodes if "lost_acks" in node.diagnostics]
-    oldest_first = sorted((row for node in reporting_nodes for row in node.diagnostics["lost_acks"]), reverse=True)
-    losses = {
+    lost_acks = sorted((row for node in reporting_nodes for row in node.diagnostics["lost_acks"]), reverse=True)
+    loss_findings = {
         node_id: Finding(
             WARNING,
             f"{survey.node_name(node_id)} lost log entries that it had acknowledged (up to index {index}), "
             f"{format_duration(age_ms)} ago",
             _LOST_ACK_ADVICE,
         )
-        for age_ms, node_id, index in oldest_first
-        if age_ms < LOST_ACK_REPORT_MS
+        for age_ms, node_id, index in lost_acks
+        if age_ms < LOST_ACK_MAX_AGE_MS
     }
-    findings = [*_conflict_findings(survey), *losses.values()]
+    findings = [*_conflict_findings(survey), *loss_findings.values()]
     return (
         findings_or_ok(findings, "no running node has seen a member lose acknowledged entries")
         if reporting_nodes

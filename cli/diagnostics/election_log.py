@@ -7,7 +7,7 @@ from typing import NamedTuple
 from .survey import Survey, SurveyedNode
 
 
-class ElectionLine(NamedTuple):
+class ElectionEvent(NamedTuple):
     """One leadership event, as logged by one node."""
 
     age_ms: int
@@ -25,17 +25,19 @@ def _use_client_addresses(text: str, node: SurveyedNode, survey: Survey) -> str:
     return text.replace("this node", node.name)
 
 
-def election_lines(survey: Survey) -> list[ElectionLine]:
+def merge_election_events(survey: Survey) -> list[ElectionEvent]:
     """One line per election, newest first.
 
     Uses the winner's record, or else the record of the first node that noticed the election.
     """
-    best_lines: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
+    preferred_events: dict[tuple[int, str, str], tuple[bool, ElectionEvent]] = {}
     for node in survey.nodes:
         for age_ms, term, event, text in node.diagnostics.get("elections", ()):
             if event != "found":
-                line = ElectionLine(age_ms, node.name, term, event, _use_client_addresses(text, node, survey))
-                key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                candidate = text.startswith("this node"), line
-                best_lines[key] = max(candidate, best_lines.get(key, candidate))
-    return sorted(line for _, line in best_lines.values())
+                election_event = ElectionEvent(
+                    age_ms, node.name, term, event, _use_client_addresses(text, node, survey)
+                )
+                dedup_key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
+                candidate = text.startswith("this node"), election_event
+                preferred_events[dedup_key] = max(candidate, preferred_events.get(dedup_key, candidate))
+    return sorted(election_event for _, election_event in preferred_events.values())

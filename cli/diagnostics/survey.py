@@ -114,7 +114,7 @@ def _probe_port(endpoint: str) -> str:
     return PORT_OPEN
 
 
-def _probe_other_port(node: SurveyedNode) -> None:
+def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
     """Check the member's other address where the endpoint alone would mislead."""
     if node.client_port_probe == CONNECTION_REFUSED:
         node.raft_port_probe = _probe_port(node.member["raft_addr"])
@@ -122,14 +122,16 @@ def _probe_other_port(node: SurveyedNode) -> None:
         node.advertised_port_probe = _probe_port(node.name)
 
 
-def _mark_foreign(nodes: list[SurveyedNode]) -> None:
+def _mark_foreign_nodes(nodes: list[SurveyedNode]) -> None:
     """Mark nodes outside the most common cluster ID as not serving."""
-    clusters = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
+    cluster_id_counts = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
     for node in nodes:
         if (cluster_id := node.status.get("cluster_id")) and cluster_id != (
-            majority_id := clusters.most_common(1)[0][0]
+            majority_cluster_id := cluster_id_counts.most_common(1)[0][0]
         ):
-            node.error = f"it belongs to cluster {cluster_id}, but the other nodes belong to cluster {majority_id}"
+            node.error = (
+                f"it belongs to cluster {cluster_id}, but the other nodes belong to cluster {majority_cluster_id}"
+            )
             node.status, node.diagnostics, node.clock_offset_ms, node.is_foreign = {}, {}, None, True
 
 
@@ -144,20 +146,24 @@ class Surveyor:
 
     def collect(self) -> Survey:
         """Query all nodes."""
-        queried = self._query_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
-        _mark_foreign(list(queried.values()))
-        self._members = self._find_members(Survey(list(queried.values())))
+        nodes_by_endpoint = self._query_new_endpoints(
+            [*self._endpoints, *(row["client_addr"] for row in self._members)], {}
+        )
+        _mark_foreign_nodes(list(nodes_by_endpoint.values()))
+        self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
-            return Survey(list(queried.values()))
-        by_id = {node.status["node_id"]: node for node in queried.values() if node.status}
-        queried = self._query_all([row["client_addr"] for row in self._members if row["node_id"] not in by_id], queried)
-        by_id |= {node.status["node_id"]: node for node in queried.values() if node.status}
-        if any(row["reachable"] and row["node_id"] not in by_id for row in self._members):
+            return Survey(list(nodes_by_endpoint.values()))
+        nodes_by_id = {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
+        nodes_by_endpoint = self._query_new_endpoints(
+            [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id], nodes_by_endpoint
+        )
+        nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
+        if any(row["reachable"] and row["node_id"] not in nodes_by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
-            self._refresh_members(Survey(list(queried.values())))
+            self._refresh_members(Survey(list(nodes_by_endpoint.values())))
         nodes = []
         for row in sorted(self._members, key=lambda row: row["client_addr"]):
-            node = by_id.get(row["node_id"]) or queried[row["client_addr"]]
+            node = nodes_by_id.get(row["node_id"]) or nodes_by_endpoint[row["client_addr"]]
             if node.status and node.status["node_id"] != row["node_id"]:
                 node = SurveyedNode(
                     node.endpoint,
@@ -166,10 +172,11 @@ class Surveyor:
             # Several members may advertise one address.
             nodes.append(replace(node, member=row))
         if self._wants_diagnostics:
-            map_concurrently(_probe_other_port, nodes)
+            map_concurrently(_probe_raft_or_advertised_port, nodes)
         member_endpoints = {node.endpoint for node in nodes}
         survey = Survey(
-            nodes + [node for node in queried.values() if node.is_foreign and node.endpoint not in member_endpoints]
+            nodes
+            + [node for node in nodes_by_endpoint.values() if node.is_foreign and node.endpoint not in member_endpoints]
         )
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
@@ -181,30 +188,38 @@ class Surveyor:
         with suppress(DanubeRaftError):
             leader = survey.leader
             rows = (leader and self._store.status(leader.endpoint).get("members")) or self._store.members()
-            reachable = {row["node_id"]: row["reachable"] for row in rows}
-            self._members = [row | {"reachable": reachable.get(row["node_id"])} for row in self._members]
+            reachable_by_id = {row["node_id"]: row["reachable"] for row in rows}
+            self._members = [row | {"reachable": reachable_by_id.get(row["node_id"])} for row in self._members]
 
     def _find_members(self, survey: Survey) -> list[MemberStatus]:
         """Return the members as reported by the leader, or else by any node, or else from the previous survey."""
-        source = survey.leader or max(
+        source_node = survey.leader or max(
             survey.responding_nodes,
             key=lambda node: (bool(node.status.get("leader_id")), node.status.get("commit_index", 0)),
             default=None,
         )
-        if source is not None and source.status.get("members") and (source.is_leader or not source.status["leader_id"]):
-            return list(source.status["members"])
-        if source is not None:
+        if (
+            source_node is not None
+            and source_node.status.get("members")
+            and (source_node.is_leader or not source_node.status["leader_id"])
+        ):
+            return list(source_node.status["members"])
+        if source_node is not None:
             with suppress(DanubeRaftError):
                 return self._store.members()
-            if source.status.get("members"):
-                return list(source.status["members"])
+            if source_node.status.get("members"):
+                return list(source_node.status["members"])
         return [row | {"is_leader": False, "reachable": None, "lag_entries": None} for row in self._members]
 
-    def _query_all(self, endpoints: Iterable[str], queried: dict[str, SurveyedNode]) -> dict[str, SurveyedNode]:
-        new_endpoints = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint not in queried]
-        return queried | dict(zip(new_endpoints, map_concurrently(self._query, new_endpoints), strict=True))
+    def _query_new_endpoints(
+        self, endpoints: Iterable[str], nodes_by_endpoint: dict[str, SurveyedNode]
+    ) -> dict[str, SurveyedNode]:
+        new_endpoints = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint not in nodes_by_endpoint]
+        return nodes_by_endpoint | dict(
+            zip(new_endpoints, map_concurrently(self._query_node, new_endpoints), strict=True)
+        )
 
-    def _query(self, endpoint: str) -> SurveyedNode:
+    def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
         try:
             node.status = self._store.status(endpoint)

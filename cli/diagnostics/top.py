@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         node: str
 
     class ClusterLoad(TypedDict):
-        """The load on all nodes. A row of `clients` or `prefixes` has a `<name>_per_s` key for each of RATES."""
+        """The load on all nodes. A row of `clients` or `prefixes` has a `<name>_per_s` key for each rate."""
 
         window_ms: int
         missing: list[str]
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 
 REFRESH_INTERVAL_S = 2.0
-RATES: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
+RATE_FIELDS: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
 CLEAR_SCREEN = "\x1b[H\x1b[J"
 """The escape sequence that clears the screen."""
 
@@ -67,15 +67,15 @@ class SortColumn(StrEnum):
 
 
 def _sort_key(row: dict[str, Any], sort_column: SortColumn) -> tuple[float, float, int]:
-    size = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
-    primary = (
-        size
+    bytes_per_s = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
+    primary_value = (
+        bytes_per_s
         if sort_column is SortColumn.BYTES
         else row["watches"]
         if sort_column is SortColumn.WATCHES
         else row[f"{sort_column}_per_s"]
     )
-    return primary, size, row["watches"]
+    return primary_value, bytes_per_s, row["watches"]
 
 
 def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn = SortColumn.REQUESTS) -> ClusterLoad:
@@ -105,7 +105,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
             (response for response in responses.values() if isinstance(response, DanubeRaftError)),
             key=lambda error: isinstance(error, NoConnection),
         )
-    slowest: list[NodeSlowRequest] = [
+    slowest_requests: list[NodeSlowRequest] = [
         {**request, "node": name} for name, usage in usages.items() for request in usage["slowest"]
     ]
     clients = [
@@ -123,13 +123,13 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
         "missing": [name for name in responses if name not in usages],
         "clients": _sum_by_group(clients, sort_column),
         "prefixes": _sum_by_group(prefixes, sort_column),
-        "slowest": sorted(slowest, key=lambda request: -request["took_ms"]),
+        "slowest": sorted(slowest_requests, key=lambda request: -request["took_ms"]),
     }
 
 
 def _to_rates(counts: UsageCounts, usage: NodeUsage) -> dict[str, float]:
-    seconds = max(usage["window_ms"], 1_000) / 1_000
-    return {f"{name}_per_s": counts[name] / seconds for name in RATES} | {"watches": counts["watches"]}
+    window_s = max(usage["window_ms"], 1_000) / 1_000
+    return {f"{name}_per_s": counts[name] / window_s for name in RATE_FIELDS} | {"watches": counts["watches"]}
 
 
 def _sum_by_group(
@@ -137,17 +137,20 @@ def _sum_by_group(
 ) -> list[dict[str, Any]]:
     """Sum (group, rates, port) rows by group. A prefix has no port; a client gets its busiest connection's port."""
     rows: dict[tuple[object, ...], dict[str, Any]] = {}
-    ports: dict[tuple[object, ...], Counter[int]] = {}
+    port_weights_by_group: dict[tuple[object, ...], Counter[int]] = {}
     for group, rates, port in samples:
-        key = tuple(group.values())
-        row = rows.setdefault(key, {**group, **dict.fromkeys(rates, 0)})
+        group_key = tuple(group.values())
+        row = rows.setdefault(group_key, {**group, **dict.fromkeys(rates, 0)})
         row.update({name: row[name] + rate for name, rate in rates.items()})
         if port is not None:
-            weights = ports.setdefault(key, Counter())
+            port_weights = port_weights_by_group.setdefault(group_key, Counter())
             if port:
-                weights[port] += round(1_000 * _sort_key(rates, sort_column)[0])
-    for key, weights in ports.items():
-        rows[key] |= {"connections": len(weights), "port": weights.most_common(1)[0][0] if weights else 0}
+                port_weights[port] += round(1_000 * _sort_key(rates, sort_column)[0])
+    for group_key, port_weights in port_weights_by_group.items():
+        rows[group_key] |= {
+            "connections": len(port_weights),
+            "port": port_weights.most_common(1)[0][0] if port_weights else 0,
+        }
     return sorted(rows.values(), key=lambda row: _sort_key(row, sort_column), reverse=True)
 
 
@@ -159,18 +162,18 @@ def _format_client(row: Mapping[str, Any]) -> str:
 
 
 def _format_rates(row: dict[str, Any]) -> list[str]:
-    counts = [
-        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}" for rate in (row[f"{name}_per_s"] for name in RATES[:3])
+    rate_cells = [
+        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}" for rate in (row[f"{name}_per_s"] for name in RATE_FIELDS[:3])
     ]
-    return [*counts, *(format_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
+    return [*rate_cells, *(format_bytes(row[f"{name}_per_s"]) for name in RATE_FIELDS[3:]), f"{row['watches']:,}"]
 
 
 def format_load(load: ClusterLoad, limit: int) -> list[str]:
     """Format the client, prefix and slowest-request tables."""
     rate_headers = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
-    missing = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
-    clients = [[_format_client(row), row["user"] or "-", *_format_rates(row)] for row in load["clients"][:limit]]
-    slowest = [
+    missing_nodes_text = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
+    client_rows = [[_format_client(row), row["user"] or "-", *_format_rates(row)] for row in load["clients"][:limit]]
+    slow_request_rows = [
         [
             format_duration(row["took_ms"]),
             row["op"],
@@ -182,16 +185,16 @@ def format_load(load: ClusterLoad, limit: int) -> list[str]:
         for row in load["slowest"][:limit]
     ]
     return [
-        escape_controls(f"load over the last {format_duration(load['window_ms'])}{missing}"),
+        escape_controls(f"load over the last {format_duration(load['window_ms'])}{missing_nodes_text}"),
         "",
-        *format_table(("CLIENT", "USER", *rate_headers), clients),
+        *format_table(("CLIENT", "USER", *rate_headers), client_rows),
         "",
         *format_table(
             ("PREFIX", *rate_headers),
             [[truncate(40, row["prefix"]), *_format_rates(row)] for row in load["prefixes"][:limit]],
         ),
         "",
-        *format_table(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),
+        *format_table(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slow_request_rows),
     ]
 
 
@@ -219,8 +222,8 @@ def top(
     from .survey import Surveyor
 
     output_format = settings.format()
-    is_live = sys.stdout.isatty() and not once and output_format is not Format.JSON
-    with settings.store() as store, suppress(*([KeyboardInterrupt] if is_live else [])):
+    is_interactive = sys.stdout.isatty() and not once and output_format is not Format.JSON
+    with settings.store() as store, suppress(*([KeyboardInterrupt] if is_interactive else [])):
         surveyor = Surveyor(store, settings.endpoints, diagnostics=False)
         survey = surveyor.collect()
         # The first usage request makes the nodes start counting.
@@ -228,7 +231,7 @@ def top(
         while True:
             time.sleep(REFRESH_INTERVAL_S)
             load = collect_load(store, survey, sort)
-            if not is_live:
+            if not is_interactive:
                 break
             width, height = shutil.get_terminal_size()
             print_line(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from .finding import NOTE, Finding
 from .survey import Survey
 
-COPIES_LEVEL = 4
+DISABLE_COPIES_FEATURE_LEVEL = 4
 """The feature level from which the copies can be turned off."""
 
 
@@ -14,14 +14,17 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
     nodes = [node for node in survey.responding_nodes if "user_copies" in node.diagnostics]
     if not nodes:
         return []
-    newest = max(nodes, key=lambda node: node.status.get("applied_index", 0))
-    copy_count, other_key_count = newest.diagnostics["user_copies"], newest.diagnostics["other_users_keys"]
+    most_current_node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
+    copy_count, other_key_count = (
+        most_current_node.diagnostics["user_copies"],
+        most_current_node.diagnostics["other_users_keys"],
+    )
     if not (copy_count and other_key_count):
         return []
     text = (
         f"/users/ is shared by copies of user records ({copy_count:,}) and an application's keys ({other_key_count:,})"
     )
     advice = "unless clients of release 0.1.0 list the users, run `danube-raft user copies disable`"
-    if newest.status.get("feature_level", 1) < COPIES_LEVEL:
-        advice += f" once the cluster has reached feature level {COPIES_LEVEL}"
+    if most_current_node.status.get("feature_level", 1) < DISABLE_COPIES_FEATURE_LEVEL:
+        advice += f" once the cluster has reached feature level {DISABLE_COPIES_FEATURE_LEVEL}"
     return [Finding(NOTE, text, advice)]

@@ -15,7 +15,7 @@ import typer
 
 from ..commands.kv import read_stdin
 from ..exit_codes import FAILED
-from ..options import Settings, option_without_env, parse_duration_ms, time_option, with_settings
+from ..options import Settings, duration_option, option_without_env, parse_duration_ms, with_settings
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
 from ..progress import ProgressBar
 from . import counters
@@ -52,7 +52,7 @@ def import_(
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")] = False,
     lease_ttl: Annotated[
         str | None,
-        time_option("Also import keys that had a lease, and expire them after this time. [default: skip them]"),
+        duration_option("Also import keys that had a lease, and expire them after this time. [default: skip them]"),
     ] = None,
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
@@ -93,9 +93,9 @@ def import_(
             _write_entries(store, entries, ttl_ms or 0, progress)
         if dump.counters:
             progress.start_phase("advancing counters")
-            counters.advance(settings, dump.counters)
+            counters.advance_counters(settings, dump.counters)
     _print_summary(dump, len(entries), settings.format())
-    if dump.rejected or dump.missing:
+    if dump.rejected_keys or dump.missing_key_count:
         raise typer.Exit(FAILED)
 
 
@@ -111,10 +111,10 @@ def _read_dump(file: str) -> bytes:
 def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoReturn:
     """Import from a running etcd."""
     from .etcd_server import EtcdRequestError
-    from .live_import import import_from
+    from .live_import import import_from_etcd
 
     try:
-        code = import_from(settings, addresses, follow)
+        code = import_from_etcd(settings, addresses, follow)
     except EtcdRequestError as error:
         fail(f"etcd: {error}", FAILED)
     raise typer.Exit(code)
@@ -122,13 +122,13 @@ def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoRet
 
 def _print_summary(dump: Dump, written_count: int, output_format: Format) -> None:
     """Print how many keys were imported and which were skipped."""
-    rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected.items()}
+    rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected_keys.items()}
     fields = {
         "imported": written_count + len(dump.counters),
         "without_lease_ttl": len(dump.entries) - written_count,
-        "locks": dump.locks,
+        "locks": dump.lock_key_count,
         "users": len(dump.users),
-        "missing": dump.missing,
+        "missing": dump.missing_key_count,
         "refused": rejected,
     }
     explanations = {
@@ -161,21 +161,21 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
     def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
         raise error
 
-    unordered = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
-    store.put_many(unordered, on_result=count_written, on_error=raise_error)
-    leases: dict[int, int] = {}
+    unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
+    store.put_many(unordered_puts, on_result=count_written, on_error=raise_error)
+    new_lease_ids: dict[int, int] = {}
     renewed_at = time.monotonic()
     for batch in split_into_batches(recreate_in_order(filter(ordering_group, entries))):
-        if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
-            renewed_at, lease_ids = time.monotonic(), list(leases.values())
+        if new_lease_ids and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
+            renewed_at, lease_ids = time.monotonic(), list(new_lease_ids.values())
             for offset in range(0, len(lease_ids), MAX_EXPIRED_LEASES):
                 store.lease_keep_alive(*lease_ids[offset : offset + MAX_EXPIRED_LEASES])
-        for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
-            leases[lease] = store.lease_grant(ttl_ms)
+        for lease in {change.lease for change in batch if change.lease and change.lease not in new_lease_ids}:
+            new_lease_ids[lease] = store.lease_grant(ttl_ms)
         steps = [
             Key(to_key(change.key)).delete()
             if change.value is None
-            else Key(to_key(change.key)).put(change.value, lease=leases.get(change.lease, 0))
+            else Key(to_key(change.key)).put(change.value, lease=new_lease_ids.get(change.lease, 0))
             for change in batch
         ]
         store.txn(when().then(*steps))

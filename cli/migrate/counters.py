@@ -16,15 +16,15 @@ A request allocates at most a million IDs, so the largest possible value would t
 REQUESTS_IN_FLIGHT = 500
 
 
-def advance(settings: Settings, counters: dict[str, int]) -> None:
+def advance_counters(settings: Settings, counters: dict[str, int]) -> None:
     """Allocate IDs until each named counter has reached its value. A counter with a higher value is left unchanged."""
     import asyncio
 
     if counters:
-        asyncio.run(_advance(settings, counters))
+        asyncio.run(_advance_counters_async(settings, counters))
 
 
-async def _advance(settings: Settings, counters: dict[str, int]) -> None:
+async def _advance_counters_async(settings: Settings, counters: dict[str, int]) -> None:
     import asyncio
 
     from danube_raft.wire.arguments import COUNTERS_PREFIX

@@ -27,7 +27,7 @@ MAX_RECORD_BYTES = 1_500_000
 
 _FORMAT_HINT = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
-_COUNTER_VALUE = re.compile(rb"[1-9][0-9]*")
+_COUNTER_VALUE_PATTERN = re.compile(rb"[1-9][0-9]*")
 _TOP_LEVEL_FIELDS = {"header", "kvs", "count", "more"}
 """The top-level fields of etcdctl's output. `kvs` is absent if no key was found."""
 
@@ -39,16 +39,16 @@ class Dump:
     entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     """The last allocated ID of each counter."""
-    rejected: dict[str | bytes, str] = field(default_factory=dict)
+    rejected_keys: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
     users: set[str] = field(default_factory=set)
     """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
-    locks: int = 0
+    lock_key_count: int = 0
     """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
-    missing: int = 0
+    missing_key_count: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
 
-    def classify(self, entry: KeyChange) -> None:
+    def classify_entry(self, entry: KeyChange) -> None:
         """Classify one key."""
         from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
         from danube_raft.wire.byte_key import to_key
@@ -56,23 +56,23 @@ class Dump:
         key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
         if not isinstance(key, str):
             self._add_entry(key, entry)
-        elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE.fullmatch(value):
+        elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE_PATTERN.fullmatch(value):
             self._add_counter(key, value)
         elif key.startswith(USERS_PREFIX) or (key.startswith(USER_COPIES_PREFIX) and is_user_record(value)):
             self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(USER_COPIES_PREFIX))
         elif key.startswith(COUNTER_MARKS_PREFIX):
             return
         elif lease and key.endswith(f"/{lease}"):
-            self.locks += 1
+            self.lock_key_count += 1
         else:
             self._add_entry(key, entry)
 
     def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
         """Accept or reject an ordinary key."""
         if reason := rejection_reason(key, len(entry.key) + len(entry.value or b"")):
-            self.rejected[key] = reason
+            self.rejected_keys[key] = reason
         elif self.entries.setdefault(key, entry).value != entry.value:
-            self.rejected[key] = "the key appears more than once in the file, with different values"
+            self.rejected_keys[key] = "the key appears more than once in the file, with different values"
 
     def _add_counter(self, key: str, value: bytes) -> None:
         from danube_raft.errors import Rejected
@@ -82,11 +82,11 @@ class Dump:
         try:
             arguments.check_counter_name("the counter", name)
         except Rejected as error:
-            self.rejected[key] = error.message
+            self.rejected_keys[key] = error.message
             return
         # Python's `int` rejects very long digit strings.
         if len(value) > len(str(COUNTER_MAX)) or int(value) > COUNTER_MAX:
-            self.rejected[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
+            self.rejected_keys[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 
@@ -111,10 +111,10 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
             f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
             "really are empty"
         )
-    dump = Dump(missing=_count_missing_keys(document, len(kvs)))
+    dump = Dump(missing_key_count=_count_missing_keys(document, len(kvs)))
     for item in items:
-        dump.classify(item)
-    for key in dump.rejected:
+        dump.classify_entry(item)
+    for key in dump.rejected_keys:
         dump.entries.pop(key, None)
     return dump
 
@@ -122,13 +122,13 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
 def _decode_entry(item: Any, index: int) -> KeyChange:
     try:
         key = base64.b64decode(item["key"], validate=True)
-        numbers = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
-        return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *numbers)
+        lease_and_revisions = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
+        return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *lease_and_revisions)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
         raise typer.BadParameter(f"kvs[{index}]: expected a key and a value, both in base64") from None
 
 
-def rejection_reason(key: str | bytes, size: int) -> str | None:
+def rejection_reason(key: str | bytes, record_bytes: int) -> str | None:
     """Return the reason why this key cannot be written, or None if it can."""
     from danube_raft.errors import Rejected
     from danube_raft.wire import arguments
@@ -137,7 +137,7 @@ def rejection_reason(key: str | bytes, size: int) -> str | None:
         arguments.check_key("the key", key)
     except Rejected as error:
         return error.message
-    return f"key and value are longer than {MAX_RECORD_BYTES} bytes" if size > MAX_RECORD_BYTES else None
+    return f"key and value are longer than {MAX_RECORD_BYTES} bytes" if record_bytes > MAX_RECORD_BYTES else None
 
 
 def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:

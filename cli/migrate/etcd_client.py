@@ -21,8 +21,8 @@ from .etcd_server import (
     ConnectCallback,
     EtcdMethod,
     EtcdRequestError,
+    GrpcUnsupported,
     Message,
-    NoGrpc,
     parse_server,
 )
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from .etcd_grpc import GrpcTransport
 
 AUTHENTICATE = EtcdMethod("/etcdserverpb.Auth/Authenticate", "auth/authenticate")
-MAX_LOGINS = 3
+MAX_LOGIN_ATTEMPTS = 3
 """Logins for one call. A new token is already stale if a user or role changes right after the login."""
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
@@ -42,14 +42,14 @@ class EtcdClient:
         self.servers = [parse_server(address.strip(), environment) for address in addresses.split(",")]
         self._timeout_s = timeout_ms / 1_000
         self._server_index = 0
-        self._grpc: dict[int, GrpcTransport] = {}
+        self._grpc_transports: dict[int, GrpcTransport] = {}
         """By index in `servers`. A server is removed once it turns out to have only a gateway."""
         try:
             from . import etcd_grpc
         except ImportError:
             pass
         else:
-            self._grpc = {
+            self._grpc_transports = {
                 server_index: etcd_grpc.GrpcTransport(server, self._timeout_s)
                 for server_index, server in enumerate(self.servers)
             }
@@ -61,7 +61,7 @@ class EtcdClient:
 
     def call(self, method: EtcdMethod, **fields: Any) -> Message:
         """Send a unary request and return its response. Raises EtcdRequestError."""
-        failovers_left, logins_left = len(self.servers), MAX_LOGINS
+        failovers_left, logins_left = len(self.servers), MAX_LOGIN_ATTEMPTS
         while True:
             server_index, token = self._server_index, None
             try:
@@ -86,12 +86,12 @@ class EtcdClient:
         It uses the server, transport and token of the last `call`, and is not retried.
         """
         server_index = self._server_index
-        transport = self._grpc.get(server_index) or Gateway(self.servers[server_index], self._timeout_s)
+        transport = self._grpc_transports.get(server_index) or Gateway(self.servers[server_index], self._timeout_s)
         return transport.exchange(method, request, self._token or "", on_connect)
 
     def close(self) -> None:
         """Close the idle connections."""
-        for transport in self._grpc.values():
+        for transport in self._grpc_transports.values():
             transport.close()
 
     def _valid_token(self, server_index: int) -> str:
@@ -108,16 +108,16 @@ class EtcdClient:
             return token
 
     def _call(self, server_index: int, method: EtcdMethod, request: Message, token: str) -> Message:
-        if grpc := self._grpc.get(server_index):
+        if grpc_transport := self._grpc_transports.get(server_index):
             try:
-                return self._single_response(server_index, list(grpc.exchange(method, request, token)))
-            except NoGrpc:
+                return self._single_response(server_index, list(grpc_transport.exchange(method, request, token)))
+            except GrpcUnsupported:
                 pass
         gateway = Gateway(self.servers[server_index], self._timeout_s)
         response = self._single_response(server_index, list(gateway.exchange(method, request, token)))
-        if grpc:
-            self._grpc.pop(server_index, None)
-            grpc.close()
+        if grpc_transport:
+            self._grpc_transports.pop(server_index, None)
+            grpc_transport.close()
         return response
 
     def _single_response(self, server_index: int, responses: list[Message]) -> Message:

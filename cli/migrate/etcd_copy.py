@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from .etcd_source import EtcdSource
     from .lease_copy import LeaseCopy
 
-_RECORDS = RECORD_PREFIX.encode()
+_IMPORT_RECORD_PREFIX = RECORD_PREFIX.encode()
 
 
 class KeyCopy:
@@ -40,7 +40,7 @@ class KeyCopy:
         self._source = source
         self._store = store
         self._progress = progress
-        self._record = ImportRecord(source, store)
+        self._import_record = ImportRecord(source, store)
         self.leases = leases
         self.revision = 0
         """The revision of etcd up to which all changes are applied."""
@@ -48,7 +48,7 @@ class KeyCopy:
         """The keys that were copied."""
         self.rejected: dict[str, str] = {}
         """By key: why it cannot be written here."""
-        self._foreign_keys: set[bytes] = set()
+        self._preexisting_keys: set[bytes] = set()
         """Keys that were here before, and that no import wrote."""
         self._start_revision = 0
         """The revision of this cluster before the last `copy_all_keys`."""
@@ -68,101 +68,105 @@ class KeyCopy:
             # The watch creates newer keys, in order.
             existing_changes = [change for change in page if change.create_revision <= revision]
             ordered_changes += filter(ordering_group, existing_changes)
-            self._write_all([change for change in existing_changes if not ordering_group(change)])
+            self._write_changes([change for change in existing_changes if not ordering_group(change)])
         self.keys.update(change.key for change in ordered_changes)
-        self._delete_stale()
-        self._write_all(recreate_in_order(ordered_changes))
+        self._delete_stale_keys()
+        self._write_changes(recreate_in_order(ordered_changes))
         self.revision = revision
 
     def apply(self, changes: list[KeyChange]) -> None:
         """Write the changes that a watch has delivered."""
         expanded_changes = []
         for change in changes:
-            if change.key in self._foreign_keys and change.value is not None:
-                self._foreign_keys.discard(change.key)
+            if change.key in self._preexisting_keys and change.value is not None:
+                self._preexisting_keys.discard(change.key)
                 if ordering_group(change):
                     # The existing key would keep its create_revision, and with it a position in the queue.
                     self.keys.add(change.key)
                     expanded_changes.append(KeyChange(change.key, None))
             expanded_changes.append(change)
-        self._write_all(expanded_changes)
+        self._write_changes(expanded_changes)
 
     def is_intact(self) -> bool:
         """Whether every copied key is still as the import wrote it."""
-        if self._record.covers(self._start_revision + 1, self._store.revision(consistency="linearizable")):
+        if self._import_record.covers(self._start_revision + 1, self._store.revision(consistency="linearizable")):
             return True
         self._progress.start_phase("verifying")
-        intact = (
+        intact_flags = (
             key_bytes(record.key) in self.keys and self._is_imported(record) for record in self._list_local_keys()
         )
-        return sum(intact) == len(self.keys)
+        return sum(intact_flags) == len(self.keys)
 
     def count_local_only_keys(self) -> int:
         """The number of keys in this cluster that are not from etcd."""
-        total, records = (self._store.count(prefix, consistency="linearizable") for prefix in ("", RECORD_PREFIX))
-        return total - records - len(self.keys)
+        total_keys, import_record_count = (
+            self._store.count(prefix, consistency="linearizable") for prefix in ("", RECORD_PREFIX)
+        )
+        return total_keys - import_record_count - len(self.keys)
 
     def _list_local_keys(self) -> Iterator[Record]:
         return chain.from_iterable(self._store.pages("", keys_only=True, consistency="linearizable"))
 
     def _is_imported(self, record: Record) -> bool:
-        return self._record.covers(record.mod_revision, record.mod_revision)
+        return self._import_record.covers(record.mod_revision, record.mod_revision)
 
-    def _delete_stale(self) -> None:
+    def _delete_stale_keys(self) -> None:
         """Delete the keys that an earlier pass or run has written and this pass has not."""
-        self._foreign_keys = set()
-        stale = []
+        self._preexisting_keys = set()
+        stale_keys = []
         for record in self._list_local_keys():
             key = key_bytes(record.key)
-            if key.startswith(_RECORDS):
+            if key.startswith(_IMPORT_RECORD_PREFIX):
                 continue
             is_imported = self._is_imported(record)
             if is_imported and record.lease:
-                self.leases.obsolete.add(record.lease)
+                self.leases.obsolete_leases.add(record.lease)
             if key in self.keys:
                 continue
             if is_imported:
-                stale.append(record.key)
+                stale_keys.append(record.key)
             else:
-                self._foreign_keys.add(key)
-        for offset in range(0, len(stale), MAX_STEPS - 1):
-            self._record.commit([Key(key).delete() for key in stale[offset : offset + MAX_STEPS - 1]])
+                self._preexisting_keys.add(key)
+        for offset in range(0, len(stale_keys), MAX_STEPS - 1):
+            self._import_record.commit([Key(key).delete() for key in stale_keys[offset : offset + MAX_STEPS - 1]])
 
-    def _write_all(self, changes: list[KeyChange]) -> None:
+    def _write_changes(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
         # The import record takes one step of each transaction.
         for batch in split_into_batches(changes, MAX_STEPS - 1):
-            self._write(batch)
+            self._write_batch(batch)
             self._progress.done = len(self.keys)
 
-    def _write(self, batch: list[KeyChange]) -> None:
-        writable = [writable_change for change in batch if (writable_change := self._to_writable(change))]
-        if not writable:
+    def _write_batch(self, batch: list[KeyChange]) -> None:
+        writable_changes = [
+            writable_change for change in batch if (writable_change := self._to_writable_change(change))
+        ]
+        if not writable_changes:
             return
         try:
-            self._record.commit([_to_txn_step(change) for change in writable])
+            self._import_record.commit([_to_txn_step(change) for change in writable_changes])
         except LeaseNotFound:
             self.leases.has_lost_lease = True
             self.leases.renew()
         except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
             if len(batch) > 1:
                 for change in batch:
-                    self._write([change])
+                    self._write_batch([change])
                 return
-            (change,) = writable
+            (change,) = writable_changes
             if change.value is None:
                 self.keys.discard(change.key)
             else:
-                self._write([KeyChange(change.key, None)])
+                self._write_batch([KeyChange(change.key, None)])
             self.rejected[format_key(change.key)] = error.message or type(error).__name__
         else:
-            for change in writable:
+            for change in writable_changes:
                 (self.keys.discard if change.value is None else self.keys.add)(change.key)
 
-    def _to_writable(self, change: KeyChange) -> KeyChange | None:
+    def _to_writable_change(self, change: KeyChange) -> KeyChange | None:
         """The change to write. An unwritable put becomes a delete, so that clients do not read a stale value."""
         key, value, lease = change.key, change.value, change.lease
-        if key.startswith(_RECORDS):
+        if key.startswith(_IMPORT_RECORD_PREFIX):
             self.keys.discard(key)
             return None
         if self.rejected:

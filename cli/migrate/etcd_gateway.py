@@ -49,7 +49,7 @@ class Gateway:
                     for data in response if is_stream else [response.read()]:
                         yield self._decode_response(data, response.status)
         except (OSError, HTTPException) as error:
-            raise self._server.failure(error) from None
+            raise self._server.connection_error(error) from None
 
     def _decode_response(self, data: bytes, status: int) -> Message:
         """Raises EtcdRequestError if the message is an error."""
@@ -59,7 +59,7 @@ class Gateway:
             message = None
         if not isinstance(message, dict):
             raise EtcdRequestError(
-                self._explain_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status)
+                self._explain_invalid_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status)
             )
         error = message.get("error")
         if isinstance(error, dict):
@@ -69,10 +69,10 @@ class Gateway:
             raise EtcdRequestError(message.get("message") or str(error), message["code"])
         result: Message = message.get("result", message)
         if not result.keys() & {"header", "events"}:
-            raise EtcdRequestError(self._explain_response(str(message)[:MAX_QUOTED_CHARS], status))
+            raise EtcdRequestError(self._explain_invalid_response(str(message)[:MAX_QUOTED_CHARS], status))
         return result
 
-    def _explain_response(self, text: str, status: int) -> str:
+    def _explain_invalid_response(self, text: str, status: int) -> str:
         if "CommonName" in text:
             return (
                 f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {GRPC_ADVICE}"

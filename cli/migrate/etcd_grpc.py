@@ -25,12 +25,12 @@ from h2.settings import SettingCodes
 
 from danube_raft.node.etcd.messages import METHODS
 
-from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, Message, NoGrpc, Server
+from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, GrpcUnsupported, Message, Server
 
-WINDOW_BYTES = 16 << 20
+FLOW_CONTROL_WINDOW_BYTES = 16 << 20
 """How much etcd may send before the client reads it."""
-READ_BYTES = 1 << 18
-_PREFIX = struct.Struct(">BL")
+RECV_BUFFER_BYTES = 1 << 18
+_MESSAGE_HEADER = struct.Struct(">BL")
 """Precedes each message: whether it is compressed, and its length."""
 
 
@@ -40,15 +40,15 @@ class GrpcTransport:
     def __init__(self, server: Server, timeout_s: float) -> None:
         self._server = server
         self._timeout_s = timeout_s
-        self._idle: list[_Connection] = []
+        self._idle_connections: list[_Connection] = []
         """At most one connection per calling thread."""
 
     def exchange(
         self, method: EtcdMethod, request: Message, token: str, on_connect: ConnectCallback | None = None
     ) -> Generator[Message]:
         """Send a request and yield its responses. With `on_connect`, they are a stream without a timeout."""
-        types = METHODS[method.grpc]
-        data = json_format.ParseDict(request, types.request()).SerializeToString()
+        message_types = METHODS[method.grpc]
+        data = json_format.ParseDict(request, message_types.request()).SerializeToString()
         connection = self._acquire_connection()
         is_reusable = False
         try:
@@ -56,22 +56,22 @@ class GrpcTransport:
                 connection.socket.settimeout(None)
                 on_connect(connection.socket)
             for response in connection.call(method.grpc, data, token, is_stream=on_connect is not None):
-                yield _message_to_dict(types.response.FromString(response))
+                yield _message_to_dict(message_types.response.FromString(response))
             is_reusable = on_connect is None
         except (OSError, H2Error, DecodeError) as error:
             self.close()
-            failure = self._server.failure(error)
-            is_final = connection.is_http2 or "ALERT" in str(error)
-            raise failure if is_final else NoGrpc(str(failure)) from None
+            failure = self._server.connection_error(error)
+            rules_out_fallback = connection.is_http2 or "ALERT" in str(error)
+            raise failure if rules_out_fallback else GrpcUnsupported(str(failure)) from None
         finally:
             if is_reusable:
-                self._idle.append(connection)
+                self._idle_connections.append(connection)
             else:
                 connection.socket.close()
 
     def _acquire_connection(self) -> _Connection:
         try:
-            return self._idle.pop()
+            return self._idle_connections.pop()
         except IndexError:
             pass
         host, port, tls = self._server
@@ -83,13 +83,13 @@ class GrpcTransport:
                 tls.set_alpn_protocols(["h2", "http/1.1"])
                 sock = tls.wrap_socket(sock, server_hostname=host)
         except OSError as error:
-            raise self._server.failure(error) from None
+            raise self._server.connection_error(error) from None
         return _Connection(self._server, sock)
 
     def close(self) -> None:
         """Close the idle connections."""
-        idle, self._idle = self._idle, []
-        for connection in idle:
+        idle_connections, self._idle_connections = self._idle_connections, []
+        for connection in idle_connections:
             connection.socket.close()
 
 
@@ -101,15 +101,15 @@ class _Connection:
         self.is_http2 = False
         """Whether the server has sent a valid frame."""
         self._server = server
-        self._events: deque[events.Event] = deque()
+        self._h2_events: deque[events.Event] = deque()
         self._h2 = H2Connection(H2Configuration(client_side=True))
         self._h2.initiate_connection()
-        self._h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES})
-        self._h2.increment_flow_control_window(WINDOW_BYTES)
+        self._h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: FLOW_CONTROL_WINDOW_BYTES})
+        self._h2.increment_flow_control_window(FLOW_CONTROL_WINDOW_BYTES)
 
     def call(self, path: str, request: bytes, token: str, is_stream: bool) -> Iterator[bytes]:
         """Yield the encoded responses. Raises EtcdRequestError unless the status is OK."""
-        stream = self._h2.get_next_available_stream_id()
+        stream_id = self._h2.get_next_available_stream_id()
         headers = {
             ":method": "POST",
             ":scheme": "https" if isinstance(self.socket, ssl.SSLSocket) else "http",
@@ -118,31 +118,31 @@ class _Connection:
             "content-type": "application/grpc",
             "te": "trailers",
         } | ({"token": token} if token else {})
-        self._h2.send_headers(stream, list(headers.items()))
-        data = _PREFIX.pack(0, len(request)) + request
+        self._h2.send_headers(stream_id, list(headers.items()))
+        data = _MESSAGE_HEADER.pack(0, len(request)) + request
         while data:
-            if size := min(self._h2.local_flow_control_window(stream), self._h2.max_outbound_frame_size):
-                self._h2.send_data(stream, data[:size], end_stream=len(data) <= size and not is_stream)
-                data = data[size:]
+            if chunk_bytes := min(self._h2.local_flow_control_window(stream_id), self._h2.max_outbound_frame_size):
+                self._h2.send_data(stream_id, data[:chunk_bytes], end_stream=len(data) <= chunk_bytes and not is_stream)
+                data = data[chunk_bytes:]
             else:
                 self._receive()
-        return self._read_responses(stream)
+        return self._read_responses(stream_id)
 
-    def _read_responses(self, stream: int) -> Iterator[bytes]:
+    def _read_responses(self, stream_id: int) -> Iterator[bytes]:
         buffer = bytearray()
         headers: dict[bytes, bytes] = {}
         while True:
-            while not self._events:
+            while not self._h2_events:
                 self._receive()
-            event = self._events.popleft()
-            if getattr(event, "stream_id", None) != stream:
+            event = self._h2_events.popleft()
+            if getattr(event, "stream_id", None) != stream_id:
                 continue
             if isinstance(event, events.ResponseReceived | events.TrailersReceived):
                 headers.update(event.headers)
                 if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
-                    raise NoGrpc(f"{self._server} does not serve gRPC")
+                    raise GrpcUnsupported(f"{self._server} does not serve gRPC")
             elif isinstance(event, events.DataReceived):
-                self._h2.acknowledge_received_data(event.flow_controlled_length, stream)
+                self._h2.acknowledge_received_data(event.flow_controlled_length, stream_id)
                 buffer += event.data
                 yield from _pop_messages(buffer)
             elif isinstance(event, events.StreamReset):
@@ -154,23 +154,23 @@ class _Connection:
 
     def _receive(self) -> None:
         self.socket.sendall(self._h2.data_to_send())
-        data = self.socket.recv(READ_BYTES)
+        data = self.socket.recv(RECV_BUFFER_BYTES)
         if not self.is_http2 and data.startswith((b"HTTP/", b"<")):
-            raise NoGrpc(f"{self._server} does not serve gRPC")
+            raise GrpcUnsupported(f"{self._server} does not serve gRPC")
         if not data:
             raise ConnectionResetError
-        self._events += self._h2.receive_data(data)
-        self.is_http2 = self.is_http2 or bool(self._events)
+        self._h2_events += self._h2.receive_data(data)
+        self.is_http2 = self.is_http2 or bool(self._h2_events)
 
 
 def _pop_messages(buffer: bytearray) -> Iterator[bytes]:
     """Remove the complete messages from the buffer, and yield them."""
-    while len(buffer) >= _PREFIX.size:
-        end = _PREFIX.size + _PREFIX.unpack_from(buffer)[1]
-        if len(buffer) < end:
+    while len(buffer) >= _MESSAGE_HEADER.size:
+        end_offset = _MESSAGE_HEADER.size + _MESSAGE_HEADER.unpack_from(buffer)[1]
+        if len(buffer) < end_offset:
             return
-        yield bytes(buffer[_PREFIX.size : end])
-        del buffer[:end]
+        yield bytes(buffer[_MESSAGE_HEADER.size : end_offset])
+        del buffer[:end_offset]
 
 
 def _message_to_dict(message: Protobuf) -> Message:

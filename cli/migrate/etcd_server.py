@@ -40,7 +40,7 @@ class EtcdRequestError(Exception):
         self.code = code
 
 
-class NoGrpc(EtcdRequestError):
+class GrpcUnsupported(EtcdRequestError):
     """The server accepted the connection but does not speak gRPC, as with a proxy for JSON."""
 
 
@@ -61,7 +61,7 @@ class Server(NamedTuple):
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
-    def failure(self, error: Exception) -> EtcdRequestError:
+    def connection_error(self, error: Exception) -> EtcdRequestError:
         """Explain why the connection failed."""
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         if isinstance(error, ssl.SSLCertVerificationError):
@@ -108,8 +108,8 @@ def _create_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
         if certificate := environment.get("ETCDCTL_CERT"):
             context.load_cert_chain(certificate, environment.get("ETCDCTL_KEY") or None)
     except OSError as error:
-        names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
-        raise typer.BadParameter(f"cannot load the files in {names}: {error}") from None
+        variable_names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
+        raise typer.BadParameter(f"cannot load the files in {variable_names}: {error}") from None
     # Like etcdctl, accept a CA without a key usage, which Python 3.13 rejects by default, and an intermediate CA.
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -25,13 +25,13 @@ from .revision_order import KeyChange
 
 RANGE = EtcdMethod("/etcdserverpb.KV/Range", "kv/range")
 WATCH = EtcdMethod("/etcdserverpb.Watch/Watch", "watch")
-LEASES = EtcdMethod("/etcdserverpb.Lease/LeaseLeases", "lease/leases")
-TIME_TO_LIVE = EtcdMethod("/etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive")
+LIST_LEASES = EtcdMethod("/etcdserverpb.Lease/LeaseLeases", "lease/leases")
+LEASE_TIME_TO_LIVE = EtcdMethod("/etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive")
 
 FIRST_PAGE_KEYS = 64
 MAX_PAGE_KEYS = 10_000
 """etcd counts all remaining keys for each page, so small pages are slow."""
-PAGE_BYTES = 2 << 20
+TARGET_PAGE_BYTES = 2 << 20
 """The size that pages aim for. The gateway of some etcd versions rejects a response above 4 MiB."""
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 LEASE_ID_MODULUS = 2**64
@@ -49,10 +49,10 @@ class EtcdSource(EtcdClient):
 
     def pages(self) -> Iterator[list[KeyChange]]:
         """All keys. Each page shows the latest revision, so a compaction does not affect the listing."""
-        start, limit = b"\0", FIRST_PAGE_KEYS
+        start_key, limit = b"\0", FIRST_PAGE_KEYS
         while True:
             try:
-                response = self.call(RANGE, key=base64.b64encode(start).decode(), range_end="AA==", limit=limit)
+                response = self.call(RANGE, key=base64.b64encode(start_key).decode(), range_end="AA==", limit=limit)
             except EtcdRequestError as error:
                 if error.code != RESOURCE_EXHAUSTED or limit == 1:
                     raise
@@ -62,29 +62,29 @@ class EtcdSource(EtcdClient):
             yield page
             if not page or not response.get("more"):
                 return
-            start = page[-1].key + b"\0"
-            limit = max(1, min(4 * limit, MAX_PAGE_KEYS, len(page) * PAGE_BYTES // total_bytes(page)))
+            start_key = page[-1].key + b"\0"
+            limit = max(1, min(4 * limit, MAX_PAGE_KEYS, len(page) * TARGET_PAGE_BYTES // total_bytes(page)))
 
     def revision(self) -> int:
         """The revision of the last change."""
-        return int(self._header().get("revision", 0))
+        return int(self._fetch_response_header().get("revision", 0))
 
     def cluster_id(self) -> int:
         """The id of the etcd cluster."""
-        return int(self._header().get("cluster_id", 0))
+        return int(self._fetch_response_header().get("cluster_id", 0))
 
-    def _header(self) -> Message:
+    def _fetch_response_header(self) -> Message:
         header: Message = self.call(RANGE, key="AA==", keys_only=True)["header"]
         return header
 
     def lease_ttl_s(self, lease: int) -> int:
         """The TTL that a lease was granted with; 0: etcd no longer has the lease."""
         signed_id = lease - LEASE_ID_MODULUS if lease >= LEASE_ID_MODULUS // 2 else lease
-        return int(self.call(TIME_TO_LIVE, ID=str(signed_id)).get("grantedTTL", 0))
+        return int(self.call(LEASE_TIME_TO_LIVE, ID=str(signed_id)).get("grantedTTL", 0))
 
     def leases(self) -> set[int]:
         """The ids of all leases."""
-        return {int(lease["ID"]) % LEASE_ID_MODULUS for lease in self.call(LEASES).get("leases", ())}
+        return {int(lease["ID"]) % LEASE_ID_MODULUS for lease in self.call(LIST_LEASES).get("leases", ())}
 
     def watch(self, revision: int, on_connect: ConnectCallback) -> Iterator[EtcdEvents]:
         """All changes from this revision on, as they happen. Raises EtcdRequestError when the watch is closed."""

@@ -45,14 +45,14 @@ class ImportRecord:
         self._cluster_id = str(store.status()["cluster_id"])
         self._servers = {str(server) for server in source.servers}
         self._etcd_revision = source.revision()
-        self._ranges: list[list[int]] = []
+        self._revision_ranges: list[list[int]] = []
         """The first and last revision of each range, ascending."""
-        self._is_stored = True
+        self._is_persisted = True
         try:
             self._load()
             self.commit([])
         except PermissionDenied:
-            self._is_stored = False
+            self._is_persisted = False
 
     def _load(self) -> None:
         if (record := self._store.get(self._key, consistency="linearizable")) is None:
@@ -63,17 +63,19 @@ class ImportRecord:
             # A record that was exported from another cluster lists the revisions of that cluster.
             if is_same_etcd and fields["cluster_id"] == self._cluster_id:
                 self._servers.update(fields["servers"])
-                self._ranges = [[int(first), int(last)] for first, last in fields["revisions"]]
+                self._revision_ranges = [
+                    [int(first_revision), int(last_revision)] for first_revision, last_revision in fields["revisions"]
+                ]
                 self._add_revision(record.mod_revision)
 
     def commit(self, steps: list[Step[Any]]) -> None:
         """Apply the steps in one transaction, together with the record."""
-        if self._is_stored:
+        if self._is_persisted:
             value = {
                 "cluster_id": self._cluster_id,
                 "servers": sorted(self._servers),
                 "etcd_revision": self._etcd_revision,
-                "revisions": self._ranges[-MAX_STORED_RANGES:],
+                "revisions": self._revision_ranges[-MAX_STORED_RANGES:],
             }
             steps = [*steps, Key(self._key).put(json.dumps(value).encode())]
         outcome = self._store.txn(when().then(*steps))
@@ -82,12 +84,14 @@ class ImportRecord:
             self._add_revision(outcome.revision)
 
     def _add_revision(self, revision: int) -> None:
-        if self._ranges and self._ranges[-1][1] + 1 == revision:
-            self._ranges[-1][1] = revision
+        if self._revision_ranges and self._revision_ranges[-1][1] + 1 == revision:
+            self._revision_ranges[-1][1] = revision
         else:
-            self._ranges.append([revision, revision])
+            self._revision_ranges.append([revision, revision])
 
-    def covers(self, first: int, last: int) -> bool:
-        """Whether the import has created all revisions from `first` to `last`."""
-        range_index = bisect_right(self._ranges, first, key=itemgetter(0))
-        return first > last or (range_index > 0 and last <= self._ranges[range_index - 1][1])
+    def covers(self, first_revision: int, last_revision: int) -> bool:
+        """Whether the import has created all revisions from `first_revision` to `last_revision`."""
+        range_index = bisect_right(self._revision_ranges, first_revision, key=itemgetter(0))
+        return first_revision > last_revision or (
+            range_index > 0 and last_revision <= self._revision_ranges[range_index - 1][1]
+        )

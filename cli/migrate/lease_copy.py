@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 CONCURRENT_GRANTS = 16
 RENEWALS_PER_TTL = 3
 """Renewals within the shortest TTL."""
-TICK_S = 0.1
+RENEWAL_CHECK_INTERVAL_S = 0.1
 """How often the thread checks whether a renewal is due."""
 
 
@@ -40,27 +40,27 @@ class LeaseCopy:
         """Why this cluster rejected a lease."""
         self.has_lost_lease = False
         """Whether a lease has expired here, with its keys, because the import or the cluster was stalled."""
-        self.obsolete: set[int] = set()
+        self.obsolete_leases: set[int] = set()
         """Leases to revoke if etcd does not have them, once their keys are deleted."""
         self._stopped = Event()
-        self._renewer = Thread(target=self._keep_alive, daemon=True)
-        self._pool = ThreadPoolExecutor(CONCURRENT_GRANTS)
+        self._renewal_thread = Thread(target=self._renewal_loop, daemon=True)
+        self._thread_pool = ThreadPoolExecutor(CONCURRENT_GRANTS)
 
     def __enter__(self) -> Self:
-        self._renewer.start()
+        self._renewal_thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stopped.set()
-        self._pool.shutdown(cancel_futures=True)
-        self._renewer.join()
+        self._thread_pool.shutdown(cancel_futures=True)
+        self._renewal_thread.join()
 
-    def grant(self, leases: Iterable[int], progress: Callable[[int], None] | None = None) -> None:
+    def grant(self, leases: Iterable[int], on_progress: Callable[[int], None] | None = None) -> None:
         """Copy the leases that are not here yet, unless they have expired in etcd."""
         new_leases = {lease for lease in leases if lease and lease not in self.ttl_ms and lease not in self.rejected}
-        for _ in self._pool.map(self._grant, new_leases):
-            if progress:
-                progress(len(self.ttl_ms))
+        for _ in self._thread_pool.map(self._grant, new_leases):
+            if on_progress:
+                on_progress(len(self.ttl_ms))
 
     def _grant(self, lease: int) -> None:
         if not (ttl_ms := 1_000 * self._source.lease_ttl_s(lease)):
@@ -79,13 +79,13 @@ class LeaseCopy:
         else:
             self.ttl_ms[lease] = ttl_ms
 
-    def synchronize(self, progress: Callable[[int], None] | None = None) -> None:
+    def synchronize(self, on_progress: Callable[[int], None] | None = None) -> None:
         """Copy all leases of etcd, also those without keys, and revoke the copies of expired leases."""
         etcd_leases = self._source.leases()
-        self.grant(etcd_leases, progress)
-        missing = (set(self.ttl_ms) | self.obsolete) - etcd_leases
-        self.obsolete = set()
-        list(self._pool.map(self._revoke, missing))
+        self.grant(etcd_leases, on_progress)
+        expired_leases = (set(self.ttl_ms) | self.obsolete_leases) - etcd_leases
+        self.obsolete_leases = set()
+        list(self._thread_pool.map(self._revoke, expired_leases))
 
     def _revoke(self, lease: int) -> None:
         # The list of leases may come from a lagging follower, whereas the leader serves the TTL.
@@ -94,7 +94,7 @@ class LeaseCopy:
         self.ttl_ms.pop(lease, None)
         with suppress(LeaseNotFound, PermissionDenied):
             if self._store.lease_time_to_live(lease).keys:
-                self.obsolete.add(lease)
+                self.obsolete_leases.add(lease)
             else:
                 self._store.lease_revoke(lease)
 
@@ -109,9 +109,9 @@ class LeaseCopy:
                     if self.ttl_ms.pop(lease, None):
                         self.has_lost_lease = True
 
-    def _keep_alive(self) -> None:
+    def _renewal_loop(self) -> None:
         renewed_at = time.monotonic()
-        while not self._stopped.wait(TICK_S):
+        while not self._stopped.wait(RENEWAL_CHECK_INTERVAL_S):
             now = time.monotonic()
             if 1_000 * (now - renewed_at) * RENEWALS_PER_TTL >= min(self.ttl_ms.copy().values(), default=0):
                 # The next tick retries. The main thread reports an outage when its own requests fail.

@@ -41,21 +41,21 @@ from .user_copy import UserCopy
 if TYPE_CHECKING:
     from ..options import Settings
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Interval between two checks of etcd's revision."""
 LEASE_SYNC_INTERVAL_S = 5.0
 """Interval between two listings of etcd's leases."""
 REPORT_INTERVAL_S = 10.0
 """Interval between two status lines, as long as there are changes."""
-STALLED_S = 10.0
+STALL_TIMEOUT_S = 10.0
 """The watch is restarted if changes are missing and none arrives for this long."""
-BUFFER_BYTES = 256 << 20
+MAX_BUFFER_BYTES = 256 << 20
 """Changes that wait to be written. The watch is not read while the buffer is full."""
 CHANGE_OVERHEAD_BYTES = 256
 """The overhead charged per buffered change, in addition to its key and value."""
-MAX_ATTEMPTS = 5
+MAX_COPY_ATTEMPTS = 5
 """Attempts to reach a complete copy before the import fails."""
-_TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
+_TRANSIENT_ERRORS = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
 """Errors of this cluster after which `--follow` continues."""
 
 
@@ -66,40 +66,42 @@ class WatchThread:
         self._buffer: list[EtcdEvents] = []
         self._buffered_bytes = 0
         self._failure: EtcdRequestError | None = None
-        self._changed = Condition()
+        self._state_changed = Condition()
         self._socket: socket.socket | None = None
         self._is_closed = False
-        Thread(target=self._receive, args=(source, from_revision), daemon=True).start()
+        Thread(target=self._receive_events, args=(source, from_revision), daemon=True).start()
 
     def drain(self, timeout_s: float) -> EtcdEvents | None:
         """Remove all buffered changes; None: there were none in time.
 
         Raises EtcdRequestError after the last change of a failed watch.
         """
-        with self._changed:
-            self._changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
+        with self._state_changed:
+            self._state_changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
             if not self._buffer:
                 if self._failure:
                     raise self._failure
                 return None
-            buffered, self._buffer, self._buffered_bytes = self._buffer, [], 0
-            self._changed.notify_all()
-        return EtcdEvents(buffered[-1].revision, [change for events in buffered for change in events.changes])
+            buffered_events, self._buffer, self._buffered_bytes = self._buffer, [], 0
+            self._state_changed.notify_all()
+        return EtcdEvents(
+            buffered_events[-1].revision, [change for events in buffered_events for change in events.changes]
+        )
 
-    def _receive(self, source: EtcdSource, from_revision: int) -> None:
+    def _receive_events(self, source: EtcdSource, from_revision: int) -> None:
         try:
             for events in source.watch(from_revision, self._on_connect):
-                with self._changed:
-                    self._changed.wait_for(lambda: self._buffered_bytes < BUFFER_BYTES or self._is_closed)
+                with self._state_changed:
+                    self._state_changed.wait_for(lambda: self._buffered_bytes < MAX_BUFFER_BYTES or self._is_closed)
                     if self._is_closed:
                         return
                     self._buffer.append(events)
                     self._buffered_bytes += total_bytes(events.changes) + CHANGE_OVERHEAD_BYTES * len(events.changes)
-                    self._changed.notify_all()
+                    self._state_changed.notify_all()
         except EtcdRequestError as error:
-            with self._changed:
+            with self._state_changed:
                 self._failure = error if error.code else EtcdRequestError(str(error), UNAVAILABLE)
-                self._changed.notify_all()
+                self._state_changed.notify_all()
 
     def _on_connect(self, sock: socket.socket) -> None:
         self._socket = sock
@@ -108,9 +110,9 @@ class WatchThread:
 
     def close(self) -> None:
         """Stop the thread, whether it waits for etcd or for the buffer. The thread closes its connection."""
-        with self._changed:
+        with self._state_changed:
             self._is_closed = True
-            self._changed.notify_all()
+            self._state_changed.notify_all()
         if self._socket is not None:
             with suppress(OSError):
                 # The method of a TLS socket would also drop the state with which the thread is reading.
@@ -120,9 +122,9 @@ class WatchThread:
 class EtcdFollower:
     """Keeps a copy up to date with etcd."""
 
-    def __init__(self, source: EtcdSource, copy: KeyCopy) -> None:
+    def __init__(self, source: EtcdSource, key_copy: KeyCopy) -> None:
         self._source = source
-        self._copy = copy
+        self._key_copy = key_copy
         self._watch: WatchThread | None = None
         self._needs_full_copy = True
         """Whether all keys have to be read before changes can be applied."""
@@ -130,67 +132,67 @@ class EtcdFollower:
 
     def complete_copy(self) -> None:
         """Catch up, verify the copy, and renew its leases. Raises EtcdRequestError if repeated attempts fail."""
-        copy = self._copy
-        for attempts_left in reversed(range(MAX_ATTEMPTS)):
+        key_copy = self._key_copy
+        for attempts_left in reversed(range(MAX_COPY_ATTEMPTS)):
             try:
                 self.catch_up(0)
-                copy.leases.synchronize()
+                key_copy.leases.synchronize()
             except EtcdRequestError as error:
                 if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or is_token_error(error)):
                     raise
                 warn(f"{error}; retrying")
                 continue
-            is_intact = copy.is_intact()
-            copy.leases.renew()
-            if is_intact and not copy.leases.has_lost_lease:
+            is_intact = key_copy.is_intact()
+            key_copy.leases.renew()
+            if is_intact and not key_copy.leases.has_lost_lease:
                 return
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
                 raise EtcdRequestError(
-                    f"the copy is incomplete after {MAX_ATTEMPTS} attempts: copied leases expired in this cluster "
+                    f"the copy is incomplete after {MAX_COPY_ATTEMPTS} attempts: copied leases expired in this cluster "
                     "before the import could renew them"
-                    if copy.leases.has_lost_lease
+                    if key_copy.leases.has_lost_lease
                     else "the copy differs from etcd because another client changed copied keys in this cluster. "
                     "Those changes were kept; running the import again would overwrite them"
                 )
-            if copy.leases.has_lost_lease:
+            if key_copy.leases.has_lost_lease:
                 warn("copied leases expired in this cluster before the import could renew them; copying all keys again")
 
     def catch_up(self, min_duration_s: float) -> bool:
         """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
-        copy = self._copy
+        key_copy = self._key_copy
         try:
-            if self._needs_full_copy or copy.leases.has_lost_lease:
+            if self._needs_full_copy or key_copy.leases.has_lost_lease:
                 self._needs_full_copy = True
                 self.close()
                 revision = self._source.revision()
                 self._watch = WatchThread(self._source, revision + 1)
-                copy.copy_all_keys(revision)
+                key_copy.copy_all_keys(revision)
                 self._needs_full_copy = False
-            self._apply(self._source.revision(), time.monotonic() + min_duration_s)
+            self._apply_changes(self._source.revision(), time.monotonic() + min_duration_s)
         except (EtcdRequestError, DanubeRaftError) as error:
             # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be
             # applied.
             self.close()
             self._needs_full_copy |= not isinstance(error, EtcdRequestError) or error.code == COMPACTED
             raise
-        return not copy.leases.has_lost_lease
+        return not key_copy.leases.has_lost_lease
 
-    def _apply(self, target_revision: int, run_until: float) -> None:
-        copy = self._copy
-        stall_deadline = time.monotonic() + STALLED_S
-        while copy.revision < target_revision or time.monotonic() < run_until:
-            self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
-            if events := self._watch.drain(POLL_S):
-                copy.apply(events.changes)
-                copy.revision = max(copy.revision, events.revision)
-                stall_deadline = time.monotonic() + STALLED_S
-            elif copy.revision < target_revision and time.monotonic() > stall_deadline:
+    def _apply_changes(self, target_revision: int, run_until: float) -> None:
+        key_copy = self._key_copy
+        stall_deadline = time.monotonic() + STALL_TIMEOUT_S
+        while key_copy.revision < target_revision or time.monotonic() < run_until:
+            self._watch = self._watch or WatchThread(self._source, key_copy.revision + 1)
+            if events := self._watch.drain(POLL_INTERVAL_S):
+                key_copy.apply(events.changes)
+                key_copy.revision = max(key_copy.revision, events.revision)
+                stall_deadline = time.monotonic() + STALL_TIMEOUT_S
+            elif key_copy.revision < target_revision and time.monotonic() > stall_deadline:
                 raise EtcdRequestError(
-                    f"the watch is stalled at revision {copy.revision} of {target_revision}", UNAVAILABLE
+                    f"the watch is stalled at revision {key_copy.revision} of {target_revision}", UNAVAILABLE
                 )
         if time.monotonic() > self._leases_synced_at + LEASE_SYNC_INTERVAL_S:
-            copy.leases.synchronize()
+            key_copy.leases.synchronize()
             self._leases_synced_at = time.monotonic()
 
     def close(self) -> None:
@@ -203,83 +205,85 @@ class EtcdFollower:
 class ImportReport:
     """Prints the state of a copy, and each rejected key once."""
 
-    def __init__(self, copy: KeyCopy, users: UserCopy, output_format: Format) -> None:
-        self._users = users
-        self._printed_users: dict[str, Any] = {}
-        self._copy = copy
+    def __init__(self, key_copy: KeyCopy, user_copy: UserCopy, output_format: Format) -> None:
+        self._user_copy = user_copy
+        self._printed_user_report: dict[str, Any] = {}
+        self._key_copy = key_copy
         self._output_format = output_format
-        self._printed_keys: set[str] = set()
+        self._printed_rejected_keys: set[str] = set()
 
     def show(self, state: str, advice: str = "", local_only_count: int = 0) -> None:
         """Print one status. `local_only_count` is the number of keys that are not from etcd."""
-        copy = self._copy
-        counts = {"revision": copy.revision, "keys": len(copy.keys), "leases": len(copy.leases.ttl_ms)}
+        key_copy = self._key_copy
+        counts = {"revision": key_copy.revision, "keys": len(key_copy.keys), "leases": len(key_copy.leases.ttl_ms)}
         if self._output_format is Format.JSON:
             show_json(
-                {"state": state, **counts, "refused": copy.rejected}
+                {"state": state, **counts, "refused": key_copy.rejected}
                 | ({"only_here": local_only_count} if local_only_count else {})
-                | ({"auth": self._users.report} if self._users.report else {})
+                | ({"auth": self._user_copy.report} if self._user_copy.report else {})
             )
             return
-        for key, reason in copy.rejected.items():
-            if key not in self._printed_keys:
+        for key, reason in key_copy.rejected.items():
+            if key not in self._printed_rejected_keys:
                 print_line(f"refused {key}: {reason}")
-        self._printed_keys.update(copy.rejected)
-        if self._users.report != self._printed_users:
-            self._printed_users = self._users.report
-            for text in self._users.lines():
+        self._printed_rejected_keys.update(key_copy.rejected)
+        if self._user_copy.report != self._printed_user_report:
+            self._printed_user_report = self._user_copy.report
+            for text in self._user_copy.report_lines():
                 print_line(text)
-        numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
-        print_line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
+        counts_text = ", ".join(f"{name} {count}" for name, count in counts.items())
+        print_line(f"{state}: {counts_text}" + (f"; {advice}" if advice else ""))
         if local_only_count:
             print_line(f"keys that etcd does not have: {local_only_count}; they were kept")
 
 
-def import_from(settings: Settings, addresses: str, follow: bool) -> int:
+def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
     """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the exit code."""
     with (
         closing(EtcdSource(addresses, settings.timeout_ms)) as source,
         settings.store(raw=True) as store,
-        LeaseCopy(source, store) as leases,
+        LeaseCopy(source, store) as lease_copy,
     ):
         if source.cluster_id() == store.status()["cluster_id"]:
             raise EtcdRequestError("cannot import: the source is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
-        copy = KeyCopy(source, store, leases, progress)
-        users = UserCopy(source, store)
-        report = ImportReport(copy, users, settings.format())
-        with closing(EtcdFollower(source, copy)) as follower:
+        key_copy = KeyCopy(source, store, lease_copy, progress)
+        user_copy = UserCopy(source, store)
+        report = ImportReport(key_copy, user_copy, settings.format())
+        with closing(EtcdFollower(source, key_copy)) as follower:
             with progress:
                 follower.complete_copy()
-                users.synchronize()
+                user_copy.synchronize()
             if follow:
                 with _catch_first_interrupt() as interrupts:
                     report.show("in step with etcd", "press Ctrl-C to copy the remaining changes and exit")
-                    _follow(follower, copy, report, interrupts)
+                    _follow_until_interrupt(follower, key_copy, report, interrupts)
                     with ProgressBar("copying the last changes"):
                         follower.complete_copy()
-                        users.synchronize()
-        local_only_count = copy.count_local_only_keys()
-    rejected_count = len(copy.rejected)
+                        user_copy.synchronize()
+        local_only_count = key_copy.count_local_only_keys()
+    rejected_count = len(key_copy.rejected)
     state = f"everything is here but {rejected_count} refused keys" if rejected_count else "everything is here"
     report.show(state, "clients can switch to this cluster", local_only_count)
     return FAILED if rejected_count else 0
 
 
-def _follow(follower: EtcdFollower, copy: KeyCopy, report: ImportReport, interrupts: list[int]) -> None:
+def _follow_until_interrupt(
+    follower: EtcdFollower, key_copy: KeyCopy, report: ImportReport, interrupts: list[int]
+) -> None:
     """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
-    reported_revision, reported_at, last_error = copy.revision, time.monotonic(), ""
+    reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
     while not interrupts:
         try:
-            is_complete = follower.catch_up(POLL_S)
-        except (EtcdRequestError, *_TRANSIENT) as error:
+            is_complete = follower.catch_up(POLL_INTERVAL_S)
+        except (EtcdRequestError, *_TRANSIENT_ERRORS) as error:
             if str(error) != last_error:
                 last_error = str(error)
                 warn(f"{last_error}; retrying")
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
             continue
-        if is_complete and copy.revision > reported_revision and time.monotonic() > reported_at + REPORT_INTERVAL_S:
-            reported_revision, reported_at, last_error = copy.revision, time.monotonic(), ""
+        if is_complete and key_copy.revision > reported_revision and time.monotonic() > reported_at + REPORT_INTERVAL_S:
+            reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
             report.show("in step with etcd")
 
 

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from danube_raft.wire.limits import MAX_STEPS
 
-BATCH_BYTES = 1 << 19
+MAX_BATCH_BYTES = 1 << 19
 """Keys and values in one transaction; a single larger value gets its own."""
 
-_QUEUE_ITEM = re.compile(rb"/[12][0-9]{18}\Z")
+_QUEUE_ITEM_PATTERN = re.compile(rb"/[12][0-9]{18}\Z")
 
 
 class KeyChange(NamedTuple):
@@ -39,7 +39,7 @@ class KeyChange(NamedTuple):
 
 def is_queue_item(key: bytes) -> bool:
     """Whether `key` is named like an item of etcd's queue recipe."""
-    return _QUEUE_ITEM.search(key) is not None
+    return _QUEUE_ITEM_PATTERN.search(key) is not None
 
 
 def ordering_group(change: KeyChange) -> tuple[str, int] | None:
@@ -72,15 +72,15 @@ def split_into_batches(changes: Iterable[KeyChange], max_steps: int = MAX_STEPS)
     Of consecutive puts of a key in one transaction, only the last is kept.
     """
     batch: dict[bytes, KeyChange] = {}
-    size, batch_group = 0, None
+    batch_bytes, batch_group = 0, None
     for change in changes:
         change_bytes, group = len(change.key) + len(change.value or b""), ordering_group(change)
-        is_full = len(batch) == max_steps or size + change_bytes > BATCH_BYTES
+        is_full = len(batch) == max_steps or batch_bytes + change_bytes > MAX_BATCH_BYTES
         is_recreated = change.key in batch and batch[change.key].value is None
         if batch and (is_full or is_recreated or (group and batch_group and group != batch_group)):
             yield list(batch.values())
-            batch, size, batch_group = {}, 0, None
+            batch, batch_bytes, batch_group = {}, 0, None
         batch[change.key] = change
-        size, batch_group = size + change_bytes, group or batch_group
+        batch_bytes, batch_group = batch_bytes + change_bytes, group or batch_group
     if batch:
         yield list(batch.values())

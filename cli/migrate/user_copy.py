@@ -32,8 +32,8 @@ ROLE_LIST = EtcdMethod("/etcdserverpb.Auth/RoleList", "auth/role/list")
 ROLE_GET = EtcdMethod("/etcdserverpb.Auth/RoleGet", "auth/role/get")
 
 T = TypeVar("T")
-Roles = dict[str, frozenset[Permission]]
-Users = dict[str, frozenset[str]]
+PermissionsByRole = dict[str, frozenset[Permission]]
+RolesByUser = dict[str, frozenset[str]]
 """By user: its roles."""
 
 
@@ -43,33 +43,35 @@ class UserCopy:
     def __init__(self, source: EtcdClient, store: MetadataStore) -> None:
         self._source = source
         self._store = store
-        self._written_roles: Roles = {}
-        self._written_users: Users = {}
-        self._not_copied: dict[str, str] = {}
+        self._written_roles: PermissionsByRole = {}
+        self._written_users: RolesByUser = {}
+        self._skip_reasons: dict[str, str] = {}
         self.report: dict[str, Any] = {}
         """The result of the last `synchronize`; empty if etcd has no users or roles."""
 
     def synchronize(self) -> None:
         """Copy the current users and roles."""
-        self._not_copied = {}
-        is_enabled, copy_result = self._is_auth_enabled(), {}
+        self._skip_reasons = {}
+        is_auth_enabled, copy_result = self._is_auth_enabled(), {}
         try:
-            roles, users = self._read()
-            copy_result = self._write(roles, users) if roles or users else {}
+            roles, users = self._read_etcd_accounts()
+            copy_result = self._write_accounts(roles, users) if roles or users else {}
         except EtcdRequestError as error:
             if error.code == PERMISSION_DENIED:
-                is_enabled = True
-                self._not_copied["users and roles"] = "reading them from etcd requires the root role"
+                is_auth_enabled = True
+                self._skip_reasons["users and roles"] = "reading them from etcd requires the root role"
             elif error.code != UNIMPLEMENTED:
-                self._not_copied["users and roles"] = f"etcd: {error}"
+                self._skip_reasons["users and roles"] = f"etcd: {error}"
         except (PermissionDenied, ProtocolVersion) as error:
-            self._not_copied["users and roles"] = error.message
+            self._skip_reasons["users and roles"] = error.message
         self.report = {}
-        if copy_result or self._not_copied:
-            empty: dict[str, Any] = {"users": [], "roles": [], "need_password": []}
-            self.report = empty | copy_result | {"not_copied": self._not_copied, "enabled_in_etcd": is_enabled}
+        if copy_result or self._skip_reasons:
+            empty_report: dict[str, Any] = {"users": [], "roles": [], "need_password": []}
+            self.report = (
+                empty_report | copy_result | {"not_copied": self._skip_reasons, "enabled_in_etcd": is_auth_enabled}
+            )
 
-    def lines(self) -> Iterator[str]:
+    def report_lines(self) -> Iterator[str]:
         """The report as text."""
         report = self.report
         if not report:
@@ -97,7 +99,7 @@ class UserCopy:
             # etcd 3.4 lacks this call.
             return None
 
-    def _read(self) -> tuple[Roles, Users]:
+    def _read_etcd_accounts(self) -> tuple[PermissionsByRole, RolesByUser]:
         call = self._source.call
         # etcd reports a made-up permission for the role root.
         roles = {
@@ -107,7 +109,7 @@ class UserCopy:
         names = call(USER_LIST).get("users", ())
         return roles, {name: frozenset(call(USER_GET, name=name).get("roles", ())) for name in names}
 
-    def _write(self, roles: Roles, users: Users) -> dict[str, Any]:
+    def _write_accounts(self, roles: PermissionsByRole, users: RolesByUser) -> dict[str, Any]:
         store = self._store
         if not store.whoami()["admin"]:
             raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
@@ -119,15 +121,17 @@ class UserCopy:
             for name, permissions in store.roles().items()
         }
         local_users = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
-        copied_roles = self._copy("role", roles, local_roles, self._written_roles, self._change_role)
+        copied_roles = self._reconcile("role", roles, local_roles, self._written_roles, self._change_role)
         usable_roles = {ROOT, *copied_roles}
-        desired = {name: user_roles & usable_roles for name, user_roles in users.items()}
+        desired_users = {name: user_roles & usable_roles for name, user_roles in users.items()}
         for name, user_roles in users.items():
             # A user who already has the kept role keeps it.
-            desired[name] |= user_roles & local_users.get(name, frozenset())
-            if withheld := ", ".join(sorted(user_roles - desired[name])):
-                self._not_copied[f"roles of user {name}"] = f"{withheld} would grant different permissions than in etcd"
-        copied_users = self._copy("user", desired, local_users, self._written_users, self._change_user)
+            desired_users[name] |= user_roles & local_users.get(name, frozenset())
+            if withheld_roles := ", ".join(sorted(user_roles - desired_users[name])):
+                self._skip_reasons[f"roles of user {name}"] = (
+                    f"{withheld_roles} would grant different permissions than in etcd"
+                )
+        copied_users = self._reconcile("user", desired_users, local_users, self._written_users, self._change_user)
         current_users = store.users()
         return {
             "users": copied_users,
@@ -137,12 +141,12 @@ class UserCopy:
             ],
         }
 
-    def _copy(
+    def _reconcile(
         self,
         kind: str,
-        desired: Mapping[str, frozenset[T]],
-        local: Mapping[str, frozenset[T]],
-        written: dict[str, frozenset[T]],
+        desired_grants: Mapping[str, frozenset[T]],
+        local_grants: Mapping[str, frozenset[T]],
+        written_grants: dict[str, frozenset[T]],
         apply_change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
     ) -> list[str]:
         """Make the users or the roles here equal to etcd's where that is allowed.
@@ -150,42 +154,44 @@ class UserCopy:
         Returns the names that are equal now.
         """
         matching_names = []
-        for name in sorted(desired.keys() | written.keys()):
-            old, new = local.get(name), desired.get(name, frozenset())
-            if old is None and name not in desired:
+        for name in sorted(desired_grants.keys() | written_grants.keys()):
+            old_grants, new_grants = local_grants.get(name), desired_grants.get(name, frozenset())
+            if old_grants is None and name not in desired_grants:
                 continue
-            if old != new:
-                if old not in (None, written.get(name)):
-                    self._not_copied[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
+            if old_grants != new_grants:
+                if old_grants not in (None, written_grants.get(name)):
+                    self._skip_reasons[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
                     continue
                 try:
-                    apply_change(name, old, new)
+                    apply_change(name, old_grants, new_grants)
                 except InvalidArgument as error:
-                    self._not_copied[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
+                    self._skip_reasons[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
                     continue
-                written[name] = new
-            if name in desired:
+                written_grants[name] = new_grants
+            if name in desired_grants:
                 matching_names.append(name)
             else:
-                self._not_copied[f"removal of {kind} {name}"] = (
+                self._skip_reasons[f"removal of {kind} {name}"] = (
                     "it remains in this cluster, without the grants that the import had added"
                 )
         return matching_names
 
-    def _change_role(self, name: str, old: frozenset[Permission] | None, new: frozenset[Permission]) -> None:
-        if old is None:
+    def _change_role(
+        self, name: str, old_permissions: frozenset[Permission] | None, new_permissions: frozenset[Permission]
+    ) -> None:
+        if old_permissions is None:
             self._store.add_role(name)
-        for key, end, _ in sorted((old or frozenset()) - new):
+        for key, end, _ in sorted((old_permissions or frozenset()) - new_permissions):
             self._store.revoke_permission(name, key, end or None)
-        for key, end, access in sorted(new.difference(old or ())):
+        for key, end, access in sorted(new_permissions.difference(old_permissions or ())):
             self._store.grant_permission(name, access, key, end or None)
 
-    def _change_user(self, name: str, old: frozenset[str] | None, new: frozenset[str]) -> None:
-        if old is None:
+    def _change_user(self, name: str, old_roles: frozenset[str] | None, new_roles: frozenset[str]) -> None:
+        if old_roles is None:
             self._store.create_user(name)
-        for role in sorted((old or frozenset()) - new):
+        for role in sorted((old_roles or frozenset()) - new_roles):
             self._store.revoke_role(name, role)
-        for role in sorted(new.difference(old or ())):
+        for role in sorted(new_roles.difference(old_roles or ())):
             self._store.grant_role(name, role)
 
 

@@ -22,7 +22,7 @@ import msgpack
 from ..output import warn
 from .plan import KeyVersion
 
-_FORMAT = 1
+_FORMAT_VERSION = 1
 _CHECKSUM_BYTES = 32
 _CHECKSUM_PREFIX = b"complete"
 
@@ -33,8 +33,8 @@ class Checkpoint:
     def __init__(self, cluster_id: int, prefix: bytes, exact: bool, revision: int) -> None:
         # `Path.home` raises for a user without a home directory.
         state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111
-        name = sha256(msgpack.packb((_FORMAT, cluster_id, prefix, exact))).hexdigest()[:16]
-        self.path = Path(state_dir, "danube-raft", f"restore-{name}-{revision}")
+        scope_hash = sha256(msgpack.packb((_FORMAT_VERSION, cluster_id, prefix, exact))).hexdigest()[:16]
+        self.path = Path(state_dir, "danube-raft", f"restore-{scope_hash}-{revision}")
 
     def load(self) -> tuple[list[KeyVersion], bool] | None:
         """Return the saved keys and whether the file has the legacy format, or None if it is missing or corrupt."""
@@ -58,9 +58,9 @@ class Checkpoint:
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with NamedTemporaryFile(dir=self.path.parent, prefix=".restore-") as file:
-                for packed in map(pack, versions):
-                    checksum.update(packed)
-                    file.write(packed)
+                for packed_version in map(pack, versions):
+                    checksum.update(packed_version)
+                    file.write(packed_version)
                 file.write(checksum.digest())
                 file.flush()
                 os.fsync(file.fileno())

@@ -3,7 +3,7 @@
 Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a
 client has changed since the preview is therefore left alone. The transactions are pipelined.
 
-Every change of the plan ends up in the `Tally`: as done, as a conflict, as rejected, or as unconfirmed.
+Every change of the plan ends up in the `RestoreTally`: as done, as a conflict, as rejected, or as unconfirmed.
 """
 
 from __future__ import annotations
@@ -33,30 +33,30 @@ from ..migrate.revision_order import is_queue_item
 from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason
 from .undo import HistoryLimits
 
-PAGE_KEYS = 2_000
-_COUNTER_VALUE = re.compile(rb"[0-9]{1,16}")
+KEYS_PER_PAGE = 2_000
+_COUNTER_VALUE_PATTERN = re.compile(rb"[0-9]{1,16}")
 _PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
 
 
 @dataclass
-class Tally:
+class RestoreTally:
     """The progress of a restore."""
 
-    done: dict[RestoreAction, int] = field(default_factory=lambda: dict.fromkeys(RestoreAction, 0))
-    conflicts: list[bytes] = field(default_factory=list)
+    applied_counts: dict[RestoreAction, int] = field(default_factory=lambda: dict.fromkeys(RestoreAction, 0))
+    conflicting_keys: list[bytes] = field(default_factory=list)
     """The keys that a client changed after the preview."""
-    rejected: dict[bytes, str] = field(default_factory=dict)
+    rejected_keys: dict[bytes, str] = field(default_factory=dict)
     """The error message for each key whose write the cluster rejected."""
-    unconfirmed: deque[KeyRestore] = field(default_factory=deque)
+    unconfirmed_changes: deque[KeyRestore] = field(default_factory=deque)
     """The changes that have no result yet, in the order of writing."""
     start_revision: int | None = None
     """The revision before the first write, which an undo restores; None if there was nothing to write."""
 
     @property
-    def failures(self) -> int:
+    def failure_count(self) -> int:
         """The number of previewed changes that were certainly not applied."""
-        return len(self.conflicts) + len(self.rejected)
+        return len(self.conflicting_keys) + len(self.rejected_keys)
 
 
 def record_to_version(record: Record, is_counter: bool = False) -> KeyVersion:
@@ -96,13 +96,13 @@ class RestoreScope:
         """The pages are not pinned to one revision, because a busy cluster would compact it during a long listing."""
         start: AnyKey = self.prefix
         end = prefix_end(self.prefix)
-        while records := self.store.range(start, end, limit=PAGE_KEYS, consistency="linearizable"):
+        while records := self.store.range(start, end, limit=KEYS_PER_PAGE, consistency="linearizable"):
             yield from records
             start = next_key(records[-1].key)
 
     def _is_counter(self, record: Record) -> bool:
         """An ordinary key may also start with /counters/. Only a counter has a mark."""
-        if not has_prefix(record.key, COUNTERS_PREFIX) or not _COUNTER_VALUE.fullmatch(record.raw or b""):
+        if not has_prefix(record.key, COUNTERS_PREFIX) or not _COUNTER_VALUE_PATTERN.fullmatch(record.raw or b""):
             return False
         try:
             return (
@@ -128,27 +128,27 @@ class RestoreScope:
             return set()
 
 
-def write_plan(scope: RestoreScope, plan: RestorePlan, tally: Tally, on_progress: Callable[[int], None]) -> None:
+def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_progress: Callable[[int], None]) -> None:
     """Write the changes of `plan`, and keep `tally` up to date. `on_progress` receives the number of processed keys."""
     groups = list(_split_into_groups(plan.changes))
-    tally.unconfirmed.extend(chain.from_iterable(groups))
+    tally.unconfirmed_changes.extend(chain.from_iterable(groups))
 
     def on_result(_: Txn, is_written: Outcome) -> None:
-        change = tally.unconfirmed.popleft()
+        change = tally.unconfirmed_changes.popleft()
         if is_written:
-            tally.done[change.action] += 1
+            tally.applied_counts[change.action] += 1
         else:
-            tally.conflicts.append(change.key)
-        on_progress(len(plan.changes) - len(tally.unconfirmed))
+            tally.conflicting_keys.append(change.key)
+        on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
     def on_error(_: Txn, error: DanubeRaftError) -> None:
         if not isinstance(error, _PER_KEY_ERRORS):
             raise error
-        key = tally.unconfirmed.popleft().key
-        tally.rejected[key] = error.message
+        key = tally.unconfirmed_changes.popleft().key
+        tally.rejected_keys[key] = error.message
         if isinstance(error, LeaseNotFound):
             plan.skip(SkipReason.EXPIRED_LEASE, key)
-        on_progress(len(plan.changes) - len(tally.unconfirmed))
+        on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
     for group in groups:
         scope.store.txn_many(map(partial(_guarded_txn, scope), group), on_result=on_result, on_error=on_error)
@@ -159,13 +159,13 @@ def _split_into_groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
 
     The items of a queue come last, in their original order.
     """
-    unordered, queue_items = [], []
+    unordered_changes, queue_items = [], []
     for change in changes:
         if change.target is not None and is_queue_item(change.key):
             queue_items.append((change.target.mod_revision, change))
         else:
-            unordered.append(change)
-    yield unordered
+            unordered_changes.append(change)
+    yield unordered_changes
     yield from ([change] for _, change in sorted(queue_items))
 
 

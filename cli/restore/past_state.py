@@ -72,15 +72,15 @@ class Backup:
                         f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft "
                         "import`"
                     )
-            loaded = load_any(path, progress.set_done)
-        for text in (*loaded.warnings, *(f"not read from the backup: {reason}" for reason in loaded.unsupported)):
+            snapshot = load_any(path, progress.set_done)
+        for text in (*snapshot.warnings, *(f"not read from the backup: {reason}" for reason in snapshot.unsupported)):
             warn(text)
-        self._machine = loaded.machine
-        history = loaded.machine.history
-        self.cluster_id = loaded.meta.cluster_id
+        self._machine = snapshot.machine
+        history = snapshot.machine.history
+        self.cluster_id = snapshot.meta.cluster_id
         """0 if etcd wrote the file."""
         self.revision = revision or history.revision
-        self.unsupported_keys = loaded.unsupported_keys
+        self.unsupported_keys = snapshot.unsupported_keys
         """The keys of an etcd backup that `records` omits, because the store cannot hold them."""
         if not history.oldest_revision <= self.revision <= history.revision:
             cause = "is compacted" if self.revision < history.revision else "is newer than the backup"

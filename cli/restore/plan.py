@@ -24,7 +24,7 @@ from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_LEASE
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user_record, rejection_reason
 
-_COUNTERS, _MARKS, _USERS, _USER_COPIES = (
+_COUNTERS_PREFIX, _COUNTER_MARKS_PREFIX, _USERS_PREFIX, _USER_COPIES_PREFIX = (
     prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
 )
 
@@ -96,7 +96,7 @@ class RestorePlan:
     counters: dict[str, int] = field(default_factory=dict)
     """The value to advance to, by counter name."""
     skipped: dict[SkipReason, list[bytes]] = field(default_factory=dict)
-    unchanged: int = 0
+    unchanged_count: int = 0
 
     def skip(self, reason: SkipReason, key: bytes) -> None:
         """Record that `key` is left as it is."""
@@ -129,7 +129,7 @@ class LeaseRule(NamedTuple):
 def build_plan(
     target_versions: Iterable[KeyVersion],
     current_versions: Iterable[KeyVersion],
-    leases: LeaseRule,
+    lease_rule: LeaseRule,
     *,
     only_missing: bool = False,
     unsupported_keys: Container[bytes] = (),
@@ -141,7 +141,7 @@ def build_plan(
     plan = RestorePlan()
     for change in _join_by_key(target_versions, current_versions):
         key, target, current = change
-        if key.startswith(_MARKS) or (only_missing and current is not None):
+        if key.startswith(_COUNTER_MARKS_PREFIX) or (only_missing and current is not None):
             # Advancing a counter creates its mark.
             continue
         if (
@@ -149,12 +149,12 @@ def build_plan(
             and current is not None
             and (target.value, target.lease) == (current.value, current.lease)
         ):
-            plan.unchanged += 1
+            plan.unchanged_count += 1
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)
         elif (target is not None and target.is_counter) or (current is not None and current.is_counter):
             _plan_counter(plan, change)
-        elif reason := _skip_reason(change, leases):
+        elif reason := _skip_reason(change, lease_rule):
             plan.skip(reason, key)
         else:
             plan.changes.append(change)
@@ -163,18 +163,18 @@ def build_plan(
 
 def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterable[KeyVersion]) -> Iterator[KeyRestore]:
     """Join two sorted listings on their keys."""
-    targets, currents = iter(target_versions), iter(current_versions)
-    target, current = next(targets, None), next(currents, None)
+    target_iterator, current_iterator = iter(target_versions), iter(current_versions)
+    target, current = next(target_iterator, None), next(current_iterator, None)
     while target is not None or current is not None:
         if target is not None and (current is None or target.key < current.key):
             yield KeyRestore(target.key, target, None)
-            target = next(targets, None)
+            target = next(target_iterator, None)
         elif current is not None and (target is None or current.key < target.key):
             yield KeyRestore(current.key, None, current)
-            current = next(currents, None)
+            current = next(current_iterator, None)
         elif target is not None:
             yield KeyRestore(target.key, target, current)
-            target, current = next(targets, None), next(currents, None)
+            target, current = next(target_iterator, None), next(current_iterator, None)
 
 
 def _plan_counter(plan: RestorePlan, change: KeyRestore) -> None:
@@ -188,7 +188,7 @@ def _plan_counter(plan: RestorePlan, change: KeyRestore) -> None:
     elif (current is not None and not current.is_counter) or int(target.value) > COUNTER_MAX:
         plan.skip(SkipReason.COUNTER_CONFLICT, key)
     else:
-        plan.counters[key.removeprefix(_COUNTERS).decode()] = int(target.value)
+        plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = int(target.value)
 
 
 def is_lock_key(key: bytes, lease: int) -> bool:
@@ -202,15 +202,15 @@ def is_too_large(version: KeyVersion) -> bool:
     return rejection_reason(version.key, len(version.key) + len(version.value)) is not None
 
 
-def _skip_reason(change: KeyRestore, leases: LeaseRule) -> SkipReason | None:
+def _skip_reason(change: KeyRestore, lease_rule: LeaseRule) -> SkipReason | None:
     key, target, current = change
     for version in (target, current):
         if version is None:
             continue
-        if key.startswith(_USERS) or (key.startswith(_USER_COPIES) and is_user_record(version.value)):
+        if key.startswith(_USERS_PREFIX) or (key.startswith(_USER_COPIES_PREFIX) and is_user_record(version.value)):
             return SkipReason.USER
         if is_lock_key(key, version.lease):
             return SkipReason.LOCK
     if target is not None and is_too_large(target):
         return SkipReason.TOO_LARGE
-    return leases.skip_reason(change)
+    return lease_rule.skip_reason(change)

@@ -10,20 +10,20 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import to_key
 
 from ..output import escape_controls, format_key, format_value, key_to_json, truncate
-from .cluster import Tally
+from .cluster import RestoreTally
 from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan
-from .undo import UndoLimit
+from .undo import UndoObstacle
 
-SAMPLE_KEYS = 10
+MAX_LISTED_KEYS = 10
 """Keys listed per action or reason. `--dry-run` lists all keys."""
-VALUE_COLUMNS = 40
+MAX_VALUE_WIDTH = 40
 
 
-def plan_lines(plan: RestorePlan, undo_limits: list[UndoLimit], *, is_complete: bool) -> Iterator[str]:
+def plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, list_all_keys: bool) -> Iterator[str]:
     """List the changes and the skipped keys, then their totals, then what prevents an undo."""
-    limit = None if is_complete else SAMPLE_KEYS
-    by_action = _group_by_action(plan)
-    for action, changes in by_action.items():
+    limit = None if list_all_keys else MAX_LISTED_KEYS
+    changes_by_action = _group_by_action(plan)
+    for action, changes in changes_by_action.items():
         yield from map(_change_line, changes[:limit])
         yield from _overflow_line(len(changes), limit, f"to {action}")
     for name, value in list(plan.counters.items())[:limit]:
@@ -33,56 +33,60 @@ def plan_lines(plan: RestorePlan, undo_limits: list[UndoLimit], *, is_complete: 
         yield f"skip {_format_key_count(len(keys))}, because {reason}:"
         yield from (f"  {_format_raw_key(key)}" for key in keys[:limit])
         yield from _overflow_line(len(keys), limit, "to skip")
-    totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in by_action.items())
-    yield f"{totals}, {plan.unchanged:,} unchanged, {_count_skipped(plan):,} skipped"
-    for reason_text in undo_limits:
+    totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in changes_by_action.items())
+    yield f"{totals}, {plan.unchanged_count:,} unchanged, {_count_skipped(plan):,} skipped"
+    for reason_text in undo_obstacles:
         yield f"warning: this restore cannot be fully undone, because {reason_text}"
 
 
-def plan_fields(plan: RestorePlan, undo_limits: list[UndoLimit]) -> dict[str, Any]:
+def plan_fields(plan: RestorePlan, undo_obstacles: list[UndoObstacle]) -> dict[str, Any]:
     """The result of `--dry-run` as JSON."""
     keys_by_action = {
         action.value: [_raw_key_to_json(change.key) for change in changes]
         for action, changes in _group_by_action(plan).items()
     }
-    return keys_by_action | _common_fields(plan) | {"undo_limits": [limit.name.lower() for limit in undo_limits]}
+    return (
+        keys_by_action | _common_fields(plan) | {"undo_limits": [obstacle.name.lower() for obstacle in undo_obstacles]}
+    )
 
 
-def result_lines(plan: RestorePlan, tally: Tally) -> Iterator[str]:
+def result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     """List every previewed change that was not applied, then the totals."""
-    if tally.conflicts:
-        yield f"skipped {_format_key_count(len(tally.conflicts))} that changed after the preview:"
-        yield from (f"  {_format_raw_key(key)}" for key in tally.conflicts)
-    if tally.rejected:
-        yield f"skipped {_format_key_count(len(tally.rejected))} that the cluster rejected:"
-        yield from (f"  {_format_raw_key(key)}: {escape_controls(message)}" for key, message in tally.rejected.items())
-    totals = ", ".join(f"{count:,} {action}d" for action, count in tally.done.items())
-    counters = f", counters advanced: {len(plan.counters):,}" if plan.counters else ""
-    skipped = {*chain.from_iterable(plan.skipped.values()), *tally.conflicts, *tally.rejected}
-    yield f"restored: {totals}, {len(skipped):,} skipped{counters}"
+    if tally.conflicting_keys:
+        yield f"skipped {_format_key_count(len(tally.conflicting_keys))} that changed after the preview:"
+        yield from (f"  {_format_raw_key(key)}" for key in tally.conflicting_keys)
+    if tally.rejected_keys:
+        yield f"skipped {_format_key_count(len(tally.rejected_keys))} that the cluster rejected:"
+        yield from (
+            f"  {_format_raw_key(key)}: {escape_controls(message)}" for key, message in tally.rejected_keys.items()
+        )
+    totals = ", ".join(f"{count:,} {action}d" for action, count in tally.applied_counts.items())
+    counters_text = f", counters advanced: {len(plan.counters):,}" if plan.counters else ""
+    skipped_keys = {*chain.from_iterable(plan.skipped.values()), *tally.conflicting_keys, *tally.rejected_keys}
+    yield f"restored: {totals}, {len(skipped_keys):,} skipped{counters_text}"
 
 
-def interruption_lines(plan: RestorePlan, tally: Tally) -> Iterator[str]:
+def interruption_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     """List the previewed changes that were not applied, or may not have been, when the restore stopped early."""
-    keys = [*tally.conflicts, *tally.rejected, *(change.key for change in tally.unconfirmed)]
+    keys = [*tally.conflicting_keys, *tally.rejected_keys, *(change.key for change in tally.unconfirmed_changes)]
     keys += [(COUNTERS_PREFIX + name).encode() for name in plan.counters]
     yield f"{_format_key_count(len(keys))} may not have been restored:"
-    yield from (f"  {_format_raw_key(key)}" for key in keys[:SAMPLE_KEYS])
-    yield from _overflow_line(len(keys), SAMPLE_KEYS, "to restore")
+    yield from (f"  {_format_raw_key(key)}" for key in keys[:MAX_LISTED_KEYS])
+    yield from _overflow_line(len(keys), MAX_LISTED_KEYS, "to restore")
 
 
-def result_fields(plan: RestorePlan, tally: Tally) -> dict[str, Any]:
+def result_fields(plan: RestorePlan, tally: RestoreTally) -> dict[str, Any]:
     """The result of a restore as JSON."""
-    counts = {f"{action}d": count for action, count in tally.done.items()}
-    conflicts = list(map(_raw_key_to_json, tally.conflicts))
-    rejected = [{"key": _raw_key_to_json(key), "reason": message} for key, message in tally.rejected.items()]
+    counts = {f"{action}d": count for action, count in tally.applied_counts.items()}
+    conflicts = list(map(_raw_key_to_json, tally.conflicting_keys))
+    rejected = [{"key": _raw_key_to_json(key), "reason": message} for key, message in tally.rejected_keys.items()]
     outcome = {"conflicts": conflicts, "rejected": rejected, "start_revision": tally.start_revision}
     return counts | outcome | _common_fields(plan)
 
 
 def _common_fields(plan: RestorePlan) -> dict[str, Any]:
     skipped = {reason.name.lower(): list(map(_raw_key_to_json, keys)) for reason, keys in plan.skipped.items()}
-    return {"counters": plan.counters, "unchanged": plan.unchanged, "skipped": skipped}
+    return {"counters": plan.counters, "unchanged": plan.unchanged_count, "skipped": skipped}
 
 
 def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]:
@@ -93,12 +97,14 @@ def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]
 
 
 def _change_line(change: KeyRestore) -> str:
-    values = " -> ".join(_format_version(version) for version in (change.current, change.target) if version is not None)
-    return f"{change.action}  {_format_raw_key(change.key)}  {values}"
+    values_text = " -> ".join(
+        _format_version(version) for version in (change.current, change.target) if version is not None
+    )
+    return f"{change.action}  {_format_raw_key(change.key)}  {values_text}"
 
 
 def _format_version(version: KeyVersion) -> str:
-    text = truncate(VALUE_COLUMNS, format_value(version.value)[: VALUE_COLUMNS + 1]) or "(empty)"
+    text = truncate(MAX_VALUE_WIDTH, format_value(version.value)[: MAX_VALUE_WIDTH + 1]) or "(empty)"
     return f"{text} (lease {version.lease})" if version.lease else text
 
 

@@ -21,10 +21,10 @@ from ..output import Format, fail, format_key, print_line, show_json, warn, warn
 from ..progress import ProgressBar
 from . import preview
 from .checkpoint import Checkpoint
-from .cluster import RestoreScope, Tally, record_to_version, write_plan
+from .cluster import RestoreScope, RestoreTally, record_to_version, write_plan
 from .past_state import Backup, explain_revision_errors
 from .plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
-from .undo import undo_limits
+from .undo import find_undo_obstacles
 
 
 class RestoreOptions(NamedTuple):
@@ -59,30 +59,30 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
         with gc_paused():
             source = _read_source(scope, options)
             plan = _plan_restore(scope, source, options)
-        limits = undo_limits(plan, scope.history_limits())
+        undo_obstacles = find_undo_obstacles(plan, scope.history_limits())
         if options.dry_run and is_json:
-            show_json(preview.plan_fields(plan, limits))
+            show_json(preview.plan_fields(plan, undo_obstacles))
         else:
-            for text in preview.plan_lines(plan, limits, is_complete=options.dry_run):
+            for text in preview.plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
         if options.dry_run:
             return
-        tally = Tally()
+        tally = RestoreTally()
         if plan.changes or plan.counters:
             if not options.yes:
                 _confirm()
             _apply_plan(settings, scope, source, plan, tally)
-    if source.checkpoint is not None and not tally.failures:
+    if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
     if is_json:
         show_json(preview.result_fields(plan, tally))
     else:
         for text in preview.result_lines(plan, tally):
             print_line(text)
-    if tally.failures:
+    if tally.failure_count:
         fail(
-            f"{tally.failures:,} of the previewed changes were not applied; run the command again to review them",
+            f"{tally.failure_count:,} of the previewed changes were not applied; run the command again to review them",
             FAILED,
         )
 
@@ -105,9 +105,9 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
             with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:
                 versions, is_legacy = list(_with_progress(scope.versions_at(options.revision), progress)), False
         except Compacted:
-            if (saved := checkpoint.load()) is None:
+            if (saved_checkpoint := checkpoint.load()) is None:
                 raise
-            versions, is_legacy = saved
+            versions, is_legacy = saved_checkpoint
     return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy)
 
 
@@ -123,13 +123,13 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
         warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
     has_leases = any(version.lease for version in source.versions)
     alive_leases = scope.alive_leases() if has_leases else ()
-    leases = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
+    lease_rule = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
-        current = _with_progress(scope.current_versions(), progress)
+        current_versions = _with_progress(scope.current_versions(), progress)
         plan = build_plan(
             source.versions,
-            current,
-            leases,
+            current_versions,
+            lease_rule,
             only_missing=options.only_missing,
             unsupported_keys=source.unsupported_keys,
         )
@@ -155,7 +155,7 @@ def _confirm() -> None:
 
 
 def _apply_plan(
-    settings: Settings, scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: Tally
+    settings: Settings, scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: RestoreTally
 ) -> None:
     if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
@@ -166,7 +166,7 @@ def _apply_plan(
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:
                 write_plan(scope, plan, tally, progress.set_done)
                 progress.start_phase("advancing counters")
-                counters.advance(settings, plan.counters)
+                counters.advance_counters(settings, plan.counters)
         except (DanubeRaftError, KeyboardInterrupt):
             print(*preview.interruption_lines(plan, tally), sep="\n", file=sys.stderr)
             raise

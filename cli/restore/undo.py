@@ -14,7 +14,7 @@ from danube_raft.kv.record import OVERHEAD_BYTES
 from .plan import RestorePlan, is_too_large
 
 
-class UndoLimit(StrEnum):
+class UndoObstacle(StrEnum):
     """Why a restore cannot be undone completely."""
 
     HISTORY = (
@@ -33,17 +33,17 @@ class HistoryLimits(NamedTuple):
     max_bytes: int
 
 
-def undo_limits(plan: RestorePlan, history: HistoryLimits) -> list[UndoLimit]:
+def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits) -> list[UndoObstacle]:
     """List the reasons why `plan` cannot be undone, assuming that no other client writes."""
     changes = plan.changes
     event_bytes = sum(
         OVERHEAD_BYTES + len(change.key) + (0 if change.target is None else len(change.target.value))
         for change in changes
     )
-    applies = {
-        UndoLimit.HISTORY: len(changes) > history.max_events or event_bytes > history.max_bytes,
-        UndoLimit.LEASE: any(change.detaches_lease for change in changes),
-        UndoLimit.TOO_LARGE: any(change.current is not None and is_too_large(change.current) for change in changes),
-        UndoLimit.COUNTER: bool(plan.counters),
+    is_present = {
+        UndoObstacle.HISTORY: len(changes) > history_limits.max_events or event_bytes > history_limits.max_bytes,
+        UndoObstacle.LEASE: any(change.detaches_lease for change in changes),
+        UndoObstacle.TOO_LARGE: any(change.current is not None and is_too_large(change.current) for change in changes),
+        UndoObstacle.COUNTER: bool(plan.counters),
     }
-    return [limit for limit in UndoLimit if applies[limit]]
+    return [obstacle for obstacle in UndoObstacle if is_present[obstacle]]

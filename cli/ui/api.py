@@ -26,7 +26,7 @@ from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import FSYNC_STALL_MS, LEVELS, CheckResult, run_checks
-from ..diagnostics.election_log import election_lines
+from ..diagnostics.election_log import merge_election_events
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import parse_json
@@ -46,14 +46,14 @@ MAX_LOCK_QUEUES = 50
 """The most locks whose waiters are read for one response."""
 MAX_QUEUE_KEYS = 1_000
 """The most keys that are read below one lock."""
-MAX_WAITERS = 10
+MAX_LISTED_WAITERS = 10
 """The most waiters that are named for one lock."""
-PREVIEW_BYTES = 2_000
+MAX_PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
-BATCH_S = 0.5
-BATCH_EVENTS = 25
-"""The most events sent per BATCH_S. A larger batch is reduced to its latest events and a total count."""
-KEEP_ALIVE_S = 5.0
+BATCH_INTERVAL_S = 0.5
+MAX_BATCH_EVENTS = 25
+"""The most events sent per BATCH_INTERVAL_S. A larger batch is reduced to its latest events and a total count."""
+KEEP_ALIVE_INTERVAL_S = 5.0
 """A stream sends a message at least this often, so that the server notices a closed browser tab."""
 
 
@@ -65,7 +65,7 @@ def _is_json(raw: bytes) -> bool:
     return True
 
 
-def _severity(result: CheckResult) -> tuple[int, int]:
+def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
     """The sort key of a check's result: its level, then the checks that affect the whole cluster."""
     rank = CLUSTER_WIDE_CHECKS.index(result.check) if result.check in CLUSTER_WIDE_CHECKS else len(CLUSTER_WIDE_CHECKS)
     return LEVELS.index(result.level), rank
@@ -119,7 +119,7 @@ class UiApi:
         self._cached_survey: Survey | None = None
         self._surveyed_at = 0.0
 
-    def _survey(self, max_age_s: float = SURVEY_MAX_AGE_S) -> Survey:
+    def _recent_survey(self, max_age_s: float = SURVEY_MAX_AGE_S) -> Survey:
         with self._survey_lock:
             if self._cached_survey is None or time.monotonic() - self._surveyed_at > max_age_s:
                 self._cached_survey = self._surveyor.collect()
@@ -158,21 +158,21 @@ class UiApi:
         return [
             to_key(path)
             for path in readable_prefixes
-            if not any(path.startswith(other) for other in readable_prefixes if other != path)
+            if not any(path.startswith(other_path) for other_path in readable_prefixes if other_path != path)
         ]
 
     # ---------------------------------------------------------------- the cluster
 
     def cluster(self, _: Query) -> dict[str, Any]:
         """The check results, the nodes with their recent samples, and the latest elections."""
-        survey = self._survey()
-        ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
+        survey = self._recent_survey()
+        cluster_ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
         return {
-            "cluster_id": str(next(ids, "")),
+            "cluster_id": str(next(cluster_ids, "")),
             "endpoints": self._endpoints,
-            "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity)],
+            "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity_sort_key)],
             "nodes": [_node_json(node) for node in survey.nodes],
-            "elections": [line._asdict() for line in election_lines(survey)[:10]],
+            "elections": [election_event._asdict() for election_event in merge_election_events(survey)[:10]],
         }
 
     def whoami(self, _: Query) -> dict[str, Any]:
@@ -185,22 +185,22 @@ class UiApi:
 
     def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
-        order = next((column for column in SortColumn if column == query.get("sort")), SortColumn.REQUESTS)
-        return collect_load(self._store, self._survey(10 * SURVEY_MAX_AGE_S), order)
+        sort_column = next((column for column in SortColumn if column == query.get("sort")), SortColumn.REQUESTS)
+        return collect_load(self._store, self._recent_survey(10 * SURVEY_MAX_AGE_S), sort_column)
 
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""
         pages = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
         held_locks = [lock for page, _ in pages for lock in page]
-        contended = [lock for lock in held_locks if lock.waiting][:MAX_LOCK_QUEUES]
-        waiters = {lock.name: self._waiters(lock) for lock in contended}
+        contended_locks = [lock for lock in held_locks if lock.waiting][:MAX_LOCK_QUEUES]
+        waiters = {lock.name: self._waiters(lock) for lock in contended_locks}
         locks = [
             {
                 "name": format_key(lock.name),
                 "left_ms": lock.left_ms,
                 "waiting": lock.waiting,
                 "waiters": waiters.get(lock.name, []),
-                **record_json(lock.holder, PREVIEW_BYTES),
+                **record_json(lock.holder, MAX_PREVIEW_BYTES),
             }
             for lock in held_locks
         ]
@@ -210,7 +210,7 @@ class UiApi:
         """The first waiters of a lock, in queue order."""
         queue = sort_lock_queue(lock.name, self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS))
         waiters = [record for record in queue if record.key != lock.holder.key]
-        return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:MAX_WAITERS]]
+        return [record_json(record, MAX_PREVIEW_BYTES // 10) for record in waiters[:MAX_LISTED_WAITERS]]
 
     # ---------------------------------------------------------------- keys
 
@@ -225,40 +225,40 @@ class UiApi:
                 for path in paths
             ]
             return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
-        start: bytes | None = max(prefix, key_field(query, "start"))
+        start_key: bytes | None = max(prefix, key_field(query, "start"))
         entries = []
-        while start is not None and len(entries) < PAGE_ENTRIES:
-            page, start = self._read_entries(prefix, start, PAGE_ENTRIES - len(entries))
+        while start_key is not None and len(entries) < PAGE_ENTRIES:
+            page, start_key = self._read_entries(prefix, start_key, PAGE_ENTRIES - len(entries))
             entries += page
         return {
             "prefix": key_json(prefix),
             "entries": entries,
-            "next": start and start.hex(),
+            "next": start_key and start_key.hex(),
             "keys": self._store.count(to_key(prefix)),
         }
 
-    def _read_entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
+    def _read_entries(self, prefix: bytes, start_key: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
-        records = self._store.range(to_key(start), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
+        records = self._store.range(to_key(start_key), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
         entries: dict[bytes, int | None] = {}
         """The number of keys in each folder, or None for an entry that is a key."""
         for record in records:
             key = key_bytes(record.key)
             # A leading slash is not a separator.
-            slash = key.find(b"/", max(1, len(prefix)))
-            name = key if slash < 0 else key[: slash + 1]
+            slash_index = key.find(b"/", max(1, len(prefix)))
+            name = key if slash_index < 0 else key[: slash_index + 1]
             if name not in entries and len(entries) == limit:
-                start = key
+                start_key = key
                 break
-            entries[name] = None if slash < 0 else (entries.get(name) or 0) + 1
+            entries[name] = None if slash_index < 0 else (entries.get(name) or 0) + 1
         else:
             if len(records) <= limit:
                 return _entries_json(entries), None
-            start = key + b"\0"
-            if slash >= 0:
+            start_key = key + b"\0"
+            if slash_index >= 0:
                 # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
-                entries[name], start = self._store.count(to_key(name)), name[:-1] + b"0"
-        return _entries_json(entries), start
+                entries[name], start_key = self._store.count(to_key(name)), name[:-1] + b"0"
+        return _entries_json(entries), start_key
 
     def key(self, query: Query) -> dict[str, Any]:
         """A record with its lease, and whether the user may write the key."""
@@ -313,10 +313,10 @@ class UiApi:
             )
         except ValueError:
             raise InvalidArgument(f"the value is not valid {fields.get('encoding', 'text')}") from None
-        old = self._store.get(key)
-        if not fields.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
+        old_record = self._store.get(key)
+        if not fields.get("force") and (old_record is None or _is_json(old_record.raw or b"")) and not _is_json(raw):
             return {"is_no_json": True}
-        step = Key(key).put(raw, keep_lease=old is not None and old.lease != 0)
+        step = Key(key).put(raw, keep_lease=old_record is not None and old_record.lease != 0)
         self._write_if_unchanged(key, revision, step)
         return {}
 
@@ -329,26 +329,26 @@ class UiApi:
     def restore(self, fields: Query) -> dict[str, Any]:
         """Write the value of a key at revision `at` again, if its mod_revision is still `revision` (0: absent)."""
         key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
-        old = version_at(self._store, key, parse_number(fields.get("at", "")))
+        old_record = version_at(self._store, key, parse_number(fields.get("at", "")))
         if revision:
-            current = self._store.get(key, consistency="linearizable")
-            if current is not None and current.lease not in (0, old.lease):
+            current_record = self._store.get(key, consistency="linearizable")
+            if current_record is not None and current_record.lease not in (0, old_record.lease):
                 raise InvalidArgument(
-                    f"cannot restore this version: the key now belongs to another live lease ({current.lease}). "
+                    f"cannot restore this version: the key now belongs to another live lease ({current_record.lease}). "
                     "To take it from that lease, run `danube-raft restore` with --include-leased"
                 )
-            step = Key(key).put(old.raw or b"", keep_lease=True)
-        elif is_lock_key(key_bytes(key), old.lease):
+            step = Key(key).put(old_record.raw or b"", keep_lease=True)
+        elif is_lock_key(key_bytes(key), old_record.lease):
             raise InvalidArgument(
                 "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
             )
         else:
-            step = Key(key).put(old.raw or b"", lease=old.lease)
+            step = Key(key).put(old_record.raw or b"", lease=old_record.lease)
         try:
             self._write_if_unchanged(key, revision, step)
         except LeaseNotFound:
             raise DanubeRaftError(
-                f"cannot restore this version: its lease {old.lease} has expired or was revoked"
+                f"cannot restore this version: its lease {old_record.lease} has expired or was revoked"
             ) from None
         return {}
 
@@ -371,19 +371,20 @@ class UiApi:
         ) as watch:
             sent_at = 0.0
             while not watch.closed:
-                newest: deque[Any] = deque(maxlen=BATCH_EVENTS)
-                count, deadline = 0, time.monotonic() + BATCH_S
+                newest_events: deque[Any] = deque(maxlen=MAX_BATCH_EVENTS)
+                event_count, deadline = 0, time.monotonic() + BATCH_INTERVAL_S
                 while (remaining_s := deadline - time.monotonic()) > 0 and not watch.closed:
                     events = watch.changes(max(1, round(1_000 * remaining_s)))
-                    newest += events
-                    count += len(events)
-                if count or time.monotonic() - sent_at > KEEP_ALIVE_S:
+                    newest_events += events
+                    event_count += len(events)
+                if event_count or time.monotonic() - sent_at > KEEP_ALIVE_INTERVAL_S:
                     sent_at = time.monotonic()
                     events_json = [
-                        {"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)} for event in newest
+                        {"kind": event.kind, **record_json(event.record, MAX_PREVIEW_BYTES // 10)}
+                        for event in newest_events
                     ]
-                    yield watch.revision, {"events": events_json, "count": count, "is_connected": watch.connected}
+                    yield watch.revision, {"events": events_json, "count": event_count, "is_connected": watch.connected}
 
 
 def _entries_json(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
-    return [{**key_json(name), "keys": keys} for name, keys in entries.items()]
+    return [{**key_json(name), "keys": key_count} for name, key_count in entries.items()]

@@ -21,7 +21,7 @@ from ..output import format_key
 
 Query = Mapping[str, str]
 
-_CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+_CONTROL_BYTE_PATTERN = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 """Control characters other than whitespace and ESC. They reveal binary formats that are also valid UTF-8."""
 
 
@@ -43,29 +43,31 @@ def key_json(key: str | bytes) -> dict[str, str]:
     return {"id": key_bytes(key).hex(), "text": format_key(to_key(key_bytes(key)))}
 
 
-def value_json(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:
-    """A value as text, or in base64 if it is binary, cut to `limit` characters."""
+def value_json(raw: bytes | None, max_characters: int | None = None) -> dict[str, Any]:
+    """A value as text, or in base64 if it is binary, cut to `max_characters` characters."""
     raw = raw or b""
     try:
-        text, encoding = None if _CONTROL_BYTE.search(raw) else raw.decode(), "text"
+        text, encoding = None if _CONTROL_BYTE_PATTERN.search(raw) else raw.decode(), "text"
     except UnicodeDecodeError:
         text = None
     if text is None:
-        text, encoding = base64.b64encode(raw[:limit]).decode(), "base64"
+        text, encoding = base64.b64encode(raw[:max_characters]).decode(), "base64"
     return {
-        "text": text[:limit],
+        "text": text[:max_characters],
         "encoding": encoding,
         "bytes": len(raw),
-        "is_cut": limit is not None and len(text) > limit,
+        "is_cut": max_characters is not None and len(text) > max_characters,
     }
 
 
-def record_json(record: Record, limit: int | None) -> dict[str, Any]:
-    """A record, with its value cut to `limit` characters."""
-    numbers = {name: getattr(record, name) for name in ("create_revision", "mod_revision", "version", "created_at_ms")}
+def record_json(record: Record, max_characters: int | None) -> dict[str, Any]:
+    """A record, with its value cut to `max_characters` characters."""
+    numeric_fields = {
+        name: getattr(record, name) for name in ("create_revision", "mod_revision", "version", "created_at_ms")
+    }
     return {
         "key": key_json(record.key),
-        "value": value_json(record.raw, limit),
+        "value": value_json(record.raw, max_characters),
         "lease": str(record.lease or ""),
-        **numbers,
+        **numeric_fields,
     }

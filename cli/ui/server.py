@@ -29,7 +29,7 @@ from .api import UiApi
 BODY_MAX_BYTES = 8 * FRAME_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
 IDLE_TIMEOUT_S = 30
-_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
+_LOOPBACK_HOST_PATTERN = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -93,7 +93,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         """Return the path after the token and the query, or None if a response has already been sent."""
         url = urlsplit(self.path)
         token, slash, name = url.path.removeprefix("/").partition("/")
-        if _HOST.fullmatch(self.headers.get("Host", "")) and secrets.compare_digest(
+        if _LOOPBACK_HOST_PATTERN.fullmatch(self.headers.get("Host", "")) and secrets.compare_digest(
             token.encode(), self.server.token.encode()
         ):
             if slash:
@@ -116,17 +116,19 @@ class _RequestHandler(BaseHTTPRequestHandler):
         route = self._route()
         if route is None:
             return
-        size = self.headers.get("Content-Length", "")
-        if self.headers.get_content_type() != "application/json" or not (size.isascii() and size.isdigit()):
+        content_length = self.headers.get("Content-Length", "")
+        if self.headers.get_content_type() != "application/json" or not (
+            content_length.isascii() and content_length.isdigit()
+        ):
             self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"})
-        elif len(size) > 10 or int(size) > BODY_MAX_BYTES:
+        elif len(content_length) > 10 or int(content_length) > BODY_MAX_BYTES:
             self._send_json(
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
                 {"error": "the value is too large: the request size limit is 1.5 MiB"},
             )
         else:
             name, _ = route
-            self._dispatch(self.server.api.write_handlers.get(name), self.rfile.read(int(size)))
+            self._dispatch(self.server.api.write_handlers.get(name), self.rfile.read(int(content_length)))
 
     def _dispatch(self, handler: Any, payload: dict[str, str] | bytes) -> None:
         if handler is None:

@@ -38,24 +38,27 @@ def _version_json(kind: str, record: Record, revision: int) -> dict[str, Any]:
 def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
     """The newest versions and deletes of a key, newest first. `ends` names the reason if older ones may be missing."""
     # This read precedes the scan, so a write in between appears among the changes.
-    current = store.get(key)
+    current_record = store.get(key)
     newest_versions: deque[dict[str, Any]] = deque(maxlen=MAX_VERSIONS)
-    total = 0
+    change_count = 0
     for event in retained_changes(store, key):
         newest_versions.appendleft(_version_json(event.kind, event.record, event.revision))
-        total += 1
+        change_count += 1
     versions = list(newest_versions)
     # The write of the oldest value may be compacted, while the value is still readable just before the change that
     # replaced it.
     revision = versions[-1]["at"] - 1 if versions else 0
-    oldest = None if versions else current
+    oldest_record = None if versions else current_record
     if revision:
         with suppress(Compacted):
-            oldest = store.get(key, revision=revision)
-    if oldest is not None:
-        versions.append(_version_json(PUT, oldest, revision))
+            oldest_record = store.get(key, revision=revision)
+    if oldest_record is not None:
+        versions.append(_version_json(PUT, oldest_record, revision))
     is_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
-    return {"versions": versions, "ends": "limit" if total > MAX_VERSIONS else "" if is_complete else "compacted"}
+    return {
+        "versions": versions,
+        "ends": "limit" if change_count > MAX_VERSIONS else "" if is_complete else "compacted",
+    }
 
 
 def version_at(store: MetadataStore, key: str | bytes, revision: int) -> Record:
@@ -69,14 +72,17 @@ def version_at(store: MetadataStore, key: str | bytes, revision: int) -> Record:
     return record
 
 
-def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], text: str) -> dict[str, Any]:
-    """The latest deleted keys below the prefixes that contain `text` and are still absent, and their total."""
-    deleted: dict[str | bytes, int] = {}
+def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], search_text: str) -> dict[str, Any]:
+    """The latest deleted keys below the prefixes that contain `search_text` and are still absent, and their total."""
+    delete_revisions: dict[str | bytes, int] = {}
     for prefix in prefixes:
         for event in retained_changes(store, prefix, prefix=True, keys_only=True):
             if event.kind != DELETE:
-                deleted.pop(event.key, None)
-            elif key_contains(event.key, text):
-                deleted[event.key] = event.revision
-    newest = sorted(deleted.items(), key=lambda item: -item[1])[:MAX_DELETED_KEYS]
-    return {"entries": [{**key_json(key), "revision": revision} for key, revision in newest], "total": len(deleted)}
+                delete_revisions.pop(event.key, None)
+            elif key_contains(event.key, search_text):
+                delete_revisions[event.key] = event.revision
+    newest_deletes = sorted(delete_revisions.items(), key=lambda item: -item[1])[:MAX_DELETED_KEYS]
+    return {
+        "entries": [{**key_json(key), "revision": revision} for key, revision in newest_deletes],
+        "total": len(delete_revisions),
+    }

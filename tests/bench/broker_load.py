@@ -367,10 +367,10 @@ class LoadBenchmark:
         with CpuMeter(self._nodes) as cpu_time:
             hold_for(duration_s)
         durations = self._collect_durations()
-        assert cpu_time.nodes_s is not None, "a process of a node restarted"
-        brokers_s = cpu_time.generator_s + sum(durations["cpu"]) - sum(baseline["cpu"])
+        assert cpu_time.nodes_cpu_s is not None, "a process of a node restarted"
+        brokers_s = cpu_time.generator_cpu_s + sum(durations["cpu"]) - sum(baseline["cpu"])
         return LoadSample(
-            self.broker_count, self.topics, durations, cpu_time.nodes_s / duration_s, brokers_s / duration_s
+            self.broker_count, self.topics, durations, cpu_time.nodes_cpu_s / duration_s, brokers_s / duration_s
         )
 
     def check(self) -> None:

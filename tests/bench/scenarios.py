@@ -125,9 +125,9 @@ def _measure_puts(
     with closing(PipelinedWriter(endpoint)) as pipe, cpu_time:
         count = pipe.write(puts)
     yield Measurement("rate", count / (time.monotonic() - started_at), "puts/s")
-    assert cpu_time.nodes_s is not None, "a process of a node restarted"
-    generator_s = cpu_time.generator_s - sum(sampler.cpu_s for sampler in samplers)
-    yield Measurement("CPU time of the nodes", cpu_time.nodes_s / count * 1e6, "µs per put")
+    assert cpu_time.nodes_cpu_s is not None, "a process of a node restarted"
+    generator_s = cpu_time.generator_cpu_s - sum(sampler.cpu_s for sampler in samplers)
+    yield Measurement("CPU time of the nodes", cpu_time.nodes_cpu_s / count * 1e6, "µs per put")
     yield Measurement("CPU time of the load generator", generator_s / count * 1e6, "µs per put")
 
 

@@ -44,7 +44,7 @@ def test_help_lists_every_command_within_half_a_cpu_second():
     assert min(cpu_times) < 0.5, cpu_times
 
 
-def test_help_imports_no_heavy_modules():
+def test_help_does_not_load_slow_to_import_modules():
     code = (
         "import sys, danube_raft_cli.main; print([m for m in ('zmq', 'socket', 'logging', 'rocksdict', 'pydantic', "
         "'rich') if m in sys.modules])"
@@ -290,7 +290,7 @@ def test_node_start_merges_file_environment_and_flags(run, tmp_path, monkeypatch
     )
 
 
-def test_expect_data_fails_on_missing_data_directory(tmp_path):
+def test_expect_data_option_fails_start_if_data_directory_is_missing(tmp_path):
     result = run_process("node", "start", "--expect-data", "--data-dir", str(tmp_path / "volume"))
     assert (result.returncode, result.stderr.count("\n")) == (2, 1)
     assert "expect_data is set" in result.stderr

@@ -23,7 +23,7 @@ def capture_stderr(monkeypatch):
     """Returns a function that replaces stderr. Call it inside the test, because pytest resets stderr after setup."""
     monkeypatch.delenv("DANUBE_RAFT_PROGRESS")
     monkeypatch.setenv("TERM", "xterm")
-    for name in ("INITIAL_DELAY_S", "BAR_INTERVAL_S", "LINE_INTERVAL_S"):
+    for name in ("INITIAL_DELAY_S", "BAR_REFRESH_INTERVAL_S", "LINE_INTERVAL_S"):
         monkeypatch.setattr(progress, name, 0.01)
 
     def make(is_terminal):
@@ -46,7 +46,7 @@ def test_terminal_progress_bar_is_cleared_on_exit(capture_stderr):
     assert "\n" not in stderr.getvalue()
 
 
-def test_progress_lines_continue_after_count_error(capture_stderr):
+def test_progress_output_continues_after_count_callback_raises(capture_stderr):
     stderr, results = capture_stderr(False), iter([NoLeader("none"), 7])
 
     def count():

@@ -44,7 +44,7 @@ def test_values_are_parsed_like_environment_variables(run, started_configs):
     ]
 
 
-def test_set_overrides_environment_and_file(run, started_configs, tmp_path, monkeypatch):
+def test_set_option_overrides_environment_and_config_file(run, started_configs, tmp_path, monkeypatch):
     file = tmp_path / "node.yaml"
     file.write_text("backup_keep: 1\ndigest_ms: 1\nexpect_data: true\nslow_request_ms: 1\n")
     monkeypatch.setenv("DANUBE_RAFT_DIGEST_MS", "2")
@@ -85,7 +85,7 @@ def test_invalid_assignment_is_one_line_usage_error(run, tmp_path, command, assi
     ],
 )
 @pytest.mark.usefixtures("started_configs", "local_nodes")
-def test_conflict_with_dedicated_flag_is_rejected(run, tmp_path, monkeypatch, arguments, message):
+def test_setting_given_by_both_set_option_and_its_flag_is_rejected(run, tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
     result = run(*arguments.split())
     assert result.code == 2

@@ -36,7 +36,7 @@ def longest_command_prefix(words):
         ("lease keepalive 1", "danube-raft lease keep-alive"),
     ],
 )
-def test_foreign_command_suggests_the_equivalent(run, command_line, suggestion):
+def test_command_of_another_tool_suggests_the_equivalent_command(run, command_line, suggestion):
     result = run(*command_line.split())
     assert (result.code, result.out) == (2, "")
     assert f"use `{suggestion}`" in result.err
@@ -47,7 +47,7 @@ def test_etcdctl_option_suggests_the_equivalent(run):
         assert "use `--output`" in run("get", "/k", *command_line.split()).err
 
 
-def test_suggestions_shadow_no_command_and_name_real_ones():
+def test_suggestions_map_only_unknown_commands_to_existing_commands():
     for command_line, suggestion in COMMAND_SUGGESTIONS.items():
         assert longest_command_prefix(command_line.split()) != command_line
         words = list(takewhile(lambda word: word.islower() and word[0] != "-", suggestion.split()))

@@ -52,14 +52,14 @@ def test_only_likely_misspelled_variables_cause_a_warning(run, monkeypatch):
     assert warnings[0].endswith("did you mean DANUBE_RAFT_ENDPOINTS?")
 
 
-def test_every_option_variable_is_known_to_the_node():
+def test_node_recognizes_the_environment_variable_of_every_option():
     """If this fails, add the new variables to CLI_VARIABLES in danube_raft/config/variables.py."""
     names = option_variables()
     assert f"{PREFIX}GET_LIMIT" in names
     assert unknown_variable_warnings(dict.fromkeys(names, "1")) == []
 
 
-def test_no_option_variable_collides_with_kubernetes():
+def test_no_option_variable_collides_with_kubernetes_service_variables():
     assert [name for name in option_variables() if is_service_variable(name.removeprefix(PREFIX))] == []
 
 

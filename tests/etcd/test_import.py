@@ -341,7 +341,7 @@ def test_import_follows_revocations_in_etcd(start_etcd, node, local_store):
     assert local_store.roles()["changed"] == [{"access": "read", "key": "a", "end": None}]
     assert "roles" not in local_store.users()["deleted"]
     assert list(copy.report["not_copied"]) == ["removal of user deleted"]
-    assert list(copy.lines())[-1] == "authentication is disabled in etcd"
+    assert list(copy.report_lines())[-1] == "authentication is disabled in etcd"
     assert run_import(node, etcd)["auth"]["need_password"] == ["changed"]
 
 

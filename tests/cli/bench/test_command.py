@@ -68,7 +68,7 @@ def run_bench(run, mode, *arguments):
     )
 
 
-def test_put_mode_uses_sessions_and_baseline_workload(run_fake, node):
+def test_put_benchmark_uses_sessions_and_the_requested_keys_and_values(run_fake, node):
     result = run_bench(run_fake, "put", "--value-size", "10")
     assert (result.code, result.err) == (0, "")
     figures = result.json
@@ -97,7 +97,7 @@ def test_put_mode_uses_sessions_and_baseline_workload(run_fake, node):
 
 
 @pytest.mark.parametrize("mode", ["put", "get", "watch"])
-def test_run_preserves_other_keys_and_deletes_its_own(run, mode):
+def test_benchmark_deletes_its_own_keys_and_preserves_others(run, mode):
     with BroadcastingNode() as node, MetadataStore(node.endpoint) as store:
         store.put("/topics/default/t0", "a user's")
         assert run_bench(run, mode, "--endpoints", node.endpoint).code == 0
@@ -111,7 +111,7 @@ def test_runs_with_keep_option_reuse_the_same_keys(run_fake, node):
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_run_deletes_its_keys_after_the_last_put(run_fake, node, signal_number):
+def test_interrupted_benchmark_deletes_its_keys_after_the_last_put(run_fake, node, signal_number):
     def interrupt(_):
         os.kill(os.getpid(), signal_number)
 
@@ -129,8 +129,8 @@ def test_failed_cleanup_warns_with_the_delete_command(run_fake, node):
     assert re.search(CLEANUP_WARNING, result.err)
 
 
-def test_interrupted_run_does_not_wait_for_unresponsive_nodes(run_fake, node, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_MS", 50)
+def test_interrupted_benchmark_does_not_wait_for_unresponsive_nodes(run_fake, node, monkeypatch):
+    monkeypatch.setattr("danube_raft_cli.bench.keyspace.INTERRUPTED_CLEANUP_TIMEOUT_MS", 50)
     node.script += [lambda _: os.kill(os.getpid(), signal.SIGINT)] + [DROP] * 999
     result = run_bench(run_fake, "put", "--timeout", "1h")
     assert (result.code, result.out) == (130, "")
@@ -156,14 +156,14 @@ def test_rejected_request_is_counted_not_retried_and_fails_run(run_fake, node):
     assert "5 requests failed, the first with Overloaded: full" in result.err
 
 
-def test_lost_response_aborts_the_run(run_fake, node):
+def test_lost_response_aborts_the_benchmark(run_fake, node):
     node.script += [DROP] * 2
     result = run_bench(run_fake, "put", "--timeout", "1s")
     assert (result.code, result.out) == (1, "")
     assert "2 requests got no response within 1 s" in result.err
 
 
-def test_duplicate_response_aborts_the_run(run_fake, node):
+def test_duplicate_response_aborts_the_benchmark(run_fake, node):
     def reply_twice(request):
         return 2 * codec.pack((1, request[wire.REQUEST_ID], 0, 1, 1, 1, 2, 2, 1, None))
 
@@ -173,7 +173,7 @@ def test_duplicate_response_aborts_the_run(run_fake, node):
     assert "is waiting for request" in result.err
 
 
-def test_malformed_response_aborts_the_run(run_fake, node):
+def test_malformed_response_aborts_the_benchmark(run_fake, node):
     node.script.append(lambda _: b"\xc1")
     result = run_bench(run_fake, "put")
     assert result.code == 1
@@ -244,17 +244,17 @@ class CreditRequiringNode(BroadcastingNode):
 
 
 @pytest.mark.parametrize("held_kind", ["answer", "events"])
-def test_watchers_send_keep_alive_credit(run, monkeypatch, held_kind):
+def test_watchers_send_flow_control_credit_as_keep_alive(run, monkeypatch, held_kind):
     """Credit is sent while puts are in flight, and also while only events are outstanding."""
-    monkeypatch.setattr("danube_raft_cli.bench.load.KEEP_ALIVE_S", 0.0)
-    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 30.0)
+    monkeypatch.setattr("danube_raft_cli.bench.load.KEEP_ALIVE_INTERVAL_S", 0.0)
+    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_IDLE_TIMEOUT_S", 30.0)
     with CreditRequiringNode(held_kind) as node:
         result = run_bench(run, "watch", "--watchers", "2", "--endpoints", node.endpoint, "--timeout", "30s")
         assert (result.code, result.err) == (0, "")
 
 
-def test_missing_events_fail_the_run(run, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_SILENCE_S", 0.2)
+def test_missing_watch_events_fail_the_benchmark(run, monkeypatch):
+    monkeypatch.setattr("danube_raft_cli.bench.command.WATCH_IDLE_TIMEOUT_S", 0.2)
     with BroadcastingNode() as node:
         node.mute_after = 50
         result = run_bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
@@ -263,7 +263,7 @@ def test_missing_events_fail_the_run(run, monkeypatch):
         assert "watchers received only 245 of 480 events" in result.err
 
 
-def test_watch_error_fails_the_run(run, threads):
+def test_watch_error_fails_the_benchmark(run, threads):
     with BroadcastingNode() as node:
         node.mute_after = 0
 
@@ -277,7 +277,7 @@ def test_watch_error_fails_the_run(run, threads):
         assert "Compacted" in result.err
 
 
-def test_duplicate_event_fails_the_run(run):
+def test_duplicate_watch_event_fails_the_benchmark(run):
     class DuplicatingNode(BroadcastingNode):
         def _stream(self, watch, tails):
             super()._stream(watch, tails * 2)

@@ -109,7 +109,7 @@ def test_compressed_snapshot_is_read_from_stdin(run, uncompressed_file, monkeypa
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_restore_and_import_read_archives(run_live, store_file, tmp_path, kind):
+def test_restore_and_import_read_compressed_files(run_live, store_file, tmp_path, kind):
     file = store_file(SUPPORTED[kind](extract_real_file(tmp_path).read_bytes()))
     assert run_live("restore", "/many/100", "--from", file, "--yes").code == 0
     assert run_live("delete", "/many/100").out.strip() != "0"
@@ -117,7 +117,7 @@ def test_restore_and_import_read_archives(run_live, store_file, tmp_path, kind):
 
 
 @pytest.mark.parametrize("text", UNSUPPORTED)
-def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp_path, text):
+def test_unsupported_archive_format_is_named_and_not_called_corrupt(run, store_file, tmp_path, text):
     file = store_file(UNSUPPORTED[text](save_snapshot(tmp_path).read_bytes()))
     result = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file)
     assert (result.code, text in result.err, file in result.err) == (2, True, True)
@@ -139,7 +139,7 @@ def test_import_of_snapshot_suggests_restore_command(run, uncompressed_file, sto
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_error_distinguishes_the_archive_from_its_content(run, uncompressed_file, store_file, kind):
+def test_error_distinguishes_corrupt_archive_from_corrupt_snapshot(run, uncompressed_file, store_file, kind):
     pack, data = SUPPORTED[kind], uncompressed_file.read_bytes()
     for content, text in (
         (pack(data)[:-30], "the {kind} file {file} is truncated"),
@@ -160,13 +160,13 @@ def test_decompression_stops_at_the_size_limit(kind):
         next(chunks)
 
 
-def test_value_that_imitates_tar_does_not_hide_a_snapshot():
+def test_snapshot_containing_tar_magic_is_not_detected_as_tar():
     data = archive.MAGIC.ljust(257) + b"ustar"
     assert archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT) is None
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip", "stored zip"])
-def test_corrupt_archive_never_yields_other_content(tmp_path, kind):
+def test_corrupt_archive_is_rejected_or_extracts_the_original_bytes(tmp_path, kind):
     intact_archive, rng, rejected_count = SUPPORTED[kind](DUMP), random.Random(kind), 0
     variants = [intact_archive[:size] for size in range(4, len(intact_archive))]
     variants += [

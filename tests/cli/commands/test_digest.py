@@ -78,27 +78,27 @@ def test_diverged_node_is_named_with_exit_code_1(run_digest):
 @pytest.mark.parametrize(
     "hashes", [(MAJORITY_HASH, DIVERGED_HASH), (MAJORITY_HASH, DIVERGED_HASH, MAJORITY_HASH, DIVERGED_HASH)]
 )
-def test_no_node_is_blamed_without_a_majority(run_digest, hashes):
+def test_no_node_is_reported_as_diverged_without_a_majority_hash(run_digest, hashes):
     result = run_digest(FakeStore(*hashes))
     assert result.code == 1
     assert "DIFFERS" not in result.out
     assert result.out.count("no majority") == len(hashes)
 
 
-def test_missing_report_times_out_and_shows_no_hash(run_digest):
+def test_digest_times_out_and_shows_no_hash_for_silent_member(run_digest):
     result = run_digest(FakeStore(MAJORITY_HASH, MAJORITY_HASH, None), "--wait", "50ms")
     assert result.code == 1
     assert result.out.splitlines()[2] == f"3 {ADDRESS} no hash"
 
 
-def test_reports_accumulate_across_polls(run_digest):
+def test_digest_reports_of_members_accumulate_across_polls(run_digest):
     store = FakeStore(MAJORITY_HASH, MAJORITY_HASH, MAJORITY_HASH)
     store.forgets_reports = True
     assert run_digest(store, "--wait", "5s").code == 0
     assert store.poll_count == 3
 
 
-def test_json_and_table_output_include_verdicts(run_digest):
+def test_digest_json_and_table_output_show_whether_each_node_agrees(run_digest):
     result = run_digest(FakeStore(MAJORITY_HASH, DIVERGED_HASH, MAJORITY_HASH), "--output", "json")
     assert result.code == 1
     assert result.json["index"] == 9
@@ -190,7 +190,7 @@ def test_digest_succeeds_during_an_automatic_digest(run_digest, make_timed_store
         assert store.now - started_at < 3 * max(hash_s) + 2
 
 
-def test_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_store):
+def test_skipped_digest_request_uses_result_of_concurrent_digest(run_digest, make_timed_store):
     store = make_timed_store(3, 3, 3)
 
     def start_competing_digest():
@@ -203,7 +203,7 @@ def test_skipped_request_joins_the_concurrent_digest(run_digest, make_timed_stor
     assert store.now < 4
 
 
-def test_later_digest_does_not_hide_a_difference(run_digest, make_timed_store):
+def test_later_digest_does_not_hide_an_earlier_hash_mismatch(run_digest, make_timed_store):
     store = make_timed_store(0.2, 0.2, 0.2)
     store.jobs[3][0] = 0.5
     store.diverged_hashes = {(2, 1)}
@@ -224,7 +224,7 @@ def test_digest_is_retried_for_busy_but_not_for_down_member(run_digest, make_tim
     assert store.index == digests
 
 
-def test_retries_back_off_while_a_member_never_reports(run_digest, make_timed_store):
+def test_digest_retries_back_off_while_a_member_reports_no_hash(run_digest, make_timed_store):
     store = make_timed_store(0.1, 0.1, 1_000)
     assert run_digest(store).code == 1
     assert store.index == 6

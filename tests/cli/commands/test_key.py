@@ -43,7 +43,7 @@ def is_admin_key_for(user, nodes):
     )
 
 
-def test_key_new_writes_matching_files_with_mode_600(run, directory):
+def test_key_new_writes_matching_cluster_and_admin_keys_with_mode_600(run, directory):
     result = run("key", "new")
     assert (result.code, result.err) == (0, "")
     assert [text.partition(" contains ")[0] for text in result.out.splitlines()] == ["cluster.key", "admin.key"]
@@ -84,7 +84,7 @@ def test_key_next_and_switch_rotate_the_cluster_key(run, key_dir):
     assert path.stat().st_mode & 0o777 == 0o640, "a node may read it through its group"
 
 
-def test_key_refresh_follows_each_rotation_step(run, key_dir):
+def test_key_refresh_updates_access_key_file_at_each_rotation_step(run, key_dir):
     """The nodes accept the old key, both keys, both in reverse order, and finally only the new key."""
     (user,) = read_admin_keys(key_dir)
     run("key", "next", "cluster.key")

@@ -157,7 +157,7 @@ def test_ttl_accepts_duration_units(run_fake, node, text, ms):
     assert node.requests_for("put_with_ttl")[0][wire.ARGS + 2] == ms
 
 
-def test_put_json_output_has_revision_version_and_previous(run_fake):
+def test_put_json_output_has_revision_version_and_previous_record(run_fake):
     assert run_fake("put", "/k", "1", "-o", "json").json == {"key": "/k", "revision": 2, "version": 1}
     fields = run_fake("put", "/k", "2", "--prev", "-o", "json").json
     assert (fields["version"], fields["previous"]["value"]) == (2, 1)
@@ -269,7 +269,7 @@ def test_cas_with_wrong_argument_count_is_usage_error(run_fake, node, arguments)
     assert not node.requests
 
 
-def test_next_id_prints_first_id_of_the_block(run_fake):
+def test_next_id_prints_the_first_of_the_allocated_ids(run_fake):
     assert run_fake("next-id", "topics").out == "1\n"
     assert run_fake("next-id", "topics", "--count", "10", "-o", "json").json == {
         "counter": "topics",

@@ -50,7 +50,7 @@ def test_lock_serializes_commands_and_returns_their_exit_codes(live_node, run_li
     assert (result.code, result.err) == (3, "error: lock '/lock/turns' is not held\n")
 
 
-def test_broken_lock_kills_command_that_ignores_sigterm(live_node, run_live, spawn_cli):
+def test_forced_lock_release_kills_command_that_ignores_sigterm(live_node, run_live, spawn_cli):
     script = "trap '' TERM; sleep 1000 & echo $$ $!; wait; wait"
     holder = spawn_cli("elect", "/lock/broken", "--value", "b1", "--ttl", "3s", "--", "sh", "-c", script)
     processes = [psutil.Process(int(pid)) for pid in read_line(holder).split()]
@@ -100,7 +100,7 @@ def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, s
     assert run_live("lock", "/lock/signal", "--wait", "0", "--", "true").code == 0
 
 
-def test_killing_the_holder_kills_its_command(live_node, run_live, spawn_cli):
+def test_killing_the_lock_holder_kills_its_command(live_node, run_live, spawn_cli):
     """The command must exit before the lease expires and the next waiter acquires the lock."""
     script = "echo $$ ${DANUBE_RAFT_LOCK_KEY##*/}; exec sleep 1000"
     holder = spawn_cli("lock", "/lock/killed", "--ttl", "2s", "--", "sh", "-c", script)
@@ -139,7 +139,7 @@ def test_missing_command_exits_127_without_locking(run):
     assert run("lock", "/a").code == run("lock", "/a", "--who", "--", "true").code == 2
 
 
-def test_holder_without_value_is_shown_by_lease_id(live_node, run_live):
+def test_lock_holder_without_value_is_shown_by_lease_id(live_node, run_live):
     with MetadataStore(live_node.endpoint) as store:
         lease = store.lease_grant(60_000)
         assert store.try_lock("/lock/unnamed", lease)

@@ -25,7 +25,7 @@ def test_members_table_starts_with_raft_address(run_fake):
     assert run_fake("members", "-o", "json").json == [{**MEMBER, "version": None}]
 
 
-def test_members_lists_each_version_or_unknown(run_fake, node, monkeypatch):
+def test_members_lists_the_version_of_each_node_or_unknown(run_fake, node, monkeypatch):
     """The version is unknown for a node of release 0.1.0 and for a node that is down."""
     status = {"node_id": 3, "role": "leader", "version": "7.8.9"}
     with FakeNode() as old_node:
@@ -50,7 +50,7 @@ def test_member_list_from_non_leader_prints_warning(run_fake, node, monkeypatch)
     assert result.err.startswith("warning: the leader did not respond")
 
 
-def test_history_lists_time_action_address_id_and_reason(run_fake):
+def test_member_history_lists_time_action_address_id_and_reason(run_fake):
     header, row = run_fake("members", "--history").out.splitlines()
     assert header.split() == ["TIME", "ACTION", "RAFT", "ADDR", "NODE", "ID", "REASON"]
     assert row.split() == ["2023-11-14T22:13:20Z", "added", "host3:7650", "3", "members", "add"]
@@ -84,7 +84,7 @@ WAITS = [
 ]
 
 
-def test_each_new_wait_reason_is_printed_to_stderr(run_fake, node):
+def test_membership_change_prints_each_new_wait_reason_to_stderr(run_fake, node):
     node.member_change_waits.extend(WAITS)
     result = run_fake("members", "add", "h:1")
     assert result.out == "host3:7650 (node 3) is a voter now\n"
@@ -103,7 +103,7 @@ def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypa
     assert result.err == f"{clear}host3:7650 {clear}host3:7650 {clear}host3:7650 {clear}"
 
 
-def test_change_timeout_reports_the_wait_reason(run_fake, node):
+def test_membership_change_timeout_reports_what_it_waited_for(run_fake, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 10_000)
     result = run_fake("members", "--timeout", "1s", "add", "h:1")
     assert (result.code, result.out) == (5, "")
@@ -119,7 +119,7 @@ def test_change_timeout_reports_the_wait_reason(run_fake, node):
         (errors.InvalidArgument("h:1 is a client address"), 2),
     ],
 )
-def test_rejected_change_is_not_retried(run_fake, node, error, code):
+def test_rejected_membership_change_is_not_retried(run_fake, node, error, code):
     node.script.append(error)
     result = run_fake("members", "remove", "h:1")
     assert (result.code, result.out) == (code, "")
@@ -133,7 +133,7 @@ def test_empty_node_argument_is_usage_error(run_fake, node):
     assert node.requests == []
 
 
-def test_group_options_apply_to_the_subcommand(run, node):
+def test_options_of_members_command_apply_to_its_subcommand(run, node):
     result = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
     assert result.json["node_id"] == 3
     assert node.requests_for("members") == [], "the member list was not requested"

@@ -249,7 +249,7 @@ def test_recover_rejects_directory_in_use(run, tmp_path):
 
 
 @pytest.mark.parametrize(("initialised", "leader", "code"), [(True, 3, 2), (True, 0, 0), (False, 3, 0)])
-def test_recover_is_rejected_if_a_seed_has_a_leader(run, tmp_path, monkeypatch, initialised, leader, code):
+def test_recover_is_rejected_if_a_seed_node_has_a_leader(run, tmp_path, monkeypatch, initialised, leader, code):
     info = NodeInfo(3, CLUSTER, "h:1", "h:2", (), initialised, leader, 1)
     monkeypatch.setattr(
         "danube_raft.node.transport.peer_probe.probe_seeds",
@@ -327,7 +327,7 @@ def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
     assert (f"`chown -R USER {tmp_path / 'data'}`" in result.out) == (os.geteuid() == 0)
 
 
-def test_recover_warns_of_a_diverged_state_and_drops_its_marker(run, tmp_path):
+def test_recover_warns_of_diverged_state_and_clears_divergence_marker(run, tmp_path):
     path = build_data_dir(tmp_path / "data")
     SnapshotDir(path / "snapshots", CLUSTER).mark_diverged(35)
     out, _ = run_recover(run, path)

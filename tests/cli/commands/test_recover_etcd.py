@@ -43,7 +43,7 @@ def test_truncated_etcd_file_creates_no_data_directory(recover, tmp_path):
     assert (result.code, "truncated" in result.err, (tmp_path / "data").exists()) == (11, True, False)
 
 
-def test_unsupported_keys_are_skipped_only_on_request(recover, tmp_path):
+def test_unsupported_etcd_keys_are_skipped_only_with_skip_option(recover, tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/danube-raft/users/eve", b"1")
     result = recover(file.save())

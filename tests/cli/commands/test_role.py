@@ -58,7 +58,7 @@ def test_password_user_is_managed_without_access_key(run_checked, tmp_path):
     assert "role missing does not exist" in run_checked("user", "grant-role", "plain", "missing", code=3).err
 
 
-def test_invalid_password_or_path_adds_no_user(run_checked):
+def test_user_add_with_invalid_password_or_read_path_adds_no_user(run_checked):
     for stdin, cause in ((b"\n", "empty"), (b"a\nb\n", "one line"), (b"x" * 73, "72 bytes")):
         assert cause in run_checked("user", "add", "u", "--password", stdin=stdin, code=2).err
     run_checked("user", "add", NAME, "--no-key", "--read", "/a", code=2)

@@ -45,7 +45,7 @@ def test_corrupt_snapshot_prints_one_line_and_exits_11(run, tmp_path):
         assert result.err.count("\n") == 1
 
 
-def test_valid_checksums_with_invalid_state_are_corrupt(run, tmp_path):
+def test_snapshot_with_valid_checksums_but_invalid_state_is_corrupt(run, tmp_path):
     """The checksums cover the bytes that were written, but do not show that they form a valid state."""
     writer = SnapshotWriter(tmp_path, SnapshotMeta(5, 1, 3))
     writer.write(b"\1nonsense")
@@ -55,7 +55,7 @@ def test_valid_checksums_with_invalid_state_are_corrupt(run, tmp_path):
     assert result.err.startswith(f"error: Corrupt: snapshot {writer.path}: the snapshot matches its checksums, but ")
 
 
-def test_header_index_that_differs_from_state_is_corrupt(run, tmp_path):
+def test_snapshot_whose_header_index_differs_from_state_is_corrupt(run, tmp_path):
     """The log would continue from the header's index, and the state from its own."""
     machine = old_machine()
     writer = SnapshotWriter(tmp_path, SnapshotMeta(machine.applied_index + 1, 2, OLD_CLUSTER))

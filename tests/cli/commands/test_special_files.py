@@ -21,7 +21,7 @@ def write_staged(file, data):
     return staged_path
 
 
-def test_symlink_is_kept_and_its_target_is_written(tmp_path):
+def test_snapshot_save_keeps_symlink_and_writes_its_target(tmp_path):
     for name, target in (("new", "later"), ("old", "there")):
         (tmp_path / name).symlink_to(target)
     (tmp_path / "there").write_bytes(b"old")
@@ -60,7 +60,7 @@ def test_broken_pipe_raises_disk_failed():
     os.close(write_fd)
 
 
-def test_device_is_written_and_not_replaced():
+def test_snapshot_save_writes_to_device_file_without_replacing_it():
     write_staged(Path("/dev/null"), b"snapshot")
     assert stat.S_ISCHR(Path("/dev/null").stat().st_mode)
 

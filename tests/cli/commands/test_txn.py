@@ -88,7 +88,7 @@ def test_txn_compares_json_values_and_preserves_digits(txn, live_node):
         ({"compare": [{"key": "/a", "version": "1"}]}, "compare[0]: the expected version must be an integer"),
     ],
 )
-def test_txn_error_names_the_invalid_item(txn, transaction, message):
+def test_txn_error_names_the_invalid_condition_or_step(txn, transaction, message):
     result = txn(transaction)
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert message in result.err
@@ -128,7 +128,7 @@ def test_range_condition_with_null_end_is_unbounded(txn):
     assert txn({"compare": [{"start": "/unbounded/a", "end": None, "version": 0}]}).code == 1
 
 
-def test_value_relations_require_compare_bytes(txn):
+def test_greater_than_condition_on_value_requires_compare_bytes_option(txn):
     assert txn({"then": [{"put": "/compared/a", "value": "b"}]}).code == 0
     nested = {"compare": [{"prefix": "/compared/", "value": "b"}]}
     transaction = {"compare": [{"key": "/compared/a", "value": "a", "relation": ">"}], "then": [{"txn": nested}]}

@@ -62,7 +62,7 @@ def flip_bit(path, offset):
     path.write_bytes(data)
 
 
-def test_verify_falls_back_to_memory_without_temp_directory(run, data, monkeypatch):
+def test_verify_uses_shared_memory_if_temp_directory_is_missing(run, data, monkeypatch):
     """A container may have a read-only file system. If memory is unavailable too, the error names the remedy."""
     missing_dir = str(data / "not-there")
     with monkeypatch.context() as patch:
@@ -107,7 +107,7 @@ def test_corrupt_snapshot_is_reported_and_older_one_is_used(run, data):
     assert result.out.endswith("\ndamaged: see above\n")
 
 
-def test_purged_log_without_intact_snapshot_cannot_start(run, data):
+def test_verify_fails_for_purged_log_without_intact_snapshot(run, data):
     """The report names the remedy, so that the operator need not start the node to find it."""
     flip_bit(snapshot_path(data, 30), 150)
     snapshot_path(data, 20).unlink()
@@ -180,7 +180,7 @@ def test_snapshots_without_log_are_corrupt(run, data):
     assert "the durable mark shows that it held entries" in verify_parts(run, data, 11)["log"][1]
 
 
-def test_missing_log_and_mark_are_not_mistaken_for_new_node(run, data):
+def test_missing_log_and_durable_mark_are_not_mistaken_for_new_node(run, data):
     for name in ("log", "snapshots"):
         shutil.rmtree(data / name)
     (data / "mark").unlink()
@@ -206,7 +206,7 @@ def test_durable_mark_detects_truncated_log(run, data, tmp_path):
     assert "it will rejoin its cluster under a new node ID" in parts["mark"][1]
 
 
-def test_missing_or_unreadable_mark_is_reported(run, data):
+def test_missing_or_unreadable_durable_mark_is_reported(run, data):
     (data / "mark").write_bytes(b"\0" * 8_192)
     assert "both copies" in verify_parts(run, data, 11)["mark"][1]
     (data / "mark").unlink()

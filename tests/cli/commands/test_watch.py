@@ -56,7 +56,7 @@ def test_json_output_is_one_object_per_line(node, watch):
     )
 
 
-def test_exec_runs_for_each_change_until_it_fails(node, watch):
+def test_watch_runs_exec_command_for_each_change_until_it_fails(node, watch):
     """The error names the revision to resume from, so that no change is missed."""
     command = 'echo "$DANUBE_RAFT_EVENT $DANUBE_RAFT_EVENT_KEY $(cat)"; test $DANUBE_RAFT_EVENT_REVISION != 3'
     process = watch("/a", "--prefix", "--latest", "--exec", command)

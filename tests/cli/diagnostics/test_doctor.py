@@ -146,7 +146,7 @@ def test_quorum_check_escalates_as_voters_fail(healthy_survey):
 
 
 @pytest.mark.parametrize(("age_s", "count"), [(60, 0), (7_200, 1)])
-def test_learner_becomes_a_warning_after_an_hour(healthy_survey, age_s, count):
+def test_doctor_warns_of_learner_not_promoted_within_an_hour(healthy_survey, age_s, count):
     healthy_survey.nodes[2].member["kind"] = "learner"
     healthy_survey.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
     assert ["members promote host3:7650" in finding.step for finding in problems_and_warnings(healthy_survey)] == [
@@ -165,7 +165,7 @@ def test_election_cause_comes_from_the_previous_leader(healthy_survey):
     assert "host2:7750 lost the leadership: a sync took 1.4 s" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_nodes_of_release_0_1_skip_checks_without_warning(healthy_survey):
+def test_doctor_skips_checks_for_release_0_1_nodes_without_warning(healthy_survey):
     for node in healthy_survey.nodes:
         node.diagnostics = {}
         del node.status["version"], node.status["feature_level"]
@@ -173,7 +173,7 @@ def test_nodes_of_release_0_1_skip_checks_without_warning(healthy_survey):
     assert "rights" in [finding.check for finding in checks.run_checks(healthy_survey)]
 
 
-def test_doctor_reports_checks_of_a_real_node(run_live):
+def test_doctor_prints_check_results_for_a_running_node(run_live):
     results_by_check = {finding["check"]: finding for finding in run_live("doctor", "--output", "json").json}
     assert results_by_check["nodes"]["level"] == "ok"
     assert results_by_check["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
@@ -210,7 +210,7 @@ def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypa
     assert "\x1b" not in output
 
 
-def test_crash_after_transfer_is_not_reported_as_transfer(healthy_survey):
+def test_crash_after_leadership_transfer_is_reported_as_election_cause(healthy_survey):
     healthy_survey.nodes[0].diagnostics["elections"] = [
         (9_000, 2, "lost", "this node lost the leadership: it handed over")
     ]
@@ -267,7 +267,7 @@ def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, prob
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
-def test_quorum_loss_is_listed_first_and_hedged_unless_voters_are_down(
+def test_quorum_loss_is_listed_first_and_certain_only_if_voters_are_down(
     healthy_survey, probe_result, raft_port, expected_suffix
 ):
     healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
@@ -296,14 +296,14 @@ def test_responding_voters_without_leader_are_a_problem(healthy_survey):
     )
 
 
-def test_open_raft_port_suggests_waiting_for_seed_nodes(healthy_survey):
+def test_node_with_only_raft_port_open_is_diagnosed_as_awaiting_seeds(healthy_survey):
     make_unresponsive(healthy_survey.nodes[1], raft_port=PORT_OPEN, reachable=False)
     finding = problems_and_warnings(healthy_survey)[0]
     assert "its Raft port is open" in finding.text
     assert "waiting for its seed nodes" in finding.step
 
 
-def test_ambiguous_states_get_no_destructive_advice(healthy_survey):
+def test_doctor_never_advises_discarding_data_if_cause_is_uncertain(healthy_survey):
     healthy_survey.nodes[1].status |= {
         "leader_id": 0,
         "missing": "host3:7650 (node 3)",
@@ -322,7 +322,7 @@ def test_ambiguous_states_get_no_destructive_advice(healthy_survey):
     assert_no_destructive_advice(healthy_survey)
 
 
-def test_just_exited_member_is_not_blamed_on_client_advertise(healthy_survey):
+def test_just_exited_member_is_reported_as_down_not_as_misconfigured(healthy_survey):
     leader, exited_node = healthy_survey.nodes[:2]
     exited_node.member["client_addr"], exited_node.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
     leader.member["client_addr"] = leader.endpoint
@@ -345,7 +345,7 @@ def test_doctor_warns_of_lost_acknowledged_entries_for_a_day(healthy_survey):
     assert finding.text.startswith("host3:7750 lost log entries that it had acknowledged (up to index 9)")
 
 
-def test_doctor_reports_a_conflict_until_the_member_serves_again(healthy_survey):
+def test_doctor_reports_log_conflict_until_member_serves_clients_again(healthy_survey):
     healthy_survey.nodes[1].diagnostics["history_conflicts"] = [(1_000, 3, 7)]
     assert not problems_and_warnings(healthy_survey)
     healthy_survey.nodes[2].status, healthy_survey.nodes[2].diagnostics = {}, {}
@@ -358,7 +358,7 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(healthy_survey)
     ]
 
 
-def test_conflict_on_majority_does_not_advise_empty_directory(healthy_survey):
+def test_doctor_does_not_advise_wiping_a_majority_with_conflicting_logs(healthy_survey):
     healthy_survey.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
     for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics = {}, {}

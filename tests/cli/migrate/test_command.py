@@ -82,7 +82,7 @@ def test_import_rejects_oversized_or_unnamed_counters(run_live, tmp_path):
 
 
 @pytest.mark.parametrize("prefixes", [(b"/users/",), (b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")])
-def test_import_counts_each_user_once_with_or_without_copies(run_live, tmp_path, prefixes):
+def test_import_counts_each_user_once_even_if_its_record_is_duplicated(run_live, tmp_path, prefixes):
     file = tmp_path / "export.json"
     file.write_text(dump_text(*(dump_entry(prefix + b"ann", User().to_json()) for prefix in prefixes)))
     assert run_live("import", str(file), "-o", "json").json["users"] == 1
@@ -116,7 +116,7 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
         assert [record.raw for record in store.get_prefix("/whole/line")] == [b""]
 
 
-def test_keys_only_dump_is_rejected_without_empty_values(live_node, run_live, tmp_path):
+def test_keys_only_dump_is_rejected_without_empty_values_option(live_node, run_live, tmp_path):
     """`etcdctl get --keys-only` prints the same as for empty values."""
     file = tmp_path / "keys.json"
     file.write_text(dump_text({"key": dump_entry(b"/keys-only", b"")["key"], "version": 1}))
@@ -187,7 +187,7 @@ def test_invalid_dump_is_usage_error(run, tmp_path, text):
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
 
 
-def test_rejected_write_is_reported_as_failure_not_uncertain(run_live, tmp_path, monkeypatch):
+def test_rejected_import_write_exits_1_and_warns_of_incomplete_import(run_live, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft_cli.migrate.dump_format.rejection_reason", lambda *_: None)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [dump_entry(b"/rejected/large", bytes(1_600_000))]}))

@@ -72,7 +72,7 @@ def test_keys_and_leases_are_copied(run_live, live_node, etcd):
         assert [target_store.lease_time_to_live(each).ttl_ms for each in (lease, empty_lease)] == [60_000, 50_000]
 
 
-def test_follow_copies_changes_until_ctrl_c(spawn_cli, live_node, etcd):
+def test_follow_option_copies_etcd_changes_until_ctrl_c(spawn_cli, live_node, etcd):
     address, source_store, _ = etcd
     source_store.put("/if/a", b"1")
     source_store.put("/if/b", b"1")
@@ -144,7 +144,7 @@ def test_unreachable_etcd_is_named_in_error(run_live, live_node):
 
 
 @pytest.mark.parametrize("rejected_by", ["program", "cluster"])
-def test_rejected_update_removes_the_old_value(import_parts, monkeypatch, rejected_by):
+def test_import_deletes_copied_key_if_target_rejects_its_new_value(import_parts, monkeypatch, rejected_by):
     _, target_store, copy = import_parts
     if rejected_by == "cluster":
         monkeypatch.setattr(etcd_copy, "rejection_reason", lambda *_: None)
@@ -155,13 +155,13 @@ def test_rejected_update_removes_the_old_value(import_parts, monkeypatch, reject
     assert copy.rejected == {}
 
 
-def test_stalled_watch_stops_its_thread(import_parts, etcd, monkeypatch):
+def test_stalled_etcd_watch_raises_error_and_stops_its_thread(import_parts, etcd, monkeypatch):
     source, _, copy = import_parts
     follower = live_import.EtcdFollower(source, copy)
     follower.complete_copy()
     follower.close()
-    monkeypatch.setattr(live_import, "POLL_S", 0.01)
-    monkeypatch.setattr(live_import, "STALLED_S", 0.05)
+    monkeypatch.setattr(live_import, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(live_import, "STALL_TIMEOUT_S", 0.05)
     monkeypatch.setattr(source, "revision", lambda: etcd[1].revision() + 1)
     threads_before = set(threading.enumerate())
     with pytest.raises(EtcdRequestError, match="stalled"):

@@ -9,12 +9,12 @@ from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order,
 QUEUE_ITEM = b"/order/queue/17000000000000000%02d"
 
 
-def test_ordinary_keys_and_keys_of_one_lease_share_batches():
+def test_unleased_keys_and_keys_of_one_lease_share_a_transaction():
     changes = [KeyChange(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
     assert [len(batch) for batch in split_into_batches(changes)] == [128, 128]
 
 
-def test_waiters_and_recreated_keys_start_a_new_transaction():
+def test_lock_waiters_and_recreated_keys_start_a_new_transaction():
     holder, waiter, deletion = (
         KeyChange(b"job/20", b"", 0x20),
         KeyChange(b"job/10", b"", 0x10),
@@ -23,12 +23,12 @@ def test_waiters_and_recreated_keys_start_a_new_transaction():
     assert list(split_into_batches([holder, waiter, deletion, holder])) == [[holder], [waiter, deletion], [holder]]
 
 
-def test_waiters_are_deleted_before_the_holder():
+def test_lock_waiters_are_deleted_before_the_lock_holder():
     changes = recreate_in_order([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 
-def test_import_and_reimport_preserve_create_and_mod_order(run_live, live_node, tmp_path):
+def test_import_and_reimport_preserve_create_and_mod_revision_order(run_live, live_node, tmp_path):
     def import_and_rank(*rows):
         kvs = [
             {"key": base64.b64encode(key).decode(), "value": "MQ==", "lease": lease}

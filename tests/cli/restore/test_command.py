@@ -177,7 +177,7 @@ def test_restore_skips_expired_leases_and_locks(run_live, store, prefix, monkeyp
     )
 
 
-def test_keys_of_another_live_lease_require_include_leased(run_live, store, prefix):
+def test_restoring_keys_of_another_lease_requires_include_leased_option(run_live, store, prefix):
     old_leader, new_leader = (store.lease_grant(3_600_000) for _ in range(2))
     store.put(prefix + "config", b"good")
     store.put(prefix + "leader", b"a", lease=old_leader)
@@ -193,7 +193,7 @@ def test_keys_of_another_live_lease_require_include_leased(run_live, store, pref
     assert (result.code, read_state(store, prefix), "cannot be fully undone" in result.out) == (0, original_state, True)
 
 
-def test_rejected_key_is_named_and_the_others_are_restored(run_live, store, prefix, monkeypatch):
+def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, store, prefix, monkeypatch):
     lease = store.lease_grant(3_600_000)
     store.put(prefix + "a", b"1", lease=lease)
     revision = str(store.put(prefix + "b", b"1").revision)
@@ -205,7 +205,7 @@ def test_rejected_key_is_named_and_the_others_are_restored(run_live, store, pref
     assert result.out.endswith("restored: 1 created, 0 changed, 0 deleted, 1 skipped\n")
 
 
-def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
+def test_preview_warns_of_no_undo_if_writes_exceed_history_max_bytes(run, tmp_path):
     with embedded_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
         store.put("/a", "x" * 5_000)
         backup = str(tmp_path / "backup.snap")
@@ -215,7 +215,7 @@ def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
     assert result.json["undo_limits"] == ["history"]
 
 
-def test_oversized_key_in_etcd_backup_is_not_deleted(run_live, store, prefix, tmp_path, monkeypatch):
+def test_restore_keeps_key_whose_value_in_etcd_backup_is_oversized(run_live, store, prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
     file = etcd_files.EditableFile(etcd_files.extract_real_file(tmp_path))
     file.put(prefix.encode() + b"large", bytes(10_001))
@@ -291,7 +291,7 @@ def write_legacy_checkpoint(store, prefix, revision, names):
     path.write_bytes(content + hashlib.sha256(content).digest())
 
 
-def test_readable_revision_takes_precedence_over_checkpoint(run_live, store, prefix, checkpoints):
+def test_restore_ignores_checkpoint_if_revision_is_not_compacted(run_live, store, prefix, checkpoints):
     revision, original_state = modify_keys(store, prefix)
     write_legacy_checkpoint(store, prefix, int(revision), ["gone"])
     assert (run_live("restore", prefix, "--revision", revision, "-y").code, read_state(store, prefix)) == (
@@ -329,7 +329,7 @@ def test_restore_works_without_writable_state_directory(run_live, store, prefix,
     assert (result.code, read_state(store, prefix), "XDG_STATE_HOME" in result.err) == (0, original_state, True)
 
 
-def test_queue_items_keep_their_order(run_live, store, prefix):
+def test_restore_preserves_the_order_of_etcd_queue_items(run_live, store, prefix):
     keys = [f"{prefix}17000000000000000{n:02}" for n in (3, 1, 2)]
     for key in keys:
         store.put(key, b"item")
@@ -410,7 +410,7 @@ def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
         (("history", "/a", "--from-revision", "999999999"), "is at revision"),
     ],
 )
-def test_invalid_source_fails_with_cause_and_no_output(run_live, arguments, cause):
+def test_invalid_revision_or_backup_fails_with_cause_and_no_output(run_live, arguments, cause):
     result = run_live(*arguments)
     assert result.code != 0
     assert (result.out, cause in result.err) == ("", True), result.err
@@ -435,7 +435,7 @@ def test_history_lists_puts_and_deletes(run_live, store, prefix):
     assert (result.code, result.out, "use --prefix" in result.err) == (0, "", True)
 
 
-def test_history_starts_after_the_compaction(run, other_node):
+def test_history_lists_only_changes_after_the_compaction_revision(run, other_node):
     endpoint, store = other_node
     revisions = [store.put("/a", b"%d" % n).revision for n in range(3)]
     store.compact(revisions[1])

@@ -69,7 +69,7 @@ def test_server_requires_token_and_loopback_host(server):
     assert fetch(server.address, Host="attacker.example:80")[0] == 404
 
 
-def test_browser_gets_private_file_instead_of_the_token(run_live, spawn_cli, tmp_path):
+def test_browser_is_launched_with_private_redirect_file_not_token_url(run_live, spawn_cli, tmp_path):
     browser = tmp_path / "browser"
     browser.write_text('#!/bin/sh\necho "$1"\n')
     browser.chmod(0o700)
@@ -127,7 +127,7 @@ def test_port_in_use_suggests_another_port(run_live, server):
 
 
 @pytest.mark.parametrize("page_entries", [1, 3, 100])
-def test_folder_pages_list_every_entry_once_with_its_count(api, store, monkeypatch, page_entries):
+def test_paginated_folder_lists_every_entry_once_with_its_key_count(api, store, monkeypatch, page_entries):
     monkeypatch.setattr(api_module, "PAGE_ENTRIES", page_entries)
     rng = random.Random(page_entries)
     keys = {bytes(rng.choices(b"a./0\xff", k=rng.randint(1, 4))) for _ in range(60)}
@@ -258,7 +258,7 @@ def test_deleted_key_is_listed_and_restored_unless_changed(api, store):
     assert store.get(key).raw == b"4"
 
 
-def test_value_with_compacted_write_can_be_restored(api, store):
+def test_deleted_value_can_be_restored_after_its_put_was_compacted(api, store):
     store.put("/ui/old", b"1")
     store.put("/ui/old", b"2")
     store.compact(store.put("/ui/other", b"1").revision)
@@ -307,7 +307,7 @@ def test_restore_rejects_released_lock_key(api, store):
     assert store.get(key) is None
 
 
-def test_restore_does_not_move_a_counter_back(api, store):
+def test_restore_does_not_decrease_a_counter(api, store):
     store.allocate_monotonic_id("ui")
     last_id = store.allocate_monotonic_id("ui")
     newest, older = api.history({"key": "/counters/ui"})["versions"][:2]
