@@ -4,8 +4,8 @@
 //! writes is replicated and fsynced. A caller that just got a response is probably about to send again, so a frame
 //! waits while the send queue grows, and until the callers have collected the results of their writes.
 //!
-//! The wait is bounded by one full frame and by `DELAY_MAX`. A sequential caller never waits, because it collects each
-//! result before it sends the next request.
+//! The wait is bounded by one full frame and by `BATCH_DELAY_MAX`. A sequential caller never waits, because it collects
+//! each result before it sends the next request.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::session::lock_mutex;
 use crate::wire::FRAME_REQUESTS_MAX;
 
 /// The longest time that a message waits for others to share its frame.
-const DELAY_MAX: Duration = Duration::from_millis(5);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Accompanies the result of a write until its caller collects it.
 pub(crate) type UncollectedResult = watch::Receiver<()>;
@@ -33,17 +33,20 @@ impl Batching {
     }
 
     /// Waits until a frame should be sent. `queue_length` returns the number of messages behind the first.
-    pub async fn wait(&self, queue_length: impl Fn() -> usize) {
+    pub async fn wait_for_batch(&self, queue_length: impl Fn() -> usize) {
         if queue_length() == 0 && lock_mutex(&self.0).is_closed() {
             // The caller is probably sequential, and a yield costs a system call.
             return;
         }
-        let deadline = Instant::now() + DELAY_MAX;
-        let mut previous_length = usize::MAX;
-        while previous_length != queue_length() && queue_length() < FRAME_REQUESTS_MAX && Instant::now() < deadline {
-            previous_length = queue_length();
-            let results = lock_mutex(&self.0).clone();
-            if timeout_at(deadline, results.closed()).await.is_err() {
+        let deadline = Instant::now() + BATCH_DELAY_MAX;
+        let mut previous_queue_length = usize::MAX;
+        while previous_queue_length != queue_length()
+            && queue_length() < FRAME_REQUESTS_MAX
+            && Instant::now() < deadline
+        {
+            previous_queue_length = queue_length();
+            let uncollected_results = lock_mutex(&self.0).clone();
+            if timeout_at(deadline, uncollected_results.closed()).await.is_err() {
                 // Stop counting these results, so that an unpolled future delays only one frame.
                 *lock_mutex(&self.0) = watch::Sender::default();
             }
@@ -65,19 +68,19 @@ mod tests {
     /// Measures a wait on the paused clock.
     async fn measure_delay(batching: &Batching) -> Duration {
         let started = Instant::now();
-        batching.wait(|| 0).await;
+        batching.wait_for_batch(|| 0).await;
         started.elapsed()
     }
 
     #[tokio::test]
     async fn single_message_is_sent_without_yielding() {
         let batching = Batching::default();
-        assert_eq!(batching.wait(|| 0).now_or_never(), Some(()));
-        assert_eq!(batching.wait(|| 1).now_or_never(), None);
+        assert_eq!(batching.wait_for_batch(|| 0).now_or_never(), Some(()));
+        assert_eq!(batching.wait_for_batch(|| 1).now_or_never(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn frame_waits_until_results_are_collected() {
+    async fn batching_delays_a_frame_until_callers_collect_write_results() {
         let batching = Batching::default();
         assert_eq!(measure_delay(&batching).await, Duration::ZERO);
         let (result, collect_delay) = (batching.track_result(), Duration::from_millis(1));
@@ -89,10 +92,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unpolled_future_delays_only_one_frame() {
+    async fn unpolled_write_future_delays_only_one_outgoing_frame() {
         let batching = Batching::default();
         let _result = batching.track_result();
-        assert_eq!(measure_delay(&batching).await, DELAY_MAX);
+        assert_eq!(measure_delay(&batching).await, BATCH_DELAY_MAX);
         assert_eq!(measure_delay(&batching).await, Duration::ZERO);
     }
 
@@ -107,14 +110,14 @@ mod tests {
         tokio::select! {
             biased;
             () = produce => {}
-            () = batching.wait(|| length.get()) => {}
+            () = batching.wait_for_batch(|| length.get()) => {}
         }
         length.get()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wait_is_bounded_while_the_queue_keeps_growing() {
+    async fn batching_delay_is_bounded_while_the_send_queue_keeps_growing() {
         assert_eq!(measure_batch_size(Duration::ZERO).await, FRAME_REQUESTS_MAX);
-        assert_eq!(measure_batch_size(DELAY_MAX / 5).await, 6);
+        assert_eq!(measure_batch_size(BATCH_DELAY_MAX / 5).await, 6);
     }
 }

@@ -12,13 +12,13 @@ use crate::call::{Reply, Request};
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
-use crate::key::{Keyring, Secret, Source};
+use crate::key::{KeySource, Keyring, Secret};
 use crate::record::{LeaseInfo, Listing, PutResult, Record, SwapResult};
 use crate::transaction::{Outcome, Transaction};
 use crate::wire::{nil_or, Arguments};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-const SESSION: &str = "session";
+const SESSION_CONSISTENCY: &str = "session";
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Consistency {
 impl Consistency {
     fn name(self) -> &'static str {
         match self {
-            Consistency::Session => SESSION,
+            Consistency::Session => SESSION_CONSISTENCY,
             Consistency::Linearizable => "linearizable",
             Consistency::Stale => "stale",
         }
@@ -49,7 +49,7 @@ pub struct Builder {
     endpoints: String,
     timeout: Duration,
     consistency: Consistency,
-    key: Source,
+    key_source: KeySource,
 }
 
 impl Builder {
@@ -67,17 +67,17 @@ impl Builder {
 
     /// Sets the access key, given as the contents of a key file.
     pub fn key(mut self, text: impl Into<String>) -> Builder {
-        self.key = Source::Text(Secret(text.into()));
+        self.key_source = KeySource::Text(Secret(text.into()));
         self
     }
 
     /// Reads the access key from a file. An empty path disables authentication and encryption.
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Builder {
         let path = path.into();
-        self.key = if path.as_os_str().is_empty() {
-            Source::Nothing
+        self.key_source = if path.as_os_str().is_empty() {
+            KeySource::Nothing
         } else {
-            Source::File(path)
+            KeySource::File(path)
         };
         self
     }
@@ -91,7 +91,7 @@ impl Builder {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
         }
-        let keyring = Keyring::new(self.key)?;
+        let keyring = Keyring::new(self.key_source)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
         Ok(Client(Arc::new(Dispatcher::new(
             endpoints,
@@ -139,7 +139,7 @@ impl Client {
             endpoints: endpoints.to_owned(),
             timeout: DEFAULT_TIMEOUT,
             consistency: Consistency::default(),
-            key: Source::default(),
+            key_source: KeySource::default(),
         }
     }
 
@@ -148,7 +148,7 @@ impl Client {
     }
 
     /// Runs an operation of several steps on the I/O thread. `operation` receives a clone of this client.
-    pub(crate) async fn on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F + Send + 'static) -> Result<T>
+    pub(crate) async fn run_on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F + Send + 'static) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
@@ -197,12 +197,12 @@ impl Client {
         loop {
             let mut reply = self.0.call(request.clone()).await?;
             reply.result.next();
-            let (token, revision) = (reply.result.next(), reply.result.read_u64()?);
+            let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
             count += reply.result.read_u64()?;
-            if token.is_nil() {
+            if page_token.is_nil() {
                 return Ok(count);
             }
-            advance_to_next_page(&mut request, token, revision, reply.cluster_id);
+            advance_to_next_page(&mut request, page_token, revision, reply.cluster_id);
         }
     }
 
@@ -226,7 +226,7 @@ impl Client {
             client: self,
             key,
             value: value.into(),
-            previous: false,
+            with_previous: false,
             lease: 0,
             ttl: None,
         }
@@ -306,7 +306,7 @@ impl Client {
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
         let reply = self.send_request("txn", transaction.arguments()).await?;
-        transaction.read(reply.result, reply.revision)
+        transaction.read_outcome(reply.result, reply.revision)
     }
 
     /// Discards the history before `revision`.
@@ -335,7 +335,7 @@ impl Client {
     /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
     /// fails.
     pub async fn renew_lease(&self, lease: u64) -> Result<()> {
-        check_renewal(
+        check_renewal_reply(
             self.send_request("lease_keep_alive", vec![Value::Array(vec![lease.into()])])
                 .await?,
             lease,
@@ -373,7 +373,7 @@ impl Client {
 }
 
 /// Checks a keep-alive response, which reports a TTL of 0 for a lease that does not exist.
-pub(crate) fn check_renewal(mut reply: Reply, lease: u64) -> Result<()> {
+pub(crate) fn check_renewal_reply(mut reply: Reply, lease: u64) -> Result<()> {
     match reply.result.read_array()?.map(|mut ttls| ttls.read_u64()) {
         Some(Ok(ttl)) if ttl > 0 => Ok(()),
         _ => Err(Error::Rejected(
@@ -413,7 +413,7 @@ pub struct Put<'a> {
     client: &'a Client,
     key: &'a str,
     value: Vec<u8>,
-    previous: bool,
+    with_previous: bool,
     lease: u64,
     ttl: Option<Duration>,
 }
@@ -437,7 +437,7 @@ impl<'a> Put<'a> {
 
     /// Requests the key's previous record, which is returned in [`PutResult::previous`].
     pub fn with_previous(mut self) -> Put<'a> {
-        self.previous = true;
+        self.with_previous = true;
         self
     }
 }
@@ -448,16 +448,19 @@ impl<'a> IntoFuture for Put<'a> {
 
     fn into_future(self) -> RequestFuture<'a, PutResult> {
         Box::pin(async move {
-            let (key, value, previous) = (self.key.into(), self.value.into(), self.previous.into());
+            let (key, value, with_previous) = (self.key.into(), self.value.into(), self.with_previous.into());
             let mut reply = match (self.ttl, self.lease) {
                 (None, lease) => {
                     self.client
-                        .send_request("put", vec![key, value, previous, lease.into()])
+                        .send_request("put", vec![key, value, with_previous, lease.into()])
                         .await?
                 }
                 (Some(ttl), 0) => {
                     self.client
-                        .send_request("put_with_ttl", vec![key, value, milliseconds(ttl)?.into(), previous])
+                        .send_request(
+                            "put_with_ttl",
+                            vec![key, value, milliseconds(ttl)?.into(), with_previous],
+                        )
                         .await?
                 }
                 _ => return Err(Error::invalid("a put cannot have both a lease and a TTL")),
@@ -577,7 +580,7 @@ impl<'a> Range<'a> {
         Pages {
             client: self.client,
             request: Some(self.request(false)),
-            remaining: self.limit,
+            remaining_records: self.limit,
             revision: 0,
             cluster_id: 0,
         }
@@ -600,10 +603,10 @@ impl<'a> Range<'a> {
 }
 
 /// Turns `request` into the request for the next page. All pages are read at the revision of the first page.
-fn advance_to_next_page(request: &mut Request, token: Value, revision: u64, cluster_id: u64) {
-    (request.arguments[2], request.arguments[3], request.cluster_id) = (token, revision.into(), cluster_id);
+fn advance_to_next_page(request: &mut Request, page_token: Value, revision: u64, cluster_id: u64) {
+    (request.arguments[2], request.arguments[3], request.cluster_id) = (page_token, revision.into(), cluster_id);
     // The client has seen that revision, so a session read makes a lagging node wait until it has caught up.
-    request.consistency = Some(SESSION);
+    request.consistency = Some(SESSION_CONSISTENCY);
 }
 
 impl<'a> IntoFuture for Range<'a> {
@@ -629,7 +632,7 @@ impl<'a> IntoFuture for Range<'a> {
 pub struct Pages<'a> {
     client: &'a Client,
     request: Option<Request>,
-    remaining: Option<usize>,
+    remaining_records: Option<usize>,
     revision: u64,
     cluster_id: u64,
 }
@@ -646,16 +649,16 @@ impl Pages<'_> {
         };
         let mut reply = self.client.0.call(request.clone()).await?;
         let mut records = reply.result.read_rows(Record::read)?;
-        let (token, revision) = (reply.result.next(), reply.result.read_u64()?);
+        let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
         (self.revision, self.cluster_id) = (revision, reply.cluster_id);
-        if let Some(remaining) = &mut self.remaining {
-            records.truncate(*remaining);
-            *remaining -= records.len();
+        if let Some(remaining_records) = &mut self.remaining_records {
+            records.truncate(*remaining_records);
+            *remaining_records -= records.len();
         }
-        if token.is_nil() || self.remaining == Some(0) {
+        if page_token.is_nil() || self.remaining_records == Some(0) {
             self.request = None;
         } else {
-            advance_to_next_page(request, token, revision, reply.cluster_id);
+            advance_to_next_page(request, page_token, revision, reply.cluster_id);
         }
         Ok(Some(records))
     }

@@ -63,7 +63,7 @@ pub(crate) struct Message {
     pub id: u64,
     pub body: Vec<u8>,
     pub expected_responses: ExpectedResponses,
-    pub token: SendToken,
+    pub send_token: SendToken,
     pub notifier: Sender<Notification>,
 }
 
@@ -84,7 +84,7 @@ impl Connection {
         };
         let has_connected = connection.has_connected.clone();
         tokio::spawn(async move {
-            serve(endpoint, keyring, &batching, messages, &has_connected).await;
+            run_connection(endpoint, keyring, &batching, messages, &has_connected).await;
             drop(io_thread);
         });
         connection
@@ -109,29 +109,31 @@ impl Connection {
     }
 }
 
-async fn serve(
+async fn run_connection(
     endpoint: Arc<str>,
     keyring: Arc<Keyring>,
     batching: &Batching,
     mut messages: UnboundedReceiver<Message>,
     has_connected: &AtomicBool,
 ) {
-    let pending = PendingRequests::default();
+    let pending_requests = PendingRequests::default();
     // The first message of the next frame.
     let mut deferred_message = None;
     let failure = match connect(&endpoint, &keyring).await {
         Ok((writer, reader)) => {
             has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
-                failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending) => failure,
-                failure = receive_all(reader, &pending) => failure,
+                failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending_requests) => {
+                    failure
+                }
+                failure = receive_all(reader, &pending_requests) => failure,
             }
         }
         Err(failure) => failure,
     };
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
-    for (id, (notifier, _)) in lock_mutex(&pending.0).requests.drain() {
+    for (id, (notifier, _)) in lock_mutex(&pending_requests.0).requests.drain() {
         notifier.send(Notification::Lost(id, failure.clone()));
     }
     let report_loss = |message: Message| {
@@ -151,21 +153,21 @@ async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Read
             "cannot resolve {host:?} ({error}); check the host name and the DNS settings"
         ))
     })?;
-    let (key, source) = keyring.key_for(endpoint);
-    let attempts: Vec<_> = addresses
+    let (key, key_source) = keyring.key_for_endpoint(endpoint);
+    let connect_attempts: Vec<_> = addresses
         .map(|address| {
-            let (key, source) = (key.as_ref(), &*source);
+            let (key, key_source) = (key.as_ref(), &*key_source);
             Box::pin(async move {
                 let stream = TcpStream::connect(address).await?;
                 configure_socket(&stream)?;
-                perform_handshake(stream, key, source).await
+                perform_handshake(stream, key, key_source).await
             })
         })
         .collect();
-    if attempts.is_empty() {
+    if connect_attempts.is_empty() {
         return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
-    let failure = match timeout(CONNECT_TIMEOUT_MAX, select_ok(attempts)).await {
+    let failure = match timeout(CONNECT_TIMEOUT_MAX, select_ok(connect_attempts)).await {
         Ok(Ok((halves, _))) => return Ok(halves),
         Ok(Err(failure)) => failure,
         Err(_) => Failure::Lost(format!("timed out connecting to {endpoint}")),
@@ -198,13 +200,13 @@ fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
 
 /// The requests that are waiting for responses, by request ID.
 #[derive(Debug, Default)]
-struct PendingRequests(Mutex<PendingTable>);
+struct PendingRequests(Mutex<PendingRequestTable>);
 
 #[derive(Debug, Default)]
-struct PendingTable {
+struct PendingRequestTable {
     requests: HashMap<u64, (Sender<Notification>, ExpectedResponses)>,
     /// The table size at which abandoned requests are removed.
-    sweep_at: usize,
+    sweep_threshold: usize,
 }
 
 impl PendingRequests {
@@ -213,9 +215,9 @@ impl PendingRequests {
             return;
         }
         let mut table = lock_mutex(&self.0);
-        if table.requests.len() >= table.sweep_at {
+        if table.requests.len() >= table.sweep_threshold {
             table.requests.retain(|_, (notifier, _)| !notifier.is_closed());
-            table.sweep_at = 2 * table.requests.len() + FRAME_REQUESTS_MAX;
+            table.sweep_threshold = 2 * table.requests.len() + FRAME_REQUESTS_MAX;
         }
         table
             .requests
@@ -225,14 +227,14 @@ impl PendingRequests {
     fn deliver(&self, response: Response) {
         let mut table = lock_mutex(&self.0);
         let id = response.id;
-        let is_last = match table.requests.get(&id) {
+        let is_last_response = match table.requests.get(&id) {
             Some((notifier, expected_responses)) => {
-                let is_last = *expected_responses == ExpectedResponses::One || response.result.is_err();
-                !notifier.send(Notification::Response(response)) || is_last
+                let is_last_response = *expected_responses == ExpectedResponses::One || response.result.is_err();
+                !notifier.send(Notification::Response(response)) || is_last_response
             }
             None => false,
         };
-        if is_last {
+        if is_last_response {
             table.requests.remove(&id);
         }
     }
@@ -244,34 +246,36 @@ async fn send_all(
     batching: &Batching,
     messages: &mut UnboundedReceiver<Message>,
     deferred_message: &mut Option<Message>,
-    pending: &PendingRequests,
+    pending_requests: &PendingRequests,
 ) -> Failure {
     loop {
-        let mut next = match deferred_message.take() {
+        let mut next_message = match deferred_message.take() {
             Some(message) => Some(message),
             None => messages.recv().await,
         };
-        if next.is_none() {
+        if next_message.is_none() {
             return Failure::Lost("the client was closed".to_owned());
         }
-        batching.wait(|| messages.len()).await;
+        batching.wait_for_batch(|| messages.len()).await;
         let mut frame = Vec::new();
-        let (mut count, now) = (0, Instant::now());
-        while let Some(mut message) = next.take() {
-            if count == FRAME_REQUESTS_MAX || (count > 0 && frame.len() + message.body.len() > FRAME_BYTES_MAX) {
+        let (mut message_count, now) = (0, Instant::now());
+        while let Some(mut message) = next_message.take() {
+            if message_count == FRAME_REQUESTS_MAX
+                || (message_count > 0 && frame.len() + message.body.len() > FRAME_BYTES_MAX)
+            {
                 *deferred_message = Some(message);
                 break;
             }
-            if message.token.claim() {
-                count += 1;
-                pending.add(&message);
+            if message.send_token.claim() {
+                message_count += 1;
+                pending_requests.add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
                 message.notifier.send_without_waking(Notification::Sent(now));
                 frame.append(&mut message.body);
             }
-            next = messages.try_recv().ok();
+            next_message = messages.try_recv().ok();
         }
-        if count > 0 {
+        if message_count > 0 {
             if let Err(error) = writer.send(&frame).await {
                 return error.into();
             }
@@ -279,17 +283,17 @@ async fn send_all(
     }
 }
 
-async fn receive_all(mut reader: Reader, pending: &PendingRequests) -> Failure {
+async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests) -> Failure {
     let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
             Ok(frame) => frame,
             Err(failure) => return failure,
         };
-        let mut remainder = &*frame;
-        while !remainder.is_empty() {
-            match Response::decode(&mut remainder) {
-                Ok(response) => pending.deliver(response),
+        let mut undecoded_bytes = &*frame;
+        while !undecoded_bytes.is_empty() {
+            match Response::decode(&mut undecoded_bytes) {
+                Ok(response) => pending_requests.deliver(response),
                 Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
             }
         }
@@ -306,13 +310,13 @@ async fn receive_all(mut reader: Reader, pending: &PendingRequests) -> Failure {
 pub(crate) mod tests {
     use super::*;
     use crate::inbox::Inbox;
-    use crate::key::Source;
+    use crate::key::KeySource;
     use crate::wire::zmtp::tests::{accept, listen};
 
     const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
     fn open(endpoint: &str) -> Connection {
-        let keyring = Arc::new(Keyring::new(Source::Nothing).unwrap());
+        let keyring = Arc::new(Keyring::new(KeySource::Nothing).unwrap());
         Connection::open(endpoint.into(), keyring, Arc::default(), IoThread::default())
     }
 
@@ -321,7 +325,7 @@ pub(crate) mod tests {
             id,
             body: vec![0xc0; size],
             expected_responses: ExpectedResponses::One,
-            token: SendToken::default(),
+            send_token: SendToken::default(),
             notifier: inbox.sender(),
         }
     }
@@ -365,12 +369,12 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn withdrawn_message_is_not_sent() {
+    async fn message_withdrawn_from_the_send_queue_is_not_sent() {
         let (listener, endpoint) = listen().await;
         let connection = open(&endpoint);
         let mut inbox = Inbox::new();
         let withdrawn_message = message(1, 10, &inbox);
-        assert!(withdrawn_message.token.claim());
+        assert!(withdrawn_message.send_token.claim());
         assert!(connection.send(withdrawn_message) && connection.send(message(2, 3, &inbox)));
         let (_writer, mut reader) = accept(&listener).await;
         assert_eq!(reader.receive().await.unwrap().len(), 3);
@@ -387,14 +391,14 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn abandoned_requests_are_swept_from_the_table() {
-        let pending = PendingRequests::default();
+    async fn abandoned_requests_are_removed_from_the_pending_table() {
+        let pending_requests = PendingRequests::default();
         let inbox = Inbox::new();
-        pending.add(&message(0, 1, &inbox));
+        pending_requests.add(&message(0, 1, &inbox));
         for id in 1..=10_000 {
-            pending.add(&message(id, 1, &Inbox::new()));
+            pending_requests.add(&message(id, 1, &Inbox::new()));
         }
-        let table = lock_mutex(&pending.0);
+        let table = lock_mutex(&pending_requests.0);
         assert!(table.requests.contains_key(&0) && table.requests.len() <= 2 * FRAME_REQUESTS_MAX);
     }
 

@@ -20,47 +20,47 @@ use crate::error::{Error, Reason, Result};
 use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
-use crate::session::{lock_mutex, Session, Write};
+use crate::session::{lock_mutex, InFlightWrite, Session};
 use crate::state;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
 
 /// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
 /// window saves CPU time.
-const WRITES_MAX: usize = 1_024;
+const IN_FLIGHT_WRITE_WEIGHT_MAX: usize = 1_024;
 /// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would
 /// time out while they wait in the node.
 const HEAVY_WRITE_WEIGHT: u32 = 4;
 /// A write is large if its key and values together exceed this size.
-const LIGHT_WRITE_BYTES: usize = 1_024;
+const LIGHT_WRITE_BYTES_MAX: usize = 1_024;
 /// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
-const LOCKS_MAX: usize = 16_384;
+const IN_FLIGHT_LOCKS_MAX: usize = 16_384;
 /// Lease renewals have their own limit so that they do not wait behind a backlog of reads.
-const RENEWALS_MAX: usize = 1_024;
-const OTHER_REQUESTS_MAX: usize = 1_024;
+const IN_FLIGHT_RENEWALS_MAX: usize = 1_024;
+const IN_FLIGHT_OTHER_REQUESTS_MAX: usize = 1_024;
 /// The maximum number of watches per connection. A node accepts up to 1,000.
-const WATCHES_MAX: usize = 500;
+const WATCHES_PER_CONNECTION_MAX: usize = 500;
 /// The maximum timeout, 24 days. Much longer deadlines could overflow the clock.
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 24 * 60 * 60);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 24 * 60 * 60);
 /// The timeout for fetching an endpoint's cluster ID.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request that a node of another cluster rejected.
-const MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
+const CLUSTER_MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The arguments of an empty range read, which needs no permission. The response carries the current revision and
 /// confirms that the node serves reads.
 pub(crate) fn empty_range_arguments() -> Arguments {
-    let (nil, disabled, empty) = (Value::Nil, Value::Boolean(false), Value::from(""));
+    let (nil, false_value, empty_string) = (Value::Nil, Value::Boolean(false), Value::from(""));
     vec![
-        empty.clone(),
+        empty_string.clone(),
         nil.clone(),
         nil.clone(),
         nil,
-        disabled.clone(),
-        disabled.clone(),
-        disabled,
-        empty.clone(),
-        empty,
+        false_value.clone(),
+        false_value.clone(),
+        false_value,
+        empty_string.clone(),
+        empty_string,
     ]
 }
 
@@ -78,8 +78,8 @@ pub(crate) struct Dispatcher {
     last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     write_permits: Semaphore,
     lock_permits: Semaphore,
-    renewal_permits: Semaphore,
-    other_permits: Semaphore,
+    lease_renewal_permits: Semaphore,
+    other_request_permits: Semaphore,
 }
 
 impl fmt::Debug for Dispatcher {
@@ -95,16 +95,16 @@ impl Dispatcher {
             io_thread: IoThread::default(),
             session: Session::new(),
             endpoints,
-            timeout: timeout.min(TIMEOUT_MAX),
+            timeout: timeout.min(REQUEST_TIMEOUT_MAX),
             consistency,
             keyring: Arc::new(keyring),
             batching: Arc::default(),
             connections: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
-            write_permits: Semaphore::new(WRITES_MAX),
-            lock_permits: Semaphore::new(LOCKS_MAX),
-            renewal_permits: Semaphore::new(RENEWALS_MAX),
-            other_permits: Semaphore::new(OTHER_REQUESTS_MAX),
+            write_permits: Semaphore::new(IN_FLIGHT_WRITE_WEIGHT_MAX),
+            lock_permits: Semaphore::new(IN_FLIGHT_LOCKS_MAX),
+            lease_renewal_permits: Semaphore::new(IN_FLIGHT_RENEWALS_MAX),
+            other_request_permits: Semaphore::new(IN_FLIGHT_OTHER_REQUESTS_MAX),
         }
     }
 
@@ -130,7 +130,7 @@ impl Dispatcher {
         let connections = pool.entry(endpoint.clone()).or_default();
         if let Some(connection) = connections
             .iter()
-            .find(|connection| connection.handle_count() <= WATCHES_MAX)
+            .find(|connection| connection.handle_count() <= WATCHES_PER_CONNECTION_MAX)
         {
             return connection.clone();
         }
@@ -176,17 +176,17 @@ impl Dispatcher {
                 Box::pin(self.discover_cluster(deadline)).await?;
             }
             request.timeout = time_left(deadline);
-            let result = self.run(&self.endpoints, &request, CONNECT_TIMEOUT).await;
+            let result = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await;
             let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
                 return result;
             };
             // The request had no effect. A retry may go to another endpoint, or to another cluster.
             let has_switched_cluster = ![0, self.session.cluster_id()].contains(&request.cluster_id);
             // Retry only if there is time for a response. Otherwise a rejected write would become Uncertain.
-            if has_switched_cluster || time_left(deadline) <= 2 * MISMATCH_RETRY_DELAY {
+            if has_switched_cluster || time_left(deadline) <= 2 * CLUSTER_MISMATCH_RETRY_DELAY {
                 return result;
             }
-            sleep(MISMATCH_RETRY_DELAY).await;
+            sleep(CLUSTER_MISMATCH_RETRY_DELAY).await;
         }
     }
 
@@ -195,10 +195,10 @@ impl Dispatcher {
     pub async fn discover_members(&self, time_limit: Duration) {
         let mut request = self.request("members", Vec::new());
         request.timeout = DISCOVERY_TIMEOUT.min(time_limit).max(Duration::from_millis(1));
-        let Ok(mut reply) = self.run(&self.endpoints, &request, CONNECT_TIMEOUT).await else {
+        let Ok(mut reply) = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await else {
             return;
         };
-        let (Value::Array(members), is_leader_view) = (reply.result.next(), reply.result.next()) else {
+        let (Value::Array(members), is_from_leader) = (reply.result.next(), reply.result.next()) else {
             return;
         };
         let addresses: Vec<String> = members
@@ -208,7 +208,7 @@ impl Dispatcher {
             .filter_map(|(_, address)| address.as_str().map(str::to_owned))
             .collect();
         self.endpoints.add_members(&addresses);
-        if is_leader_view.as_bool() != Some(true) {
+        if is_from_leader.as_bool() != Some(true) {
             self.endpoints.deprioritize(self.endpoints.preferred_index());
         }
     }
@@ -239,10 +239,11 @@ impl Dispatcher {
 
     /// Fetches the cluster IDs of the configured endpoints or, if none responds, of the discovered endpoints.
     async fn query_endpoints(&self, connect_timeout: Duration, time_limit: Duration) -> Vec<EndpointStatus> {
-        let names = self.endpoints.names();
+        let endpoint_names = self.endpoints.names();
         let configured_count = self.endpoints.configured_count();
-        for indexes in [0..configured_count, configured_count..names.len()] {
-            let queries = indexes.map(|index| self.query_endpoint(index, &names[index], connect_timeout, time_limit));
+        for indexes in [0..configured_count, configured_count..endpoint_names.len()] {
+            let queries =
+                indexes.map(|index| self.query_endpoint(index, &endpoint_names[index], connect_timeout, time_limit));
             // From this host, a member's advertised address may lead to a node of another cluster.
             let is_trusted = |status: &EndpointStatus| {
                 status.index < configured_count || status.cluster_id == self.session.cluster_id()
@@ -271,7 +272,7 @@ impl Dispatcher {
         let mut request = self.request("leadership_poll", Vec::new());
         (request.timeout, request.is_single_attempt) = (DISCOVERY_TIMEOUT.min(time_limit), true);
         let endpoint = Endpoints::new(vec![name.clone()]);
-        let mut reply = self.run(&endpoint, &request, connect_timeout).await.ok()?;
+        let mut reply = self.run_attempts(&endpoint, &request, connect_timeout).await.ok()?;
         Some(EndpointStatus {
             index,
             cluster_id: reply.cluster_id,
@@ -281,12 +282,12 @@ impl Dispatcher {
     }
 
     /// Waits until the request is within the client's concurrency limits, and assigns the serial of a write.
-    async fn admit(&self, request: &Request) -> (SemaphorePermit<'_>, Option<Write<'_>>) {
+    async fn acquire_permits(&self, request: &Request) -> (SemaphorePermit<'_>, Option<InFlightWrite<'_>>) {
         let permits = match request.op {
             _ if request.is_write() => self.write_permits.acquire_many(write_weight(request)),
             "lock" => self.lock_permits.acquire_many(1),
-            "lease_keep_alive" => self.renewal_permits.acquire_many(1),
-            _ => self.other_permits.acquire_many(1),
+            "lease_keep_alive" => self.lease_renewal_permits.acquire_many(1),
+            _ => self.other_request_permits.acquire_many(1),
         };
         let permits = permits.await.expect("the semaphores are never closed");
         if request.is_write() {
@@ -297,27 +298,32 @@ impl Dispatcher {
     }
 
     /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
-    async fn run(&self, endpoints: &Endpoints, request: &Request, connect_timeout: Duration) -> Result<Reply> {
+    async fn run_attempts(&self, endpoints: &Endpoints, request: &Request, connect_timeout: Duration) -> Result<Reply> {
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
-        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, self.admit(request)).await else {
+        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, self.acquire_permits(request)).await
+        else {
             let message = "the request was not sent: this client has too many requests in flight".to_owned();
             return Err(Error::Rejected(Reason::Overloaded, message));
         };
         let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
         let mut inbox = Inbox::new();
-        let mut queued: Option<QueuedAttempt> = None;
+        let mut queued_attempt: Option<QueuedAttempt> = None;
         loop {
             // The call times out only here, after everything that has arrived was processed below.
-            if queued.is_none() {
+            if queued_attempt.is_none() {
                 let now = Instant::now();
                 call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
-                queued = call.next(now)?.map(|attempt| self.enqueue(attempt, &inbox));
+                queued_attempt = call
+                    .next_attempt(now)?
+                    .map(|attempt| self.enqueue_attempt(attempt, &inbox));
             }
             loop {
-                let until = queued.as_ref().map_or(call.wait_until, |queued| queued.check_at);
-                match receive_until(until, inbox.receive()).await {
+                let wake_at = queued_attempt
+                    .as_ref()
+                    .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
+                match receive_until(wake_at, inbox.receive()).await {
                     Some(Notification::Sent(sent_at)) => {
-                        queued = None;
+                        queued_attempt = None;
                         call.on_sent(sent_at);
                     }
                     Some(Notification::Response(response)) => {
@@ -326,39 +332,43 @@ impl Dispatcher {
                         }
                     }
                     Some(Notification::Lost(id, failure)) => {
-                        queued = queued.filter(|queued| queued.id != id);
+                        queued_attempt = queued_attempt.filter(|queued_attempt| queued_attempt.id != id);
                         call.on_connection_failure(id, failure, Instant::now())?;
                     }
                     None => break,
                 }
             }
-            let Some(unsent) = &mut queued else { continue };
-            let (now, is_connected) = (Instant::now(), self.is_connected(&unsent.endpoint));
-            let limit = if is_connected {
-                unsent.send_until
-            } else {
-                unsent.connect_until
+            let Some(unsent_attempt) = &mut queued_attempt else {
+                continue;
             };
-            if now < limit {
-                unsent.check_at = limit;
-            } else if let Some(withdrawn) = queued.take_if(|queued| queued.token.claim()) {
+            let (now, is_connected) = (Instant::now(), self.is_connected(&unsent_attempt.endpoint));
+            let attempt_deadline = if is_connected {
+                unsent_attempt.send_deadline
+            } else {
+                unsent_attempt.connect_deadline
+            };
+            if now < attempt_deadline {
+                unsent_attempt.next_check_at = attempt_deadline;
+            } else if let Some(withdrawn_attempt) =
+                queued_attempt.take_if(|queued_attempt| queued_attempt.send_token.claim())
+            {
                 if is_connected {
                     call.on_stalled(now);
                 } else {
-                    call.on_connection_failure(withdrawn.id, Failure::Lost(String::new()), now)?;
+                    call.on_connection_failure(withdrawn_attempt.id, Failure::Lost(String::new()), now)?;
                 }
             }
         }
     }
 
     /// Puts an attempt into the send queue of its endpoint. The connection reports on it to `inbox`.
-    fn enqueue(&self, attempt: Attempt, inbox: &Inbox<Notification>) -> QueuedAttempt {
-        let (id, token) = (attempt.id, SendToken::default());
+    fn enqueue_attempt(&self, attempt: Attempt, inbox: &Inbox<Notification>) -> QueuedAttempt {
+        let (id, send_token) = (attempt.id, SendToken::default());
         let message = Message {
             id,
             body: attempt.body,
             expected_responses: ExpectedResponses::One,
-            token: token.clone(),
+            send_token: send_token.clone(),
             notifier: inbox.sender(),
         };
         if !self.connection(&attempt.endpoint).send(message) {
@@ -369,10 +379,10 @@ impl Dispatcher {
         QueuedAttempt {
             id,
             endpoint: attempt.endpoint,
-            check_at: attempt.connect_until.min(attempt.send_until),
-            connect_until: attempt.connect_until,
-            send_until: attempt.send_until,
-            token,
+            next_check_at: attempt.connect_deadline.min(attempt.send_deadline),
+            connect_deadline: attempt.connect_deadline,
+            send_deadline: attempt.send_deadline,
+            send_token,
         }
     }
 }
@@ -382,25 +392,25 @@ struct QueuedAttempt {
     id: u64,
     endpoint: Arc<str>,
     /// When the request next checks whether the attempt was sent or has timed out.
-    check_at: Instant,
-    connect_until: Instant,
-    send_until: Instant,
-    token: SendToken,
+    next_check_at: Instant,
+    connect_deadline: Instant,
+    send_deadline: Instant,
+    send_token: SendToken,
 }
 
 impl Drop for QueuedAttempt {
     fn drop(&mut self) {
-        self.token.claim();
+        self.send_token.claim();
     }
 }
 
-/// The share of `WRITES_MAX` that a write takes.
+/// The share of `IN_FLIGHT_WRITE_WEIGHT_MAX` that a write takes.
 fn write_weight(write: &Request) -> u32 {
     let has_one_key = matches!(
         write.op,
         "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id"
     );
-    if has_one_key && payload_bytes(&write.arguments) <= LIGHT_WRITE_BYTES {
+    if has_one_key && payload_bytes(&write.arguments) <= LIGHT_WRITE_BYTES_MAX {
         1
     } else {
         HEAVY_WRITE_WEIGHT
@@ -423,7 +433,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::key::Source;
+    use crate::key::KeySource;
     use crate::wire::zmtp::tests::{accept, listen};
     use crate::wire::zmtp::Reader;
 
@@ -432,7 +442,7 @@ mod tests {
 
     fn dispatcher(names: &[&str], timeout: Duration) -> Arc<Dispatcher> {
         let endpoints = Endpoints::parse(&names.join(",")).unwrap();
-        let keyring = Keyring::new(Source::Nothing).unwrap();
+        let keyring = Keyring::new(KeySource::Nothing).unwrap();
         Arc::new(Dispatcher::new(endpoints, keyring, timeout, "session"))
     }
 
@@ -485,7 +495,7 @@ mod tests {
         let request = dispatcher.request(op, arguments);
         let mut writes: Vec<_> = (0..2_000)
             .map(|_| {
-                Box::pin(unconstrained(dispatcher.run(
+                Box::pin(unconstrained(dispatcher.run_attempts(
                     &dispatcher.endpoints,
                     &request,
                     WAIT_LIMIT,
@@ -496,17 +506,17 @@ mod tests {
         drop(writes);
         assert_eq!(
             dispatcher.write_permits.available_permits(),
-            WRITES_MAX,
+            IN_FLIGHT_WRITE_WEIGHT_MAX,
             "cancelled writes free the window"
         );
         dispatcher.session.low_water() - 1
     }
 
     #[tokio::test]
-    async fn window_admits_more_light_writes_than_heavy_writes() {
+    async fn in_flight_limit_admits_more_small_writes_than_large_writes() {
         let put = |bytes| vec!["/k".into(), Value::Binary(vec![0; bytes])];
-        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES - 2)).await, 1_024);
-        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES - 1)).await, 256);
+        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES_MAX - 2)).await, 1_024);
+        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES_MAX - 1)).await, 256);
         assert_eq!(count_admitted("delete", vec!["/k".into()]).await, 1_024);
         assert_eq!(count_admitted("delete_prefix", vec!["/k".into()]).await, 256);
     }
@@ -541,7 +551,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_timeout_does_not_wait_for_a_running_discovery() {
+    async fn request_with_short_timeout_does_not_wait_for_cluster_discovery() {
         let listeners = [listen().await, listen().await];
         let names = listeners.each_ref().map(|(_, name)| &**name);
         let dispatcher = dispatcher(&names, WAIT_LIMIT);
@@ -619,7 +629,7 @@ mod tests {
             id: 0,
             body: vec![0; 64 << 20],
             expected_responses: ExpectedResponses::Nothing,
-            token: SendToken::default(),
+            send_token: SendToken::default(),
             notifier: inbox.sender(),
         }));
         let _node = accept(&listener).await;
@@ -634,10 +644,12 @@ mod tests {
     #[tokio::test]
     async fn lease_renewal_does_not_wait_behind_reads() {
         let dispatcher = dispatcher(&["a:1"], WAIT_LIMIT);
-        dispatcher.other_permits.forget_permits(OTHER_REQUESTS_MAX);
+        dispatcher
+            .other_request_permits
+            .forget_permits(IN_FLIGHT_OTHER_REQUESTS_MAX);
         let is_admitted = |op| {
             dispatcher
-                .admit(&dispatcher.request(op, Vec::new()))
+                .acquire_permits(&dispatcher.request(op, Vec::new()))
                 .now_or_never()
                 .is_some()
         };

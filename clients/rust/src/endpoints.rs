@@ -19,65 +19,65 @@ use crate::error::{Error, Reason, Result};
 use crate::session::{lock_mutex, Session};
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(200);
+const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const PROBE_BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// The delay before the first member discovery. Short-lived clients skip discovery.
 const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+const MEMBER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The endpoints in order of preference, shared by all requests of a client.
 ///
 /// An unreachable endpoint is marked *down*. After a delay, one request probes it, and the others use it again only
 /// once it has responded. Otherwise hundreds of requests would keep connecting to a cluster that is down.
 #[derive(Debug)]
-pub(crate) struct Endpoints(Mutex<State>);
+pub(crate) struct Endpoints(Mutex<EndpointsState>);
 
 #[derive(Debug)]
-struct State {
+struct EndpointsState {
     /// The configured endpoints, followed by the discovered endpoints.
     names: Vec<Arc<str>>,
     configured_count: usize,
     /// The index of the preferred endpoint, normally the last to respond.
-    index: usize,
+    preferred_index: usize,
     has_responded: bool,
     /// Whether the client has determined which cluster to use.
     is_cluster_known: bool,
     /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
-    down: HashMap<usize, (Instant, Duration)>,
-    discover_at: Option<Instant>,
+    down_endpoints: HashMap<usize, (Instant, Duration)>,
+    next_discovery_at: Option<Instant>,
 }
 
 impl Endpoints {
     /// Parses a comma-separated list of `host:port` addresses.
     pub fn parse(list: &str) -> Result<Endpoints> {
-        let quotes = [' ', '\t', '\r', '\n', '\'', '"'];
+        let trimmed_characters = [' ', '\t', '\r', '\n', '\'', '"'];
         let names: Vec<Arc<str>> = list
             .split(',')
-            .map(|name| name.trim_matches(quotes))
+            .map(|name| name.trim_matches(trimmed_characters))
             .filter(|name| !name.is_empty())
             .map(Arc::from)
             .collect();
         if names.is_empty() {
             return Err(Error::invalid("no endpoint given: expected host:port,host:port"));
         }
-        if let Some(invalid) = names.iter().find(|name| !is_address(name)) {
+        if let Some(invalid_name) = names.iter().find(|name| !is_valid_address(name)) {
             return Err(Error::invalid(format!(
-                "invalid endpoint {invalid:?}: expected host:port with a port from 1 to 65535"
+                "invalid endpoint {invalid_name:?}: expected host:port with a port from 1 to 65535"
             )));
         }
         Ok(Endpoints::new(names))
     }
 
     pub fn new(names: Vec<Arc<str>>) -> Endpoints {
-        Endpoints(Mutex::new(State {
+        Endpoints(Mutex::new(EndpointsState {
             configured_count: names.len(),
-            index: 0,
+            preferred_index: 0,
             has_responded: false,
             // A single endpoint belongs to one cluster only.
             is_cluster_known: names.len() == 1,
-            down: HashMap::new(),
-            discover_at: None,
+            down_endpoints: HashMap::new(),
+            next_discovery_at: None,
             names,
         }))
     }
@@ -105,7 +105,7 @@ impl Endpoints {
     }
 
     pub fn preferred_index(&self) -> usize {
-        lock_mutex(&self.0).index
+        lock_mutex(&self.0).preferred_index
     }
 
     /// Whether any endpoint has ever responded.
@@ -116,11 +116,11 @@ impl Endpoints {
     /// Whether member discovery is due. The first call only starts the timer.
     pub fn should_discover_members(&self, now: Instant) -> bool {
         let mut state = lock_mutex(&self.0);
-        let is_due = state.discover_at.is_some_and(|due_at| due_at <= now);
+        let is_due = state.next_discovery_at.is_some_and(|due_at| due_at <= now);
         if is_due {
-            state.discover_at = Some(now + DISCOVERY_INTERVAL);
-        } else if state.discover_at.is_none() {
-            state.discover_at = Some(now + FIRST_DISCOVERY_DELAY);
+            state.next_discovery_at = Some(now + MEMBER_DISCOVERY_INTERVAL);
+        } else if state.next_discovery_at.is_none() {
+            state.next_discovery_at = Some(now + FIRST_DISCOVERY_DELAY);
         }
         is_due
     }
@@ -129,7 +129,7 @@ impl Endpoints {
     pub fn add_members(&self, members: &[String]) {
         let mut state = lock_mutex(&self.0);
         for name in members {
-            if state.names.iter().any(|known| **known == **name) || !is_address(name) {
+            if state.names.iter().any(|known| **known == **name) || !is_valid_address(name) {
                 continue;
             }
             let free_slot = (state.configured_count..state.names.len())
@@ -137,7 +137,7 @@ impl Endpoints {
             match free_slot {
                 Some(index) => {
                     state.names[index] = name.as_str().into();
-                    state.down.remove(&index);
+                    state.down_endpoints.remove(&index);
                 }
                 None => state.names.push(name.as_str().into()),
             }
@@ -149,33 +149,38 @@ impl Endpoints {
         let mut state = lock_mutex(&self.0);
         let count = state.names.len();
         for candidate in (0..count).map(|step| (index + step) % count) {
-            match state.down.get_mut(&candidate) {
+            match state.down_endpoints.get_mut(&candidate) {
                 Some((retry_at, _)) if *retry_at > now => continue,
                 Some((retry_at, backoff)) => {
                     *retry_at = now + *backoff;
-                    *backoff = BACKOFF_MAX.min(2 * *backoff);
+                    *backoff = PROBE_BACKOFF_MAX.min(2 * *backoff);
                 }
                 None => {}
             }
             return Ok((candidate, state.names[candidate].clone()));
         }
-        Err(state.down.values().map(|(retry_at, _)| *retry_at).min().unwrap_or(now))
+        Err(state
+            .down_endpoints
+            .values()
+            .map(|(retry_at, _)| *retry_at)
+            .min()
+            .unwrap_or(now))
     }
 
     /// Marks an endpoint as down. New requests start with the next endpoint.
     pub fn mark_down(&self, index: usize, now: Instant) {
         lock_mutex(&self.0)
-            .down
+            .down_endpoints
             .entry(index)
-            .or_insert((now + BACKOFF_MIN, 2 * BACKOFF_MIN));
+            .or_insert((now + PROBE_BACKOFF_MIN, 2 * PROBE_BACKOFF_MIN));
         self.deprioritize(index);
     }
 
     /// Records that an endpoint timed out or cannot serve requests now. New requests start with the next endpoint.
     pub fn deprioritize(&self, index: usize) {
         let mut state = lock_mutex(&self.0);
-        if state.index == index {
-            state.index = (index + 1) % state.names.len();
+        if state.preferred_index == index {
+            state.preferred_index = (index + 1) % state.names.len();
         }
     }
 
@@ -183,16 +188,16 @@ impl Endpoints {
     pub fn mark_up(&self, index: usize) {
         let mut state = lock_mutex(&self.0);
         state.has_responded = true;
-        state.down.remove(&index);
+        state.down_endpoints.remove(&index);
     }
 
     /// Makes new requests start with this endpoint.
     pub fn prefer(&self, index: usize) {
-        lock_mutex(&self.0).index = index;
+        lock_mutex(&self.0).preferred_index = index;
     }
 }
 
-fn is_address(name: &str) -> bool {
+fn is_valid_address(name: &str) -> bool {
     let Some((host, port)) = name.rsplit_once(':') else {
         return false;
     };
@@ -225,8 +230,8 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
             .iter()
             .map(|cluster_id| {
                 let cluster_statuses = statuses.iter().filter(|status| status.cluster_id == *cluster_id);
-                let cluster_statuses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
-                format!("cluster {cluster_id} at {}", cluster_statuses.join(", "))
+                let addresses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
+                format!("cluster {cluster_id} at {}", addresses.join(", "))
             })
             .collect();
         let message = format!(
@@ -237,16 +242,16 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
         return Err(Error::Rejected(Reason::ClusterIdMismatch, message));
     }
     endpoints.set_cluster_known(!statuses.is_empty());
-    let Some(first) = statuses.first() else {
+    let Some(first_status) = statuses.first() else {
         return Ok(());
     };
     let current_cluster_id = session.cluster_id();
-    session.adopt(
+    session.adopt_cluster(
         clusters_with_leader
             .first()
             .copied()
             .unwrap_or(if current_cluster_id == 0 {
-                first.cluster_id
+                first_status.cluster_id
             } else {
                 current_cluster_id
             }),
@@ -259,22 +264,22 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
     let Some(newest_revision) = cluster_statuses.iter().map(|status| status.revision).max() else {
         return Ok(());
     };
-    session.observe(cluster_id, newest_revision);
-    let mut candidates: Vec<usize> = cluster_statuses
+    session.observe_revision(cluster_id, newest_revision);
+    let mut candidate_indexes: Vec<usize> = cluster_statuses
         .iter()
         .filter(|status| status.has_leader)
         .map(|status| status.index)
         .collect();
-    if candidates.is_empty() {
+    if candidate_indexes.is_empty() {
         // Without a leader, a lagging node cannot catch up.
-        candidates = cluster_statuses
+        candidate_indexes = cluster_statuses
             .iter()
             .filter(|status| status.revision == newest_revision)
             .map(|status| status.index)
             .collect();
     }
-    if !candidates.contains(&endpoints.preferred_index()) {
-        endpoints.prefer(candidates[0]);
+    if !candidate_indexes.contains(&endpoints.preferred_index()) {
+        endpoints.prefer(candidate_indexes[0]);
     }
     Ok(())
 }
@@ -345,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_keeps_configured_and_replaces_removed_endpoints() {
+    fn member_discovery_keeps_configured_endpoints_and_replaces_removed() {
         let endpoints = endpoints("a:1,b:1");
         let add = |names: &[&str]| endpoints.add_members(&names.iter().map(ToString::to_string).collect::<Vec<_>>());
         add(&["b:1", "c:1", "d:1", "no address"]);
@@ -368,14 +373,14 @@ mod tests {
         assert!(!endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY / 2));
         assert!(endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY));
         assert!(
-            !endpoints.should_discover_members(now + DISCOVERY_INTERVAL),
+            !endpoints.should_discover_members(now + MEMBER_DISCOVERY_INTERVAL),
             "the interval has not passed"
         );
-        assert!(endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY + DISCOVERY_INTERVAL));
+        assert!(endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY + MEMBER_DISCOVERY_INTERVAL));
     }
 
     #[test]
-    fn two_clusters_with_leaders_are_an_error() {
+    fn endpoints_of_two_clusters_with_leaders_are_rejected() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
         let statuses = [
             status(0, CLUSTER_ID, true, 5),
@@ -390,9 +395,9 @@ mod tests {
     }
 
     #[test]
-    fn client_keeps_its_cluster_while_no_other_has_a_leader() {
+    fn client_switches_clusters_only_if_the_other_has_a_leader() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1"));
-        session.observe(OTHER_CLUSTER_ID, 7);
+        session.observe_revision(OTHER_CLUSTER_ID, 7);
         choose_cluster(
             &session,
             &endpoints,

@@ -134,13 +134,13 @@ pub(crate) const FUTURE_REVISION: u64 = 8;
 pub(crate) const CLUSTER_ID_MISMATCH: u64 = 18;
 /// The nodes have discarded the cached result of this write.
 pub(crate) const STALE_SERIAL: u64 = 101;
-const UNCERTAIN: u64 = 100;
-const FATAL: u64 = 150;
+const UNCERTAIN_STATUS_MIN: u64 = 100;
+const FATAL_STATUS_MIN: u64 = 150;
 
 impl ErrorResponse {
     /// Whether this attempt definitely had no effect. Other attempts of the same request still may.
     pub fn is_rejection(&self) -> bool {
-        self.status < UNCERTAIN
+        self.status < UNCERTAIN_STATUS_MIN
     }
 
     /// Whether the rejection depends only on the request, so every duplicate of a write is rejected too.
@@ -150,13 +150,13 @@ impl ErrorResponse {
 
     /// Whether a retry may succeed, on another node or later on this node.
     pub fn is_transient(&self) -> bool {
-        matches!(self.status, 11..=14) || (UNCERTAIN..FATAL).contains(&self.status)
+        matches!(self.status, 11..=14) || (UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN).contains(&self.status)
     }
 
     /// Whether the error may be local to the node: its disk, its data, its version, or a permission change that it has
     /// not applied yet. The error is final only if every node returns it.
     pub fn is_node_local(&self) -> bool {
-        matches!(self.status, 19..=22) || self.status >= FATAL
+        matches!(self.status, 19..=22) || self.status >= FATAL_STATUS_MIN
     }
 
     /// Converts the response to the public error type.
@@ -181,8 +181,8 @@ impl ErrorResponse {
             21 => Reason::NoSpace,
             22 => Reason::ProtocolVersion,
             25 => Reason::MembersChanging,
-            UNCERTAIN..FATAL => return Error::Uncertain(self.message),
-            FATAL.. => return Error::Fatal(self.message),
+            UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN => return Error::Uncertain(self.message),
+            FATAL_STATUS_MIN.. => return Error::Fatal(self.message),
             _ => Reason::Refused,
         };
         Error::Rejected(reason, self.message)

@@ -15,7 +15,7 @@ use crate::session::lock_mutex;
 #[derive(Debug)]
 struct Queue<T> {
     items: VecDeque<T>,
-    receiver: Option<Waker>,
+    receiver_waker: Option<Waker>,
 }
 
 /// The receiving end. Dropping it closes the channel.
@@ -29,7 +29,7 @@ impl<T> Inbox<T> {
     pub fn new() -> Inbox<T> {
         Inbox(Arc::new(Mutex::new(Queue {
             items: VecDeque::new(),
-            receiver: None,
+            receiver_waker: None,
         })))
     }
 
@@ -40,13 +40,13 @@ impl<T> Inbox<T> {
     /// Waits for the next item. This method is cancel safe.
     pub async fn receive(&mut self) -> T {
         poll_fn(|context| {
-            let budget = ready!(poll_proceed(context));
+            let coop_budget = ready!(poll_proceed(context));
             let mut queue = lock_mutex(&self.0);
             let Some(item) = queue.items.pop_front() else {
-                queue.receiver = Some(context.waker().clone());
+                queue.receiver_waker = Some(context.waker().clone());
                 return Poll::Pending;
             };
-            budget.made_progress();
+            coop_budget.made_progress();
             Poll::Ready(item)
         })
         .await
@@ -59,13 +59,13 @@ impl<T> Sender<T> {
         let Some(queue) = self.0.upgrade() else {
             return false;
         };
-        let receiver = {
+        let receiver_waker = {
             let mut queue = lock_mutex(&queue);
             queue.items.push_back(item);
-            queue.receiver.take()
+            queue.receiver_waker.take()
         };
-        if let Some(receiver) = receiver {
-            receiver.wake();
+        if let Some(receiver_waker) = receiver_waker {
+            receiver_waker.wake();
         }
         true
     }

@@ -27,11 +27,11 @@ use crate::error::{Error, Reason, Result};
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
-const DRAIN_YIELDS: usize = 16;
+const SOCKET_DRAIN_YIELD_COUNT: usize = 16;
 
 /// Tokio makes a system call for each timer that becomes the earliest of its runtime. While jobs arrive, a timer of
 /// this length stays ahead of the timer that each request sets for the connect timeout.
-const EARLIEST_TIMER: Duration = CONNECT_TIMEOUT.checked_div(2).unwrap();
+const SENTINEL_TIMER_DURATION: Duration = CONNECT_TIMEOUT.checked_div(2).unwrap();
 
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;
@@ -50,11 +50,11 @@ impl IoThread {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        self.spawn(|mut caller| async move {
+        self.spawn(|mut result_sender| async move {
             tokio::select! {
                 biased;
-                () = caller.closed() => {}
-                result = make_future() => drop(caller.send(result)),
+                () = result_sender.closed() => {}
+                result = make_future() => drop(result_sender.send(result)),
             }
         })
         .await
@@ -66,55 +66,59 @@ impl IoThread {
         T: Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let (caller, outcome) = oneshot::channel();
-        let _ = self.jobs()?.send(Box::new(move || drop(tokio::spawn(task(caller)))));
-        outcome.await.unwrap_or_else(|_| Err(task_panicked("request")))
+        let (result_sender, result_receiver) = oneshot::channel();
+        let _ = self
+            .job_sender()?
+            .send(Box::new(move || drop(tokio::spawn(task(result_sender)))));
+        result_receiver
+            .await
+            .unwrap_or_else(|_| Err(task_panic_error("request")))
     }
 
     /// Returns the job queue, and starts the thread if necessary.
-    fn jobs(&self) -> Result<&UnboundedSender<Job>> {
-        if let Some(jobs) = self.0.get() {
-            return Ok(jobs);
+    fn job_sender(&self) -> Result<&UnboundedSender<Job>> {
+        if let Some(job_sender) = self.0.get() {
+            return Ok(job_sender);
         }
-        let jobs = start_thread().map_err(|error| {
+        let job_sender = start_thread().map_err(|error| {
             let message = format!("cannot start the client's I/O thread: {error}; the request was not sent");
             Error::Rejected(Reason::NoConnection, message)
         })?;
         // If two callers race, the queue of the loser is dropped here, and its thread exits.
-        Ok(self.0.get_or_init(|| jobs))
+        Ok(self.0.get_or_init(|| job_sender))
     }
 }
 
 /// Starts a thread that runs jobs until the returned queue is dropped.
 fn start_thread() -> std::io::Result<UnboundedSender<Job>> {
-    let (jobs, queue) = unbounded_channel();
+    let (job_sender, job_receiver) = unbounded_channel();
     let (sender, startup_result) = std::sync::mpsc::channel();
     // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
-    let main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let thread_main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
-            let _ = sender.send(Ok(jobs));
-            let _ = runtime.block_on(runtime.spawn(dispatch(queue)));
+            let _ = sender.send(Ok(job_sender));
+            let _ = runtime.block_on(runtime.spawn(dispatch_jobs(job_receiver)));
         }
         Err(error) => drop(sender.send(Err(error))),
     };
     std::thread::Builder::new()
         .name("danube-raft-io".to_owned())
-        .spawn(main)?;
+        .spawn(thread_main)?;
     startup_result.recv().map_err(std::io::Error::other)?
 }
 
 /// Spawns the submitted jobs in order.
 ///
 /// This task yields to the other tasks, so a backlog of jobs does not delay the connections and the lease renewals.
-async fn dispatch(mut queue: UnboundedReceiver<Job>) {
-    while let Some(job) = queue.recv().await {
+async fn dispatch_jobs(mut job_receiver: UnboundedReceiver<Job>) {
+    while let Some(job) = job_receiver.recv().await {
         job();
         let spawn_jobs = async {
-            while let Some(job) = queue.recv().await {
+            while let Some(job) = job_receiver.recv().await {
                 job();
             }
         };
-        let _ = timeout(EARLIEST_TIMER, spawn_jobs).await;
+        let _ = timeout(SENTINEL_TIMER_DURATION, spawn_jobs).await;
     }
 }
 
@@ -124,7 +128,7 @@ async fn dispatch(mut queue: UnboundedReceiver<Job>) {
 pub(crate) async fn receive_until<T>(deadline: Instant, response: impl Future<Output = T>) -> Option<T> {
     let expiry = async {
         sleep_until(deadline).await;
-        for _ in 0..DRAIN_YIELDS {
+        for _ in 0..SOCKET_DRAIN_YIELD_COUNT {
             yield_now().await;
         }
     };
@@ -136,7 +140,7 @@ pub(crate) async fn receive_until<T>(deadline: Instant, response: impl Future<Ou
 }
 
 /// The error for a request, watch or mirror whose task is gone. Only a bug in this crate can cause it.
-pub(crate) fn task_panicked(subject: &str) -> Error {
+pub(crate) fn task_panic_error(subject: &str) -> Error {
     Error::Fatal(format!(
         "the {subject} stopped because its task on the client's I/O thread panicked"
     ))
@@ -163,19 +167,19 @@ pub(crate) mod tests {
             sender.send(()).unwrap();
             let _ = resume_signal.recv();
         };
-        client.0.io_thread.jobs().unwrap().send(Box::new(block)).unwrap();
+        client.0.io_thread.job_sender().unwrap().send(Box::new(block)).unwrap();
         pause_signal.recv_timeout(WAIT_LIMIT).unwrap();
         guard
     }
 
     #[test]
-    fn unused_client_has_no_thread() {
+    fn unused_client_starts_no_io_thread() {
         let store = Client::builder("127.0.0.1:1").key_file("").build().unwrap();
         assert!(store.0.io_thread.0.get().is_none());
     }
 
     #[test]
-    fn concurrent_first_jobs_run_on_one_thread() {
+    fn concurrent_first_jobs_share_one_io_thread() {
         let (io_thread, barrier) = (IoThread::default(), std::sync::Barrier::new(4));
         let run_job = || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -208,12 +212,12 @@ pub(crate) mod tests {
     async fn panic_fails_only_its_own_job() {
         let io_thread = IoThread::default();
         let result = io_thread.run::<(), _>(|| async { panic!("injected") }).await;
-        assert_eq!(result, Err(task_panicked("request")));
+        assert_eq!(result, Err(task_panic_error("request")));
         assert_eq!(io_thread.run(|| async { Ok(1) }).await, Ok(1));
     }
 
     #[tokio::test]
-    async fn thread_exits_after_the_last_handle_and_the_last_revocation() {
+    async fn io_thread_exits_after_handles_are_dropped_and_leases_revoked() {
         thread_local!(static EXIT_GUARD: RefCell<Option<Sender<()>>> = const { RefCell::new(None) });
         let mut node = FakeNode::start().await;
         let (store, (drop_guard, exit)) = (node.client(), channel());
@@ -229,18 +233,24 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connections_are_drained_after_the_deadline() {
+    async fn receive_until_yields_to_socket_reads_before_timing_out() {
         let read = async |yields| {
             for _ in 0..yields {
                 yield_now().await;
             }
         };
-        assert_eq!(receive_until(Instant::now(), read(DRAIN_YIELDS)).await, Some(()));
-        assert_eq!(receive_until(Instant::now(), read(2 * DRAIN_YIELDS)).await, None);
+        assert_eq!(
+            receive_until(Instant::now(), read(SOCKET_DRAIN_YIELD_COUNT)).await,
+            Some(())
+        );
+        assert_eq!(
+            receive_until(Instant::now(), read(2 * SOCKET_DRAIN_YIELD_COUNT)).await,
+            None
+        );
     }
 
     #[tokio::test]
-    async fn response_in_the_socket_wins_over_the_deadline() {
+    async fn response_buffered_during_a_pause_is_returned_after_the_deadline() {
         const TIMEOUT: Duration = Duration::from_secs(2);
         let mut node = FakeNode::start().await;
         let builder = Client::builder(&node.endpoint).key_file("");

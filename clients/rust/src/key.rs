@@ -12,12 +12,12 @@ use crate::error::{Error, Result};
 use crate::session::lock_mutex;
 
 const KEY_BYTES: usize = 32;
-const PREFIX: &str = "danube-user:";
-const CLUSTER_PREFIX: &str = "danube-cluster:";
-const VERSION: u8 = 1;
+const ACCESS_KEY_PREFIX: &str = "danube-user:";
+const CLUSTER_KEY_PREFIX: &str = "danube-cluster:";
+const KEY_FORMAT_VERSION: u8 = 1;
 const KEYS_PER_FILE_MAX: usize = 2;
 /// Characters trimmed from environment variables. `docker --env-file` passes quotes through literally.
-const QUOTES: [char; 6] = [' ', '\t', '\r', '\n', '\'', '"'];
+const TRIMMED_CHARACTERS: [char; 6] = [' ', '\t', '\r', '\n', '\'', '"'];
 
 /// One access key of a user.
 #[derive(Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl fmt::Debug for UserKey {
 
 /// The source of a client's access key.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Source {
+pub(crate) enum KeySource {
     /// The environment variables `DANUBE_RAFT_KEY` and `DANUBE_RAFT_KEY_FILE`, then `~/.config/danube-raft/key`.
     #[default]
     Environment,
@@ -71,15 +71,15 @@ pub(crate) struct LoadedKeys {
 /// switches to another user's access key: sessions are per user, so a retried write could be applied twice.
 #[derive(Debug)]
 pub(crate) struct Keyring {
-    source: Source,
+    source: KeySource,
     state: Mutex<(LoadedKeys, HashMap<Arc<str>, UserKey>)>,
 }
 
 impl Keyring {
-    pub fn new(source: Source) -> Result<Keyring> {
+    pub fn new(source: KeySource) -> Result<Keyring> {
         let mut keys = source.load()?;
-        if let Some(user) = keys.access_keys.first().map(|key| key.secret) {
-            keys.access_keys.retain(|key| key.secret == user);
+        if let Some(user_secret) = keys.access_keys.first().map(|key| key.secret) {
+            keys.access_keys.retain(|key| key.secret == user_secret);
         }
         Ok(Keyring {
             source,
@@ -88,22 +88,22 @@ impl Keyring {
     }
 
     /// The access key for the next connection to an endpoint, and its source. `None` means connect unencrypted.
-    pub fn key_for(&self, endpoint: &str) -> (Option<UserKey>, String) {
+    pub fn key_for_endpoint(&self, endpoint: &str) -> (Option<UserKey>, String) {
         let state = lock_mutex(&self.state);
-        let (keys, next_keys) = &*state;
+        let (keys, next_key_by_endpoint) = &*state;
         (
-            next_keys.get(endpoint).or(keys.access_keys.first()).cloned(),
+            next_key_by_endpoint.get(endpoint).or(keys.access_keys.first()).cloned(),
             keys.source.clone(),
         )
     }
 
     /// Records that the endpoint rejected this access key: reloads the keys and selects the next one.
     pub fn record_rejection(&self, endpoint: &Arc<str>, key: &UserKey) {
-        let reloaded = self.source.load();
+        let reloaded_keys = self.source.load();
         let mut state = lock_mutex(&self.state);
-        let (keys, next_keys) = &mut *state;
-        if let Ok(reloaded) = reloaded {
-            let user_keys: Vec<UserKey> = reloaded
+        let (keys, next_key_by_endpoint) = &mut *state;
+        if let Ok(reloaded_keys) = reloaded_keys {
+            let user_keys: Vec<UserKey> = reloaded_keys
                 .access_keys
                 .into_iter()
                 .filter(|other| other.secret == key.secret)
@@ -117,47 +117,47 @@ impl Keyring {
             .iter()
             .position(|candidate| candidate == key)
             .map_or(0, |position| position + 1);
-        next_keys.insert(
+        next_key_by_endpoint.insert(
             endpoint.clone(),
             keys.access_keys[position % keys.access_keys.len()].clone(),
         );
     }
 }
 
-impl Source {
+impl KeySource {
     #[allow(deprecated)] // `home_dir` was deprecated until Rust 1.87
     pub fn load(&self) -> Result<LoadedKeys> {
         match self {
-            Source::Nothing => Ok(LoadedKeys {
+            KeySource::Nothing => Ok(LoadedKeys {
                 access_keys: Vec::new(),
                 source: String::new(),
             }),
-            Source::Text(Secret(text)) => parse(text, "the text passed to Builder::key"),
-            Source::File(path) => read(path),
-            Source::Environment => from_environment(|name| std::env::var(name).ok(), std::env::home_dir()),
+            KeySource::Text(Secret(text)) => parse_keys(text, "the text passed to Builder::key"),
+            KeySource::File(path) => read_key_file(path),
+            KeySource::Environment => from_environment(|name| std::env::var(name).ok(), std::env::home_dir()),
         }
     }
 }
 
 fn from_environment(read_variable: impl Fn(&str) -> Option<String>, home: Option<PathBuf>) -> Result<LoadedKeys> {
-    let read_variable = |name| read_variable(name).map(|value| value.trim_matches(QUOTES).to_owned());
+    let read_variable = |name| read_variable(name).map(|value| value.trim_matches(TRIMMED_CHARACTERS).to_owned());
     if let Some(text) = read_variable("DANUBE_RAFT_KEY").filter(|text| !text.is_empty()) {
-        return parse(&text, "DANUBE_RAFT_KEY");
+        return parse_keys(&text, "DANUBE_RAFT_KEY");
     }
     match (read_variable("DANUBE_RAFT_KEY_FILE"), home) {
-        (Some(path), _) if path.is_empty() => Source::Nothing.load(),
+        (Some(path), _) if path.is_empty() => KeySource::Nothing.load(),
         (Some(path), home) => match (path.strip_prefix("~/"), home) {
-            (Some(remainder), Some(home)) => read(&home.join(remainder)),
-            _ => read(Path::new(&path)),
+            (Some(remainder), Some(home)) => read_key_file(&home.join(remainder)),
+            _ => read_key_file(Path::new(&path)),
         },
         (None, Some(home)) if home.join(".config/danube-raft/key").exists() => {
-            read(&home.join(".config/danube-raft/key"))
+            read_key_file(&home.join(".config/danube-raft/key"))
         }
-        _ => Source::Nothing.load(),
+        _ => KeySource::Nothing.load(),
     }
 }
 
-fn read(path: &Path) -> Result<LoadedKeys> {
+fn read_key_file(path: &Path) -> Result<LoadedKeys> {
     let display_path = path.display();
     let read_error = |error: std::io::Error| Error::invalid(format!("key file {display_path} cannot be read: {error}"));
     #[cfg(unix)]
@@ -169,22 +169,22 @@ fn read(path: &Path) -> Result<LoadedKeys> {
             )));
         }
     }
-    parse(
+    parse_keys(
         &String::from_utf8_lossy(&std::fs::read(path).map_err(read_error)?),
         &display_path.to_string(),
     )
 }
 
 /// Parses the contents of a key file. The preferred access key comes first.
-fn parse(text: &str, source: &str) -> Result<LoadedKeys> {
+fn parse_keys(text: &str, source: &str) -> Result<LoadedKeys> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let access_keys: Vec<UserKey> = lines
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .map(|line| parse_line(line, source))
         .collect::<Result<_>>()?;
     if access_keys.is_empty() || access_keys.len() > KEYS_PER_FILE_MAX {
-        let text = format!("{source} must contain one access key, or two during a cluster key rotation");
-        return Err(Error::invalid(text));
+        let message = format!("{source} must contain one access key, or two during a cluster key rotation");
+        return Err(Error::invalid(message));
     }
     Ok(LoadedKeys {
         access_keys,
@@ -193,11 +193,11 @@ fn parse(text: &str, source: &str) -> Result<LoadedKeys> {
 }
 
 fn parse_line(line: &str, source: &str) -> Result<UserKey> {
-    let Some(encoded) = line.strip_prefix(PREFIX) else {
-        return Err(Error::invalid(if line.starts_with(CLUSTER_PREFIX) {
+    let Some(encoded_key) = line.strip_prefix(ACCESS_KEY_PREFIX) else {
+        return Err(Error::invalid(if line.starts_with(CLUSTER_KEY_PREFIX) {
             format!("{source} is the cluster key, but a client needs an access key; see `danube-raft user key add`")
         } else {
-            format!("{source} is not an access key: expected a line that starts with {PREFIX}")
+            format!("{source} is not an access key: expected a line that starts with {ACCESS_KEY_PREFIX}")
         }));
     };
     let corrupt_error = || {
@@ -205,12 +205,12 @@ fn parse_line(line: &str, source: &str) -> Result<UserKey> {
             "{source}: the access key is corrupt or truncated; copy the whole line again"
         ))
     };
-    let data = URL_SAFE.decode(encoded).map_err(|_| corrupt_error())?;
+    let data = URL_SAFE.decode(encoded_key).map_err(|_| corrupt_error())?;
     let (data, checksum) = data.split_last_chunk::<4>().ok_or_else(corrupt_error)?;
     if data.len() != 1 + 2 * KEY_BYTES || crc32fast::hash(data) != u32::from_be_bytes(*checksum) {
         return Err(corrupt_error());
     }
-    if data[0] != VERSION {
+    if data[0] != KEY_FORMAT_VERSION {
         return Err(Error::invalid(format!(
             "{source}: the access key was generated by a newer version of danube-raft; upgrade this client"
         )));
@@ -241,9 +241,14 @@ mod tests {
         "danube-cluster:AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgJuK_Kr";
 
     fn key_line(server_key: u8, secret: u8) -> String {
-        let mut data = [&[VERSION][..], &[server_key; KEY_BYTES], &[secret; KEY_BYTES]].concat();
+        let mut data = [
+            &[KEY_FORMAT_VERSION][..],
+            &[server_key; KEY_BYTES],
+            &[secret; KEY_BYTES],
+        ]
+        .concat();
         data.extend(crc32fast::hash(&data).to_be_bytes());
-        format!("{PREFIX}{}", URL_SAFE.encode(data))
+        format!("{ACCESS_KEY_PREFIX}{}", URL_SAFE.encode(data))
     }
 
     fn write(path: &Path, text: &str) {
@@ -259,12 +264,12 @@ mod tests {
             format!("\u{feff}{ACCESS_KEY_LINE}\r\n"),
             format!("# broker 7\r\n\r\n  {ACCESS_KEY_LINE}  \r\n\n"),
         ] {
-            let keys = parse(&text, "k").unwrap();
+            let keys = parse_keys(&text, "k").unwrap();
             assert_eq!(keys.access_keys.len(), 1);
             assert_eq!(keys.access_keys[0].server_key[..4], [0xb5, 0xdc, 0x73, 0x29]);
             assert_eq!(keys.access_keys[0].secret.to_vec(), (0..32).collect::<Vec<u8>>());
         }
-        let two_keys = parse(&format!("{}\n{}", key_line(1, 5), key_line(2, 5)), "k")
+        let two_keys = parse_keys(&format!("{}\n{}", key_line(1, 5), key_line(2, 5)), "k")
             .unwrap()
             .access_keys;
         assert_eq!(
@@ -275,13 +280,13 @@ mod tests {
     }
 
     #[test]
-    fn malformed_key_fails_with_a_specific_error() {
+    fn malformed_access_key_fails_with_a_specific_error() {
         let truncated = &ACCESS_KEY_LINE[..ACCESS_KEY_LINE.len() - 4];
         let corrupt = ACCESS_KEY_LINE.replace("CwwN", "CwwO").replace("DA0O", "DA0P");
         let newer_version = {
-            let mut data = vec![VERSION + 1; 1 + 2 * KEY_BYTES];
+            let mut data = vec![KEY_FORMAT_VERSION + 1; 1 + 2 * KEY_BYTES];
             data.extend(crc32fast::hash(&data).to_be_bytes());
-            format!("{PREFIX}{}", URL_SAFE.encode(data))
+            format!("{ACCESS_KEY_PREFIX}{}", URL_SAFE.encode(data))
         };
         for (text, expected_message) in [
             ("", "one access key, or two"),
@@ -294,11 +299,11 @@ mod tests {
             (CLUSTER_KEY_LINE, "the cluster key, but a client needs an access key"),
             (truncated, "corrupt or truncated"),
             (&corrupt, "corrupt or truncated"),
-            (PREFIX, "corrupt or truncated"),
+            (ACCESS_KEY_PREFIX, "corrupt or truncated"),
             ("danube-user:ä", "corrupt or truncated"),
             (&newer_version, "newer version"),
         ] {
-            let error = parse(text, "b.key").expect_err(text);
+            let error = parse_keys(text, "b.key").expect_err(text);
             assert!(
                 error.message().starts_with("b.key") && error.message().contains(expected_message),
                 "{error}"
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn key_variable_precedes_file_variable_and_default_file() {
+    fn access_key_env_var_overrides_key_file_env_var_and_default_file() {
         let home = TempDir::new().unwrap();
         let load_secret = |key: Option<&str>, file: Option<&str>| {
             let read_variable = |name: &str| {
@@ -348,16 +353,16 @@ mod tests {
     }
 
     #[test]
-    fn rejection_reloads_the_key_file_for_the_same_user() {
+    fn rejected_access_key_reloads_the_key_file_for_the_same_user() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("key");
         let endpoint = Arc::from("a:1");
         write(&path, &[key_line(1, 5), key_line(1, 6)].join("\n"));
-        let keyring = Keyring::new(Source::File(path.clone())).unwrap();
+        let keyring = Keyring::new(KeySource::File(path.clone())).unwrap();
         let reject_key = || {
-            let key = keyring.key_for("a:1").0.unwrap();
+            let key = keyring.key_for_endpoint("a:1").0.unwrap();
             keyring.record_rejection(&endpoint, &key);
-            let next = keyring.key_for("a:1").0.unwrap();
+            let next = keyring.key_for_endpoint("a:1").0.unwrap();
             (next.server_key[0], next.secret[0])
         };
         write(&path, &[key_line(1, 5), key_line(2, 5)].join("\n"));
@@ -371,7 +376,7 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         assert_eq!([reject_key(), reject_key()], [(2, 5), (1, 5)]);
         assert_eq!(
-            keyring.key_for("b:1").0.unwrap().server_key[0],
+            keyring.key_for_endpoint("b:1").0.unwrap().server_key[0],
             1,
             "each endpoint has its own next key"
         );
@@ -382,17 +387,17 @@ mod tests {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("key");
         write(&path, &[key_line(1, 5), key_line(1, 6)].join("\n"));
-        let keyring = Keyring::new(Source::File(path.clone())).unwrap();
+        let keyring = Keyring::new(KeySource::File(path.clone())).unwrap();
         std::fs::remove_file(&path).unwrap();
-        let key = keyring.key_for("a:1").0.unwrap();
+        let key = keyring.key_for_endpoint("a:1").0.unwrap();
         keyring.record_rejection(&Arc::from("a:1"), &key);
-        assert_eq!(keyring.key_for("a:1").0.unwrap().secret[0], 5);
+        assert_eq!(keyring.key_for_endpoint("a:1").0.unwrap().secret[0], 5);
     }
 
     #[test]
     fn debug_output_redacts_the_access_key() {
-        let keys = parse(ACCESS_KEY_LINE, "k").unwrap();
-        let source = Source::Text(Secret(ACCESS_KEY_LINE.to_owned()));
+        let keys = parse_keys(ACCESS_KEY_LINE, "k").unwrap();
+        let source = KeySource::Text(Secret(ACCESS_KEY_LINE.to_owned()));
         let debug_output = format!("{keys:?} {source:?}");
         assert!(
             !debug_output.contains("AAEC") && !debug_output.contains("1, 2, 3"),

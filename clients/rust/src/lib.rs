@@ -88,7 +88,7 @@ mod tests {
     fn assert_send_future(_: impl IntoFuture<IntoFuture: Send>) {}
 
     #[test]
-    fn aliases_name_the_same_types() {
+    fn legacy_type_aliases_match_the_current_types() {
         let _: fn(Locking<'_>) -> LockRequest<'_> = |request| request;
         let _: fn(Mirroring<'_>) -> MirrorRequest<'_> = |request| request;
         let _: fn(Watching<'_>) -> WatchRequest<'_> = |request| request;

@@ -12,7 +12,7 @@ use crate::state::deadline_after;
 use crate::wire::unexpected_response;
 
 /// The interval at which a pending membership change is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member of the cluster, returned by [`Client::members`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,20 +162,30 @@ impl Client {
         max_wait: Duration,
     ) -> Result<u64> {
         let node = node.to_owned();
-        self.on_io_thread(move |client| async move { client.drive_change(action, &node, as_learner, max_wait).await })
-            .await
+        self.run_on_io_thread(move |client| async move {
+            client
+                .drive_membership_change(action, &node, as_learner, max_wait)
+                .await
+        })
+        .await
     }
 
     /// Repeats the request for a membership change until the change completes.
-    async fn drive_change(&self, action: &str, node: &str, as_learner: bool, max_wait: Duration) -> Result<u64> {
+    async fn drive_membership_change(
+        &self,
+        action: &str,
+        node: &str,
+        as_learner: bool,
+        max_wait: Duration,
+    ) -> Result<u64> {
         let deadline = deadline_after(max_wait);
         let arguments = vec![action.into(), node.into(), as_learner.into()];
         let mut request = self.0.request("change_members", arguments);
         let mut last_progress: Option<Value> = None;
         let mut may_have_started = false;
         loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
+            let remaining_time = deadline.saturating_duration_since(Instant::now());
+            if remaining_time.is_zero() {
                 let (address, cause) = last_progress.map_or_else(Default::default, |progress| {
                     (
                         string_field(&progress, "raft_addr").unwrap_or_default(),
@@ -187,7 +197,7 @@ impl Client {
                      complete it; repeat the request to keep waiting"
                 )));
             }
-            request.timeout = self.0.timeout.min(remaining);
+            request.timeout = self.0.timeout.min(remaining_time);
             match self.0.call(request.clone()).await {
                 Ok(mut reply) => {
                     let progress = reply.result.next();
@@ -209,7 +219,7 @@ impl Client {
                 Err(error) if may_have_started => return Err(uncertain_membership_change(error)),
                 Err(error) => return Err(error),
             }
-            sleep(POLL_INTERVAL.min(remaining)).await;
+            sleep(CHANGE_POLL_INTERVAL.min(remaining_time)).await;
         }
     }
 }

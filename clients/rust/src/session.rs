@@ -9,10 +9,10 @@ use crypto_box::aead::OsRng;
 
 use tokio::sync::{Semaphore, SetOnce};
 
-use crate::wire::SERIAL_WINDOW;
+use crate::wire::SERIAL_WINDOW_SIZE;
 
 /// The largest integer that every language can represent exactly, including those with only 64-bit floats.
-const MAX_INTEGER: u64 = 1 << 53;
+const MAX_SAFE_INTEGER: u64 = 1 << 53;
 
 /// Locks a mutex, ignoring poisoning. No code in this crate panics while it holds a lock.
 pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -20,15 +20,15 @@ pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// A random number below `bound`.
-pub(crate) fn random(bound: u64) -> u64 {
+pub(crate) fn random_below(bound: u64) -> u64 {
     OsRng.next_u64() % bound
 }
 
 /// A client's session, which the nodes use to deduplicate writes.
 ///
 /// The *low water* is the lowest serial in flight. Nodes discard the cached results below it and reject serials far
-/// above it. A client therefore has a window of `SERIAL_WINDOW` slots, one per write. The window advances only when
-/// the oldest write completes.
+/// above it. A client therefore has a window of `SERIAL_WINDOW_SIZE` slots, one per write. The window advances only
+/// when the oldest write completes.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub client_id: u64,
@@ -38,13 +38,13 @@ pub(crate) struct Session {
     /// Whether the session stays with its cluster even after another cluster has replaced it.
     is_pinned: AtomicBool,
     /// The first cluster that a pinned session did not switch to.
-    replacement: SetOnce<u64>,
-    serials: Mutex<Serials>,
-    slots: Semaphore,
+    replacement_cluster_id: SetOnce<u64>,
+    serials: Mutex<SerialWindow>,
+    window_slots: Semaphore,
 }
 
 #[derive(Debug)]
-struct Serials {
+struct SerialWindow {
     next: u64,
     low_water: u64,
     /// The completed serials above the low water.
@@ -54,17 +54,17 @@ struct Serials {
 impl Session {
     pub fn new() -> Session {
         Session {
-            client_id: 1 + random(MAX_INTEGER - 1),
+            client_id: 1 + random_below(MAX_SAFE_INTEGER - 1),
             next_request_id: AtomicU64::new(1),
             seen_revision: Mutex::default(),
             is_pinned: AtomicBool::new(false),
-            replacement: SetOnce::new(),
-            serials: Mutex::new(Serials {
+            replacement_cluster_id: SetOnce::new(),
+            serials: Mutex::new(SerialWindow {
                 next: 1,
                 low_water: 1,
                 completed: BTreeSet::new(),
             }),
-            slots: Semaphore::new(SERIAL_WINDOW),
+            window_slots: Semaphore::new(SERIAL_WINDOW_SIZE),
         }
     }
 
@@ -83,7 +83,7 @@ impl Session {
     }
 
     /// Records a revision if it is the highest so far. Revisions of other clusters are ignored.
-    pub fn observe(&self, cluster_id: u64, revision: u64) {
+    pub fn observe_revision(&self, cluster_id: u64, revision: u64) {
         let mut seen_revision = lock_mutex(&self.seen_revision);
         match &mut *seen_revision {
             Some((current_cluster_id, newest_revision)) if *current_cluster_id == cluster_id => {
@@ -96,37 +96,37 @@ impl Session {
 
     /// Switches to this cluster, unless the session is pinned. The highest revision is reset if the cluster differs
     /// from the current one.
-    pub fn adopt(&self, cluster_id: u64) {
+    pub fn adopt_cluster(&self, cluster_id: u64) {
         let mut seen_revision = lock_mutex(&self.seen_revision);
         match *seen_revision {
             Some((current_cluster_id, _)) if current_cluster_id == cluster_id => {}
-            Some(_) if self.is_pinned.load(Ordering::SeqCst) => drop(self.replacement.set(cluster_id)),
+            Some(_) if self.is_pinned.load(Ordering::SeqCst) => drop(self.replacement_cluster_id.set(cluster_id)),
             _ => *seen_revision = Some((cluster_id, 0)),
         }
     }
 
     /// Binds all later requests to the current cluster. The nodes of any other cluster reject them.
     #[cfg(any(test, feature = "danube"))]
-    pub fn pin(&self) {
+    pub fn pin_cluster(&self) {
         self.is_pinned.store(true, Ordering::SeqCst);
     }
 
     /// Waits until another cluster has replaced the pinned cluster, and returns the new cluster ID.
     #[cfg(any(test, feature = "danube"))]
-    pub async fn wait_for_replacement(&self) -> u64 {
-        *self.replacement.wait().await
+    pub async fn wait_for_cluster_replacement(&self) -> u64 {
+        *self.replacement_cluster_id.wait().await
     }
 
     /// Waits for a free slot in the window and assigns the next serial.
-    pub async fn start_write(&self) -> Write<'_> {
-        self.slots
+    pub async fn start_write(&self) -> InFlightWrite<'_> {
+        self.window_slots
             .acquire()
             .await
             .expect("the semaphore is never closed")
             .forget();
         let mut serials = lock_mutex(&self.serials);
         serials.next += 1;
-        Write {
+        InFlightWrite {
             session: self,
             serial: serials.next - 1,
         }
@@ -139,22 +139,22 @@ impl Session {
 
 /// A write that is in flight until this guard is dropped. All its attempts share one serial for deduplication.
 #[derive(Debug)]
-pub(crate) struct Write<'a> {
+pub(crate) struct InFlightWrite<'a> {
     session: &'a Session,
     pub serial: u64,
 }
 
-impl Drop for Write<'_> {
+impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
         let mut serials = lock_mutex(&self.session.serials);
         serials.completed.insert(self.serial);
-        let mut freed_count = 0;
+        let mut freed_slot_count = 0;
         while serials.completed.first() == Some(&serials.low_water) {
             serials.completed.pop_first();
             serials.low_water += 1;
-            freed_count += 1;
+            freed_slot_count += 1;
         }
-        self.session.slots.add_permits(freed_count);
+        self.session.window_slots.add_permits(freed_slot_count);
     }
 }
 
@@ -164,12 +164,12 @@ mod tests {
 
     use super::*;
 
-    fn try_start_write(session: &Session) -> Option<Write<'_>> {
+    fn try_start_write(session: &Session) -> Option<InFlightWrite<'_>> {
         session.start_write().now_or_never()
     }
 
     #[test]
-    fn low_water_is_the_oldest_serial_in_flight() {
+    fn low_water_mark_is_the_oldest_write_serial_in_flight() {
         let session = Session::new();
         let mut writes: Vec<_> = (0..6).map(|_| try_start_write(&session)).collect();
         assert!(writes.iter().flatten().map(|write| write.serial).eq(1..=6));
@@ -184,7 +184,7 @@ mod tests {
     fn write_blocks_while_the_serial_window_is_full() {
         let session = Session::new();
         let first = try_start_write(&session).unwrap();
-        for serial in 2..=SERIAL_WINDOW as u64 {
+        for serial in 2..=SERIAL_WINDOW_SIZE as u64 {
             assert_eq!(try_start_write(&session).unwrap().serial, serial);
         }
         assert!(
@@ -192,49 +192,53 @@ mod tests {
             "the first write is still in flight"
         );
         drop(first);
-        let writes: Vec<_> = (0..SERIAL_WINDOW).map_while(|_| try_start_write(&session)).collect();
-        assert_eq!(writes.len(), SERIAL_WINDOW, "all slots are free again");
+        let writes: Vec<_> = (0..SERIAL_WINDOW_SIZE)
+            .map_while(|_| try_start_write(&session))
+            .collect();
+        assert_eq!(writes.len(), SERIAL_WINDOW_SIZE, "all slots are free again");
         assert!(try_start_write(&session).is_none());
     }
 
     #[test]
-    fn cancelled_wait_for_a_slot_leaks_no_slot() {
+    fn cancelled_wait_for_the_serial_window_leaks_no_slot() {
         let session = Session::new();
-        let writes: Vec<_> = (0..SERIAL_WINDOW).map(|_| try_start_write(&session).unwrap()).collect();
+        let writes: Vec<_> = (0..SERIAL_WINDOW_SIZE)
+            .map(|_| try_start_write(&session).unwrap())
+            .collect();
         for _ in 0..3 {
             let mut pending_write = Box::pin(session.start_write());
             assert!((&mut pending_write).now_or_never().is_none());
         }
         drop(writes);
         assert_eq!(
-            (0..SERIAL_WINDOW).map_while(|_| try_start_write(&session)).count(),
-            SERIAL_WINDOW
+            (0..SERIAL_WINDOW_SIZE).map_while(|_| try_start_write(&session)).count(),
+            SERIAL_WINDOW_SIZE
         );
-        assert_eq!(session.low_water(), 2 * SERIAL_WINDOW as u64 + 1);
+        assert_eq!(session.low_water(), 2 * SERIAL_WINDOW_SIZE as u64 + 1);
     }
 
     #[test]
     fn seen_revision_is_monotonic_within_a_cluster() {
         let session = Session::new();
-        session.observe(9, 10);
-        session.observe(9, 8);
-        session.observe(11, 20);
+        session.observe_revision(9, 10);
+        session.observe_revision(9, 8);
+        session.observe_revision(11, 20);
         assert_eq!(session.seen_revision(), Some((9, 10)));
-        session.adopt(9);
+        session.adopt_cluster(9);
         assert_eq!(session.seen_revision(), Some((9, 10)));
-        session.adopt(11);
+        session.adopt_cluster(11);
         assert_eq!(session.seen_revision(), Some((11, 0)));
     }
 
     #[test]
-    fn pinned_session_reports_another_cluster_and_stays() {
+    fn pinned_session_reports_cluster_replacement_without_switching() {
         let session = Session::new();
-        session.observe(9, 10);
-        session.pin();
-        session.adopt(9);
-        assert_eq!(session.wait_for_replacement().now_or_never(), None);
-        session.adopt(11);
-        assert_eq!(session.wait_for_replacement().now_or_never(), Some(11));
+        session.observe_revision(9, 10);
+        session.pin_cluster();
+        session.adopt_cluster(9);
+        assert_eq!(session.wait_for_cluster_replacement().now_or_never(), None);
+        session.adopt_cluster(11);
+        assert_eq!(session.wait_for_cluster_replacement().now_or_never(), Some(11));
         assert_eq!(session.seen_revision(), Some((9, 10)));
     }
 }

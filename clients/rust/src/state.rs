@@ -17,8 +17,8 @@ pub enum State {
 
 /// The deadline `limit` from now, capped so that it cannot overflow an `Instant`.
 pub(crate) fn deadline_after(limit: Duration) -> Instant {
-    const LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
-    Instant::now() + limit.min(LIMIT_MAX)
+    const TIME_LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
+    Instant::now() + limit.min(TIME_LIMIT_MAX)
 }
 
 /// The time since boot. Like a lease's TTL, this clock keeps running while the machine is suspended.
@@ -31,6 +31,6 @@ pub(crate) fn uptime() -> Duration {
 /// The time since the first call.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn uptime() -> Duration {
-    static FIRST_CALL: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-    FIRST_CALL.get_or_init(std::time::Instant::now).elapsed()
+    static FIRST_CALL_AT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+    FIRST_CALL_AT.get_or_init(std::time::Instant::now).elapsed()
 }

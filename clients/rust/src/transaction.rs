@@ -142,7 +142,7 @@ impl Step {
         Value::Array([&[self.name.into()], &*self.arguments].concat())
     }
 
-    fn read(&self, mut fields: Fields) -> Result<Output> {
+    fn read_output(&self, mut fields: Fields) -> Result<Output> {
         Ok(match self.name {
             "put" => Output::Written(PutResult::read(&mut fields)?),
             "delete" | "delete_prefix" => Output::Removed(fields.read_u64()?),
@@ -217,24 +217,28 @@ impl Transaction {
     }
 
     pub(crate) fn arguments(&self) -> Arguments {
-        let branch = |steps: &[Step]| Value::Array(steps.iter().map(Step::encode).collect());
+        let encode_branch = |steps: &[Step]| Value::Array(steps.iter().map(Step::encode).collect());
         let conditions = self.conditions.iter().map(|condition| condition.0.clone()).collect();
-        vec![Value::Array(conditions), branch(&self.steps), branch(&self.else_steps)]
+        vec![
+            Value::Array(conditions),
+            encode_branch(&self.steps),
+            encode_branch(&self.else_steps),
+        ]
     }
 
-    pub(crate) fn read(&self, mut result: Fields, revision: u64) -> Result<Outcome> {
+    pub(crate) fn read_outcome(&self, mut result: Fields, revision: u64) -> Result<Outcome> {
         let held = result.read_bool()?;
         let branch = if held { &self.steps } else { &self.else_steps };
         let Some(mut outputs) = result.read_array()? else {
-            let conditions = if held { "held" } else { "did not hold" };
+            let verdict = if held { "held" } else { "did not hold" };
             return Err(Error::Uncertain(format!(
-                "the transaction was applied and its conditions {conditions}, but its results are unavailable: the \
+                "the transaction was applied and its conditions {verdict}, but its results are unavailable: the \
                  first response was lost, and the results were too large for the nodes to cache"
             )));
         };
         let outputs = branch
             .iter()
-            .map(|step| step.read(outputs.read_array()?.ok_or_else(unexpected_response)?))
+            .map(|step| step.read_output(outputs.read_array()?.ok_or_else(unexpected_response)?))
             .collect::<Result<_>>()?;
         Ok(Outcome {
             held,

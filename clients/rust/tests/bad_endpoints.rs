@@ -40,7 +40,7 @@ fn client(endpoints: &str, timeout: Duration) -> Client {
 }
 
 #[tokio::test]
-async fn non_node_endpoint_fails_in_time_with_its_cause() {
+async fn request_to_a_non_node_endpoint_fails_in_time_and_names_the_cause() {
     // The kernel accepts the connections, but nothing reads from them.
     let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let short_timeout = Duration::from_millis(1_500);

@@ -61,7 +61,7 @@ async fn store_reads_its_own_writes() {
 }
 
 #[tokio::test]
-async fn registration_expires_only_after_renewals_stop() {
+async fn broker_registration_expires_only_after_renewals_stop() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     let mut changes = store.watch("/cluster/register").await.unwrap();
@@ -94,7 +94,7 @@ async fn registration_expires_only_after_renewals_stop() {
 }
 
 #[tokio::test]
-async fn registration_renewal_outlasts_an_outage() {
+async fn broker_registration_renewal_survives_an_outage() {
     let mut cluster = Cluster::start(1);
     let client = Client::builder(&cluster.endpoints())
         .key_file("")
@@ -172,7 +172,7 @@ async fn leadership_passes_to_the_next_broker_when_dropped() {
 }
 
 #[tokio::test]
-async fn restarted_leader_reports_the_next_candidate_as_leader() {
+async fn restarted_broker_ignores_its_stale_lock_when_naming_the_leader() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let store = Store::open(&client).await.unwrap();

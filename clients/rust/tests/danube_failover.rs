@@ -37,7 +37,7 @@ async fn unassign(leader: &Broker) {
 }
 
 #[tokio::test]
-async fn failover_stops_only_the_old_owner() {
+async fn topic_failover_stops_only_the_previous_owner() {
     let cluster = start_node().await;
     for has_registered_again in [false, true] {
         let (owner, leader) = start_brokers(&cluster).await;
@@ -62,7 +62,7 @@ async fn failover_stops_only_the_old_owner() {
 }
 
 #[tokio::test]
-async fn expiry_without_a_failover_does_not_stop_a_broker() {
+async fn registration_expiry_without_topic_failover_does_not_stop_a_broker() {
     let cluster = start_node().await;
     let (owner, leader) = start_brokers(&cluster).await;
     let (mut events, mut registrations) = (owner.watch(ASSIGNMENTS).await, leader.watch("/cluster/register").await);
@@ -82,7 +82,7 @@ async fn expiry_without_a_failover_does_not_stop_a_broker() {
 }
 
 #[tokio::test]
-async fn compacted_failover_stops_the_old_owner() {
+async fn topic_failover_stops_the_previous_owner_even_after_compaction() {
     let cluster = start_node().await;
     let client = cluster.client();
     // A paused broker finds the event in its socket. A partitioned broker never receives it.
@@ -100,7 +100,7 @@ async fn compacted_failover_stops_the_old_owner() {
 }
 
 #[tokio::test]
-async fn gap_without_a_lost_assignment_does_not_stop_a_broker() {
+async fn watch_gap_without_a_lost_topic_does_not_stop_a_broker() {
     let cluster = start_node().await;
     let (client, (owner, leader)) = (cluster.client(), start_brokers(&cluster).await);
     let mut events = owner.watch(ASSIGNMENTS).await;
@@ -125,7 +125,7 @@ async fn gap_without_a_lost_assignment_does_not_stop_a_broker() {
 }
 
 #[tokio::test]
-async fn late_unload_event_stops_the_old_owner() {
+async fn unload_event_seen_after_the_topic_moved_stops_the_previous_owner() {
     let cluster = start_node().await;
     let (owner, leader) = start_brokers(&cluster).await;
     let events = owner.watch(ASSIGNMENTS).await;
@@ -139,7 +139,7 @@ async fn late_unload_event_stops_the_old_owner() {
 }
 
 #[tokio::test]
-async fn watch_that_is_opened_during_an_outage_waits() {
+async fn opening_a_watch_during_an_outage_waits_for_recovery() {
     let cluster = start_node().await;
     let broker = Broker::start(&cluster).await;
     broker.set_link(Link::Partitioned);
@@ -152,7 +152,7 @@ async fn watch_that_is_opened_during_an_outage_waits() {
 }
 
 #[test]
-fn blocked_runtime_leaves_the_election_until_it_resumes() {
+fn broker_leaves_the_election_while_its_runtime_is_blocked() {
     // Such a runtime runs its tasks only during `block_on`.
     let new_runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let (blocked, healthy) = (new_runtime(), new_runtime());

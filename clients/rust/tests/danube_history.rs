@@ -115,7 +115,7 @@ async fn new_cluster_with_other_access_keys_stops_brokers() {
 }
 
 #[tokio::test]
-async fn restore_of_keys_stops_a_broker_before_it_deletes_a_topic() {
+async fn prefix_restore_stops_a_broker_before_it_deletes_a_topic() {
     let cluster = start_node().await;
     for (prefix, evidence) in [("/cluster/", "`danube-raft restore`, deleted"), ("/", "has changed")] {
         let broker = Broker::start(&cluster).await;
@@ -135,7 +135,7 @@ async fn restore_of_keys_stops_a_broker_before_it_deletes_a_topic() {
 }
 
 #[tokio::test]
-async fn assignment_deleted_by_any_broker_version_is_delivered() {
+async fn topic_unassignment_by_current_or_legacy_broker_reaches_the_owner() {
     let cluster = start_node().await;
     let (owner, other) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
     let legacy = cluster.client();

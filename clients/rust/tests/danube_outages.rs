@@ -94,7 +94,7 @@ async fn leader_is_elected_soon_after_an_outage() {
 }
 
 #[tokio::test]
-async fn new_leader_receives_unhandled_marker_events_again() {
+async fn unassigned_topic_events_are_redelivered_to_a_new_leader() {
     let cluster = Cluster::start(1);
     let old_leader = Leadership::join(&Store::open(&cluster.client()).await.unwrap(), 1);
     wait_until(WAIT_LIMIT, || old_leader.is_leader()).await;
@@ -117,7 +117,7 @@ async fn new_leader_receives_unhandled_marker_events_again() {
 }
 
 #[tokio::test]
-async fn new_leader_receives_expiry_of_brokers_with_topics() {
+async fn new_leader_is_notified_of_expired_brokers_that_own_topics() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     for key in ["1/default/t", "2/default/u", "3/state"] {
@@ -166,7 +166,7 @@ async fn concurrent_assignments_give_a_topic_one_owner() {
 }
 
 #[tokio::test]
-async fn topic_marked_twice_keeps_its_broker_unless_it_moves() {
+async fn owned_topic_marked_unassigned_keeps_its_broker_unless_rebalanced() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     put(&store, "/cluster/register/1", json!(1)).await;
@@ -191,7 +191,7 @@ async fn topic_marked_twice_keeps_its_broker_unless_it_moves() {
 }
 
 #[tokio::test]
-async fn unloading_topic_becomes_ready_when_its_broker_expires() {
+async fn unloading_topic_becomes_assignable_when_its_broker_expires() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     put(&store, "/cluster/register/1", json!(1)).await;

@@ -23,7 +23,7 @@ const CURSOR: &str = "/topics/default/t/subscriptions/s/cursor";
 const BROKER_STATE_KEY: &str = "/cluster/brokers/1/state";
 
 #[tokio::test]
-async fn unrepeatable_writes_outlast_an_outage() {
+async fn writes_that_danube_never_retries_complete_after_an_outage() {
     let mut cluster = start_node().await;
     let broker = Broker::start(&cluster).await;
     broker.put(ASSIGNMENT, 0).await.unwrap();
@@ -84,7 +84,7 @@ async fn write_with_a_lost_response_is_not_applied_again() {
 }
 
 #[tokio::test]
-async fn delayed_write_yields_only_to_other_clients() {
+async fn delayed_write_fails_only_if_another_client_changed_the_key() {
     let cluster = start_node().await;
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
     broker.put(BROKER_STATE_KEY, 1).await.unwrap();
@@ -134,7 +134,7 @@ async fn delayed_write_yields_only_to_other_clients() {
 }
 
 #[tokio::test]
-async fn concurrent_writes_share_transactions_and_fail_alone() {
+async fn concurrent_writes_are_batched_and_fail_independently() {
     let cluster = start_node().await;
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
     let start_revision = client.revision().await.unwrap();
@@ -147,7 +147,7 @@ async fn concurrent_writes_share_transactions_and_fail_alone() {
 }
 
 #[tokio::test]
-async fn restarted_broker_deletes_only_its_own_old_receipt() {
+async fn restarted_broker_deletes_only_its_own_old_write_receipt_key() {
     let cluster = start_node().await;
     let mut brokers = Vec::new();
     for broker_id in [1, 2, 1] {

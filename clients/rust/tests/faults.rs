@@ -83,13 +83,17 @@ async fn run_holder(endpoints: &str) {
 
 /// The holder is a child process that runs this same test, because only a signal stops a client's I/O thread.
 #[tokio::test]
-async fn lock_is_passed_on_when_its_holder_is_stopped() {
+async fn lock_passes_to_a_waiter_when_the_holder_process_is_paused() {
     if let Ok(endpoints) = std::env::var(HOLDER_ENDPOINTS) {
         return run_holder(&endpoints).await;
     }
     let cluster = Cluster::start(1);
     let mut holder = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "lock_is_passed_on_when_its_holder_is_stopped", "--nocapture"])
+        .args([
+            "--exact",
+            "lock_passes_to_a_waiter_when_the_holder_process_is_paused",
+            "--nocapture",
+        ])
         .env(HOLDER_ENDPOINTS, cluster.endpoints())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

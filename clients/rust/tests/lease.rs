@@ -138,7 +138,7 @@ async fn lock_passes_to_waiters_in_fifo_order() {
 }
 
 #[tokio::test]
-async fn lock_lost_in_an_outage_is_revoked_without_being_dropped() {
+async fn lock_lost_in_an_outage_is_revoked_while_its_handle_is_alive() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
     let ttl = 2 * TTL;

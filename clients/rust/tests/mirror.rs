@@ -10,7 +10,7 @@ use support::{wait_until, Cluster};
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn mirror_tracks_writes_enforces_its_limit_and_survives_outages() {
+async fn mirror_tracks_writes_enforces_memory_limit_and_survives_outages() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
     for name in ["b", "a", "c/1"] {

@@ -1,6 +1,6 @@
 //! The retry state machine for one request, from its first attempt to its outcome. It performs no I/O.
 //!
-//! The caller owns the connections and the clock. It sends what `next` returns, reports the result with
+//! The caller owns the connections and the clock. It sends what `next_attempt` returns, reports the result with
 //! `on_sent`, `on_connection_failure` or `on_stalled`, passes every response to `receive`, and waits until
 //! `wait_until`. The Python client follows the same rules:
 //!
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
-use crate::session::{random, Session, Write};
+use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response, REQUEST_BYTES_MAX};
 
@@ -29,22 +29,22 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(10);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The number of authentication failures after which an endpoint's rejection is final. One is not enough, because a key
 /// file may contain two access keys and the node may be restarting.
 pub(crate) const AUTH_FAILURES_MAX: u32 = 3;
 /// A node works on a request for at most this long.
-const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const SERVER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// A write is not retried later than this after its first attempt, because the nodes may no longer deduplicate it.
 const WRITE_RETRY_WINDOW: Duration = Duration::from_secs(180);
 /// A node that is still deleting a very large prefix reports its progress after this time. The deadline is extended as
 /// long as the number of deleted keys grows.
 const DELETE_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A typical request needs at most this many bytes besides its key and value.
-const HEADER_BYTES: usize = 96;
+const REQUEST_OVERHEAD_BYTES: usize = 96;
 /// The index of the wait time in the arguments of `lock`.
-const LOCK_WAIT_INDEX: usize = 2;
+const LOCK_WAIT_ARGUMENT_INDEX: usize = 2;
 
 /// An operation with its arguments and options.
 #[derive(Clone, Debug)]
@@ -77,7 +77,7 @@ impl Request {
         )
     }
 
-    fn has_effect(&self) -> bool {
+    fn has_side_effect(&self) -> bool {
         self.is_write() || matches!(self.op, "change_members" | "lock" | "lease_keep_alive")
     }
 
@@ -109,15 +109,15 @@ pub(crate) struct Reply {
     pub has_lost_attempt: bool,
 }
 
-/// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_until`.
+/// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_deadline`.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub id: u64,
     pub endpoint: Arc<str>,
     pub body: Vec<u8>,
-    pub connect_until: Instant,
+    pub connect_deadline: Instant,
     /// How long the attempt may wait in the send queue of an established connection.
-    pub send_until: Instant,
+    pub send_deadline: Instant,
 }
 
 #[derive(Debug)]
@@ -130,31 +130,31 @@ pub(crate) struct Call<'a> {
     request: &'a Request,
     /// The cluster that the request is bound to, or 0 if it is not known yet.
     cluster_id: u64,
-    write: Option<Write<'a>>,
+    write: Option<InFlightWrite<'a>>,
     connect_timeout: Duration,
     started_at: Instant,
-    progress_at: Instant,
+    last_progress_at: Instant,
     deadline: Instant,
     /// The time until which a node may block on a lock request.
-    lock_wait_until: Instant,
+    lock_wait_deadline: Instant,
     /// How many keys a `delete_prefix` has deleted so far.
-    deleted_count: u64,
+    deleted_key_count: u64,
     attempt_timeout: Duration,
     endpoint_index: usize,
     /// The ID and the endpoint index of each sent attempt.
     attempts: Vec<(u64, usize)>,
     /// The IDs of the attempts that may have taken effect.
-    unsettled_ids: Vec<u64>,
+    unsettled_attempt_ids: Vec<u64>,
     /// The ID of the current attempt, which may not have been sent yet. 0 during a backoff.
-    current_id: u64,
+    current_attempt_id: u64,
     has_started: bool,
     /// Whether an attempt was withdrawn from the send queue of an established connection.
-    has_stalled: bool,
+    has_stalled_attempt: bool,
     backoff: Duration,
     /// The number of failovers caused by errors that may be local to one node.
     failover_count: usize,
     /// The number of authentication failures, by endpoint index.
-    auth_failures: HashMap<usize, u32>,
+    auth_failure_counts: HashMap<usize, u32>,
     /// The message of the last authentication failure.
     auth_error: String,
     /// The message of the last connection failure.
@@ -168,14 +168,13 @@ impl<'a> Call<'a> {
         session: &'a Session,
         endpoints: &'a Endpoints,
         request: &'a Request,
-        write: Option<Write<'a>>,
+        write: Option<InFlightWrite<'a>>,
         connect_timeout: Duration,
         now: Instant,
     ) -> Call<'a> {
         let lock_wait = match request.op {
-            "lock" => {
-                Duration::from_millis(request.arguments[LOCK_WAIT_INDEX].as_u64().unwrap_or(0)).min(NODE_TIMEOUT_MAX)
-            }
+            "lock" => Duration::from_millis(request.arguments[LOCK_WAIT_ARGUMENT_INDEX].as_u64().unwrap_or(0))
+                .min(SERVER_TIMEOUT_MAX),
             _ => Duration::ZERO,
         };
         let attempt_timeout = if request.is_single_attempt {
@@ -194,20 +193,20 @@ impl<'a> Call<'a> {
             write,
             connect_timeout,
             started_at: now,
-            progress_at: now,
+            last_progress_at: now,
             deadline: now + request.timeout + lock_wait,
-            lock_wait_until: now + lock_wait,
-            deleted_count: 0,
+            lock_wait_deadline: now + lock_wait,
+            deleted_key_count: 0,
             attempt_timeout,
             endpoint_index: endpoints.preferred_index(),
             attempts: Vec::new(),
-            unsettled_ids: Vec::new(),
-            current_id: 0,
+            unsettled_attempt_ids: Vec::new(),
+            current_attempt_id: 0,
             has_started: false,
-            has_stalled: false,
-            backoff: BACKOFF_MIN,
+            has_stalled_attempt: false,
+            backoff: RETRY_BACKOFF_MIN,
             failover_count: 0,
-            auth_failures: HashMap::new(),
+            auth_failure_counts: HashMap::new(),
             auth_error: String::new(),
             connection_error: String::new(),
             error: None,
@@ -217,8 +216,8 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
-    pub fn next(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if now >= self.wait_until.min(self.deadline) && self.attempt_endpoint(self.current_id).is_some() {
+    pub fn next_attempt(&mut self, now: Instant) -> Result<Option<Attempt>> {
+        if now >= self.wait_until.min(self.deadline) && self.attempt_endpoint(self.current_attempt_id).is_some() {
             self.endpoints.deprioritize(self.endpoint_index);
         }
         if now >= self.deadline {
@@ -230,14 +229,14 @@ impl<'a> Call<'a> {
         if self.request.is_single_attempt && self.has_started {
             return Err(self.final_error());
         }
-        self.check_cluster(self.cluster_id)?;
-        if self.current_id != 0 {
-            self.current_id = 0;
+        self.check_cluster_unchanged(self.cluster_id)?;
+        if self.current_attempt_id != 0 {
+            self.current_attempt_id = 0;
             self.advance_endpoint();
         }
         if self.write.is_some()
             && !self.attempts.is_empty()
-            && now - self.progress_at + self.suspended_time > WRITE_RETRY_WINDOW
+            && now - self.last_progress_at + self.suspended_time > WRITE_RETRY_WINDOW
         {
             return Err(self.final_error());
         }
@@ -252,28 +251,30 @@ impl<'a> Call<'a> {
                 return Ok(None);
             }
         };
-        self.current_id = self.session.request_id();
+        self.current_attempt_id = self.session.request_id();
         let body = self.encode_attempt(now)?;
         Ok(Some(Attempt {
-            id: self.current_id,
+            id: self.current_attempt_id,
             endpoint,
             body,
-            connect_until: self.deadline.min(now + self.connect_timeout),
-            send_until: self.deadline.min(now + self.attempt_timeout),
+            connect_deadline: self.deadline.min(now + self.connect_timeout),
+            send_deadline: self.deadline.min(now + self.attempt_timeout),
         }))
     }
 
     /// Records that the current attempt was sent.
     pub fn on_sent(&mut self, now: Instant) {
-        self.attempts.push((self.current_id, self.endpoint_index));
-        self.unsettled_ids.push(self.current_id);
-        self.wait_until = self.deadline.min(now.max(self.lock_wait_until) + self.attempt_timeout);
+        self.attempts.push((self.current_attempt_id, self.endpoint_index));
+        self.unsettled_attempt_ids.push(self.current_attempt_id);
+        self.wait_until = self
+            .deadline
+            .min(now.max(self.lock_wait_deadline) + self.attempt_timeout);
     }
 
-    /// Records that the current attempt was withdrawn at `send_until`. The request fails over, because the node may
+    /// Records that the current attempt was withdrawn at `send_deadline`. The request fails over, because the node may
     /// have stopped reading, but the endpoint is not marked down.
     pub fn on_stalled(&mut self, now: Instant) {
-        self.has_stalled = true;
+        self.has_stalled_attempt = true;
         self.endpoints.deprioritize(self.endpoint_index);
         self.advance_endpoint();
         self.schedule_retry(now);
@@ -287,14 +288,14 @@ impl<'a> Call<'a> {
                 self.connection_error.clone_from(connection_error);
             }
         }
-        if id != self.current_id || id == 0 {
+        if id != self.current_attempt_id || id == 0 {
             return Ok(());
         }
-        let is_final = match failure {
+        let is_endpoint_down = match failure {
             Failure::AuthFailed(auth_error) => self.record_auth_failure(auth_error)?,
             Failure::Lost(_) => true,
         };
-        if is_final {
+        if is_endpoint_down {
             self.endpoints.mark_down(self.endpoint_index, now);
         }
         self.advance_endpoint();
@@ -310,23 +311,23 @@ impl<'a> Call<'a> {
         self.endpoints.mark_up(endpoint_index);
         let error_response = match response.result {
             Ok(result) => {
-                self.check_cluster(response.cluster_id)?;
+                self.check_cluster_unchanged(response.cluster_id)?;
                 self.endpoints.prefer(endpoint_index);
                 if !self.request.is_cluster_independent() {
-                    self.session.observe(response.cluster_id, response.revision);
+                    self.session.observe_revision(response.cluster_id, response.revision);
                 }
                 return Ok(Some(Reply {
                     result,
                     revision: response.revision,
                     cluster_id: response.cluster_id,
-                    has_lost_attempt: self.unsettled_ids.len() > 1,
+                    has_lost_attempt: self.unsettled_attempt_ids.len() > 1,
                 }));
             }
             Err(error_response) => error_response,
         };
         if self.session.cluster_id() != 0 {
             // A retried `lock` must carry the highest revision that the client has seen.
-            self.session.observe(response.cluster_id, response.revision);
+            self.session.observe_revision(response.cluster_id, response.revision);
         }
         self.on_error_response(response.id, error_response, now)?;
         Ok(None)
@@ -344,28 +345,28 @@ impl<'a> Call<'a> {
     /// is worth trying.
     fn record_auth_failure(&mut self, auth_error: String) -> Result<bool> {
         self.auth_error = auth_error;
-        let count = self.auth_failures.entry(self.endpoint_index).or_default();
-        *count += 1;
-        if *count < AUTH_FAILURES_MAX {
+        let failure_count = self.auth_failure_counts.entry(self.endpoint_index).or_default();
+        *failure_count += 1;
+        if *failure_count < AUTH_FAILURES_MAX {
             return Ok(false);
         }
         // A client that has had responses before keeps trying, because an endpoint that is down may recover.
         let is_rejected_by_all = (0..self.endpoints.count()).all(|endpoint_index| {
-            self.auth_failures
+            self.auth_failure_counts
                 .get(&endpoint_index)
-                .is_some_and(|count| *count >= AUTH_FAILURES_MAX)
+                .is_some_and(|failure_count| *failure_count >= AUTH_FAILURES_MAX)
         });
         if self.endpoints.has_responded() && !is_rejected_by_all {
             return Ok(true);
         }
-        if self.request.has_effect() && !self.unsettled_ids.is_empty() {
+        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
             return Err(self.final_error());
         }
         Err(Error::Rejected(Reason::Unauthenticated, self.auth_error.clone()))
     }
 
     /// Fails if the request is bound to `cluster_id` but the client has switched to another cluster.
-    fn check_cluster(&self, cluster_id: u64) -> Result<()> {
+    fn check_cluster_unchanged(&self, cluster_id: u64) -> Result<()> {
         let current_cluster_id = self.session.cluster_id();
         if cluster_id == 0
             || current_cluster_id == 0
@@ -377,7 +378,7 @@ impl<'a> Call<'a> {
         let op = self.request.op;
         let message =
             format!("{op} was for cluster {cluster_id}, but the client has switched to cluster {current_cluster_id}");
-        if self.request.has_effect() && !self.unsettled_ids.is_empty() {
+        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
             return Err(Error::Uncertain(format!(
                 "{message}; it may have been applied in the old cluster"
             )));
@@ -386,21 +387,21 @@ impl<'a> Call<'a> {
     }
 
     fn encode_attempt(&mut self, now: Instant) -> Result<Vec<u8>> {
-        let lock_wait = self.lock_wait_until.saturating_duration_since(now);
+        let lock_wait = self.lock_wait_deadline.saturating_duration_since(now);
         // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
         let timeout_max = if self.write.is_some() {
-            NODE_TIMEOUT_MAX
+            SERVER_TIMEOUT_MAX
         } else {
             self.attempt_timeout + lock_wait
         };
-        let mut remaining = (self.deadline - now).min(timeout_max);
+        let mut remaining_time = (self.deadline - now).min(timeout_max);
         if self.request.op == "delete_prefix" {
-            remaining = DELETE_PROGRESS_INTERVAL.min(remaining / 2);
+            remaining_time = DELETE_PROGRESS_INTERVAL.min(remaining_time / 2);
         }
         let mut arguments = Cow::Borrowed(&self.request.arguments);
         if self.request.op == "lock" {
             // Send only the remaining wait time. Otherwise the response would arrive too late.
-            arguments.to_mut()[LOCK_WAIT_INDEX] = milliseconds(lock_wait).into();
+            arguments.to_mut()[LOCK_WAIT_ARGUMENT_INDEX] = milliseconds(lock_wait).into();
         }
         let min_revision = if self.request.is_cluster_independent() {
             None
@@ -414,21 +415,21 @@ impl<'a> Call<'a> {
             .write
             .as_ref()
             .map(|write| (self.session.client_id, write.serial, self.session.low_water()));
-        let timeout_ms = milliseconds(remaining).max(1);
+        let timeout_ms = milliseconds(remaining_time).max(1);
         let header = Header {
-            id: self.current_id,
+            id: self.current_attempt_id,
             timeout_ms,
             consistency: self.request.consistency,
             min_revision,
             session,
         };
-        let mut body = Vec::with_capacity(HEADER_BYTES + payload_bytes(&arguments));
+        let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(&arguments));
         encode(&mut body, self.request.op, &header, &arguments);
         if body.len() <= REQUEST_BYTES_MAX {
             return Ok(body);
         }
         // An earlier attempt may have fit and been sent, because a lower request ID can encode to fewer bytes.
-        if self.request.has_effect() && !self.unsettled_ids.is_empty() {
+        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
             return Err(self.final_error());
         }
         let message = format!(
@@ -440,26 +441,27 @@ impl<'a> Call<'a> {
 
     fn on_error_response(&mut self, id: u64, error_response: ErrorResponse, now: Instant) -> Result<()> {
         if error_response.is_rejection() {
-            self.unsettled_ids.retain(|other| *other != id);
-        } else if let ("delete_prefix", Some(deleted_count)) = (self.request.op, error_response.details.as_u64()) {
-            if deleted_count > self.deleted_count {
-                self.deleted_count = deleted_count;
+            self.unsettled_attempt_ids.retain(|other| *other != id);
+        } else if let ("delete_prefix", Some(deleted_key_count)) = (self.request.op, error_response.details.as_u64()) {
+            if deleted_key_count > self.deleted_key_count {
+                self.deleted_key_count = deleted_key_count;
                 // The delete had not completed before this response, so every node still has its session.
-                self.progress_at = now;
+                self.last_progress_at = now;
                 self.deadline = self.deadline.max(now + self.request.timeout);
-                self.backoff = BACKOFF_MIN;
+                self.backoff = RETRY_BACKOFF_MIN;
                 // Wait for the next progress report instead of failing over.
                 self.attempt_timeout = DELETE_PROGRESS_INTERVAL + ATTEMPT_TIMEOUT;
             }
         }
         if self.write.is_some() && error_response.applies_to_all_attempts() {
-            self.unsettled_ids.clear();
+            self.unsettled_attempt_ids.clear();
         }
-        if id != self.current_id {
+        if id != self.current_attempt_id {
             return Ok(());
         }
         let status = error_response.status;
-        let is_node_local = error_response.is_node_local() || (status == FUTURE_REVISION && !self.request.has_effect());
+        let is_node_local =
+            error_response.is_node_local() || (status == FUTURE_REVISION && !self.request.has_side_effect());
         let is_transient = error_response.is_transient();
         let error = error_response.into_error();
         self.error = Some(error.clone());
@@ -469,20 +471,21 @@ impl<'a> Call<'a> {
         if status == CLUSTER_ID_MISMATCH {
             self.endpoints.set_cluster_known(false);
         }
-        let should_settle = self.write.is_some() || (status == CLUSTER_ID_MISMATCH && self.request.has_effect());
+        let should_resolve_uncertainty =
+            self.write.is_some() || (status == CLUSTER_ID_MISMATCH && self.request.has_side_effect());
         if is_node_local && self.failover_count + 1 < self.endpoints.count() {
             self.failover_count += 1;
             self.advance_endpoint();
             self.schedule_retry(now);
-        } else if is_transient || (should_settle && !self.unsettled_ids.is_empty()) {
+        } else if is_transient || (should_resolve_uncertainty && !self.unsettled_attempt_ids.is_empty()) {
             // Move new requests off this node: with a short timeout, its errors may come too late for a retry.
             self.endpoints.deprioritize(self.endpoint_index);
             self.advance_endpoint();
             let half_backoff = self.backoff / 2;
-            let jitter = Duration::from_micros(random(1 + u64::try_from(half_backoff.as_micros()).unwrap_or(0)));
+            let jitter = Duration::from_micros(random_below(1 + u64::try_from(half_backoff.as_micros()).unwrap_or(0)));
             self.schedule_retry(now + half_backoff + jitter);
-            self.backoff = BACKOFF_MAX.min(2 * self.backoff);
-        } else if self.request.op == "change_members" && !self.unsettled_ids.is_empty() {
+            self.backoff = RETRY_BACKOFF_MAX.min(2 * self.backoff);
+        } else if self.request.op == "change_members" && !self.unsettled_attempt_ids.is_empty() {
             return Err(uncertain_membership_change(error));
         } else {
             return Err(error);
@@ -491,7 +494,7 @@ impl<'a> Call<'a> {
     }
 
     fn schedule_retry(&mut self, retry_at: Instant) {
-        self.current_id = 0;
+        self.current_attempt_id = 0;
         self.wait_until = retry_at.min(self.deadline);
     }
 
@@ -502,10 +505,10 @@ impl<'a> Call<'a> {
     /// Builds the error for a request that can no longer be retried.
     fn final_error(&self) -> Error {
         let op = self.request.op;
-        let time_limit = format!("within {} ms", milliseconds(self.deadline - self.started_at));
-        let names = self.endpoints.names().join(", ");
-        if !self.has_started || (self.has_stalled && self.attempts.is_empty()) {
-            let message = format!("{op} was not sent {time_limit}: this client has too many requests in flight");
+        let time_limit_text = format!("within {} ms", milliseconds(self.deadline - self.started_at));
+        let endpoint_names = self.endpoints.names().join(", ");
+        if !self.has_started || (self.has_stalled_attempt && self.attempts.is_empty()) {
+            let message = format!("{op} was not sent {time_limit_text}: this client has too many requests in flight");
             return Error::Rejected(Reason::Overloaded, message);
         }
         if self.attempts.is_empty() {
@@ -517,7 +520,7 @@ impl<'a> Call<'a> {
                 };
                 Error::Rejected(
                     Reason::NoConnection,
-                    format!("no connection to {names} {time_limit}; the request was not sent{cause}"),
+                    format!("no connection to {endpoint_names} {time_limit_text}; the request was not sent{cause}"),
                 )
             } else {
                 Error::Rejected(Reason::Unauthenticated, self.auth_error.clone())
@@ -529,18 +532,18 @@ impl<'a> Call<'a> {
         } else {
             "; check that the cluster has a leader and that the endpoints are client ports"
         };
-        if self.request.has_effect() && !self.unsettled_ids.is_empty() {
+        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
             return Error::Uncertain(format!(
-                "no response to {op} from {names} {time_limit}; it may have been applied{hint}"
+                "no response to {op} from {endpoint_names} {time_limit_text}; it may have been applied{hint}"
             ));
         }
-        let timeout = || {
+        let timeout_error = || {
             Error::Rejected(
                 Reason::Timeout,
-                format!("no response to {op} from {names} {time_limit}{hint}"),
+                format!("no response to {op} from {endpoint_names} {time_limit_text}{hint}"),
             )
         };
-        self.error.clone().unwrap_or_else(timeout)
+        self.error.clone().unwrap_or_else(timeout_error)
     }
 }
 

@@ -79,7 +79,7 @@ impl Harness {
 
     /// Sends the attempt that is due now.
     fn send(&mut self) -> SentRequest {
-        let attempt = self.call.next(self.now).unwrap().expect("no attempt is due");
+        let attempt = self.call.next_attempt(self.now).unwrap().expect("no attempt is due");
         self.call.on_sent(self.now);
         self.attempted_endpoints.push(attempt.endpoint);
         let Value::Array(fields) = rmpv::decode::read_value(&mut &*attempt.body).unwrap() else {
@@ -130,7 +130,7 @@ impl Harness {
     fn run_until_error(&mut self) -> Error {
         for _ in 0..1_000 {
             self.wait();
-            match self.call.next(self.now) {
+            match self.call.next_attempt(self.now) {
                 Ok(Some(_)) => self.call.on_sent(self.now),
                 Ok(None) => {}
                 Err(error) => return error,
@@ -162,7 +162,7 @@ fn rejected_membership_change_is_uncertain_after_a_lost_attempt() {
 }
 
 #[test]
-fn silent_endpoint_fails_over_with_the_same_serial() {
+fn write_fails_over_from_a_silent_endpoint_with_the_same_serial() {
     let mut harness = start_call("put", "a:1,b:2,c:3");
     let mut requests = Vec::new();
     for _ in 0..3 {
@@ -196,35 +196,42 @@ fn late_success_of_an_earlier_attempt_completes_the_call() {
 }
 
 #[test]
-fn late_rejection_settles_only_its_own_attempt() {
+fn late_rejection_applies_only_to_its_own_attempt() {
     for is_second_rejected in [false, true] {
         let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 1_500));
         let first = harness.send();
         harness.wait();
         let second = harness.send();
         harness.reject(first.id, 14).unwrap();
-        assert_eq!(harness.call.next(harness.now).unwrap().map(|attempt| attempt.id), None);
+        assert_eq!(
+            harness
+                .call
+                .next_attempt(harness.now)
+                .unwrap()
+                .map(|attempt| attempt.id),
+            None
+        );
         if is_second_rejected {
             harness.reject(second.id, 13).unwrap();
             harness.now = harness.started_at + ms(1_500);
-            let error = harness.call.next(harness.now).unwrap_err();
+            let error = harness.call.next_attempt(harness.now).unwrap_err();
             assert_eq!(error.reason(), Some(Reason::Overloaded));
         } else {
             harness.now = harness.started_at + ms(1_500);
-            assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
+            assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
         }
     }
 }
 
 #[test]
-fn write_is_never_rejected_while_an_attempt_is_unsettled() {
+fn write_is_never_rejected_while_an_attempt_may_have_applied() {
     // No leader, a generic rejection, no space, a cluster ID mismatch, a fatal error.
     for status in [12, 1, 21, 18, 150] {
         let mut harness = start_call_in(leak(Session::new()), "a:1,b:2,c:3", request("put", 2_000));
         harness.send();
         harness.wait();
         while harness.elapsed() < ms(2_000) {
-            match harness.call.next(harness.now).unwrap() {
+            match harness.call.next_attempt(harness.now).unwrap() {
                 Some(attempt) => {
                     harness.call.on_sent(harness.now);
                     harness.reject(attempt.id, status).unwrap();
@@ -237,7 +244,7 @@ fn write_is_never_rejected_while_an_attempt_is_unsettled() {
 }
 
 #[test]
-fn deterministic_rejection_settles_all_attempts() {
+fn deterministic_rejection_fails_a_write_despite_a_lost_attempt() {
     for (status, reason) in [
         (2, Reason::InvalidArgument),
         (7, Reason::Compacted),
@@ -254,7 +261,7 @@ fn deterministic_rejection_settles_all_attempts() {
 #[test]
 fn transient_error_is_retried_with_exponential_backoff() {
     let mut harness = start_call("put", "a:1");
-    let mut backoff_max = BACKOFF_MIN;
+    let mut backoff_max = RETRY_BACKOFF_MIN;
     for _ in 0..4 {
         let attempt = harness.send();
         harness.reject(attempt.id, 13).unwrap();
@@ -263,13 +270,13 @@ fn transient_error_is_retried_with_exponential_backoff() {
             backoff_max / 2 <= backoff && backoff <= backoff_max,
             "{backoff:?} instead of {backoff_max:?}"
         );
-        assert!(harness.call.next(harness.now).unwrap().is_none());
+        assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
         // A lost connection does not shorten the backoff.
         harness
             .call
             .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
             .unwrap();
-        assert!(harness.call.next(harness.now).unwrap().is_none());
+        assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
         harness.wait();
         backoff_max *= 2;
     }
@@ -310,13 +317,13 @@ fn write_is_not_retried_after_the_deduplication_window() {
 }
 
 #[test]
-fn machine_suspension_counts_towards_the_retry_window() {
+fn host_suspend_time_counts_towards_the_write_retry_window() {
     let mut harness = start_call("put", "a:1,b:2");
     harness.send();
     harness.call.suspended_time = WRITE_RETRY_WINDOW;
-    assert!(harness.call.next(harness.now).unwrap().is_none());
+    assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
     harness.wait();
-    assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
+    assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
 }
 
 #[test]
@@ -328,7 +335,7 @@ fn lost_connection_fails_over_immediately() {
         .on_connection_failure(first.id + 1, Failure::Lost(String::new()), harness.now)
         .unwrap();
     assert!(
-        harness.call.next(harness.now).unwrap().is_none(),
+        harness.call.next_attempt(harness.now).unwrap().is_none(),
         "another attempt's failure is ignored"
     );
     harness
@@ -348,10 +355,10 @@ fn lost_connection_fails_over_immediately() {
 }
 
 #[test]
-fn stalled_attempt_fails_over_without_marking_the_endpoint_down() {
+fn stalled_send_fails_over_without_marking_the_endpoint_down() {
     let mut harness = start_call("put", "a:1,b:2");
-    let attempt = harness.call.next(harness.now).unwrap().unwrap();
-    harness.now = attempt.send_until;
+    let attempt = harness.call.next_attempt(harness.now).unwrap().unwrap();
+    harness.now = attempt.send_deadline;
     harness.call.on_stalled(harness.now);
     harness.send();
     assert_eq!(
@@ -367,10 +374,10 @@ fn unreachable_endpoints_fail_with_no_connection() {
     let mut harness = start_call("put", "a:1,b:2");
     let mut ids = Vec::new();
     let error = loop {
-        match harness.call.next(harness.now) {
+        match harness.call.next_attempt(harness.now) {
             Ok(Some(attempt)) => {
                 ids.push(attempt.id);
-                harness.now = attempt.connect_until;
+                harness.now = attempt.connect_deadline;
                 let timeout = Failure::Lost(String::new());
                 harness
                     .call
@@ -429,7 +436,7 @@ fn single_attempt_request_gets_the_full_timeout() {
         .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
         .unwrap();
     assert_eq!(
-        harness.call.next(harness.now).unwrap_err().reason(),
+        harness.call.next_attempt(harness.now).unwrap_err().reason(),
         Some(Reason::Timeout)
     );
 }
@@ -447,34 +454,37 @@ fn attempt_carries_the_remaining_timeout() {
 #[test]
 fn lock_retry_carries_the_remaining_wait_time() {
     let mut lock = request("lock", 5_000);
-    lock.arguments[LOCK_WAIT_INDEX] = 20_000.into();
+    lock.arguments[LOCK_WAIT_ARGUMENT_INDEX] = 20_000.into();
     let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", lock);
     let first = harness.send();
-    assert_eq!(u64_field(&first, ARGUMENTS_OFFSET + LOCK_WAIT_INDEX), 20_000);
+    assert_eq!(u64_field(&first, ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX), 20_000);
     harness.now += ms(15_000);
     harness
         .call
         .on_connection_failure(first.id, Failure::Lost(String::new()), harness.now)
         .unwrap();
-    assert_eq!(u64_field(&harness.send(), ARGUMENTS_OFFSET + LOCK_WAIT_INDEX), 5_000);
+    assert_eq!(
+        u64_field(&harness.send(), ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX),
+        5_000
+    );
     assert_eq!(
         harness.call.wait_until,
         harness.started_at + ms(20_000) + ATTEMPT_TIMEOUT
     );
     let mut long_lock = request("lock", 5_000);
-    long_lock.arguments[LOCK_WAIT_INDEX] = 3_600_000.into();
+    long_lock.arguments[LOCK_WAIT_ARGUMENT_INDEX] = 3_600_000.into();
     let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", long_lock);
     harness.send();
     assert_eq!(
         harness.call.wait_until,
-        harness.started_at + NODE_TIMEOUT_MAX + ATTEMPT_TIMEOUT
+        harness.started_at + SERVER_TIMEOUT_MAX + ATTEMPT_TIMEOUT
     );
 }
 
 #[test]
-fn lock_retry_carries_the_revision_of_the_rejection() {
+fn lock_retry_sends_the_rejection_revision_as_min_revision() {
     let session = leak(Session::new());
-    session.observe(CLUSTER_ID, 10);
+    session.observe_revision(CLUSTER_ID, 10);
     let mut harness = start_call_in(session, "a:1", request("lock", 5_000));
     let attempt = harness.send();
     harness.reject_with(attempt.id, 14, Value::Nil, 15).unwrap();
@@ -488,24 +498,26 @@ fn lock_retry_carries_the_revision_of_the_rejection() {
 #[test]
 fn delete_prefix_extends_its_deadline_while_it_progresses() {
     let mut harness = start_call("delete_prefix", "a:1,b:2");
-    for deleted_count in 1..=100 {
+    for deleted_key_count in 1..=100 {
         let attempt = harness.send();
         assert_eq!((u64_field(&attempt, 3), u64_field(&attempt, SERIAL_INDEX)), (2_000, 1));
         harness.now += ms(2_000);
-        harness.reject_with(attempt.id, 100, deleted_count.into(), 4).unwrap();
+        harness
+            .reject_with(attempt.id, 100, deleted_key_count.into(), 4)
+            .unwrap();
         harness.wait();
     }
     assert!(harness.elapsed() > WRITE_RETRY_WINDOW);
     let last = harness.send();
     harness.reject_with(last.id, 100, 100.into(), 4).unwrap();
     harness.now += ms(5_000);
-    assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
+    assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
 }
 
 #[test]
 fn cluster_id_mismatch_triggers_cluster_discovery() {
     let session = leak(Session::new());
-    session.observe(CLUSTER_ID, 10);
+    session.observe_revision(CLUSTER_ID, 10);
     let mut harness = start_call_in(session, "a:1", request("put", 5_000));
     let attempt = harness.send();
     let error = harness.reject(attempt.id, CLUSTER_ID_MISMATCH).unwrap_err();
@@ -520,7 +532,7 @@ fn response_from_another_cluster_fails_the_call() {
     let mut read = start_call_in(session, "a:1", request("get", 5_000));
     let mut write = start_call_in(session, "a:1", request("put", 5_000));
     let (read_attempt, write_attempt) = (read.send(), write.send());
-    session.observe(CLUSTER_ID, 10);
+    session.observe_revision(CLUSTER_ID, 10);
     let error = read.respond(read_attempt.id, CLUSTER_ID + 1, 12).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
     assert!(is_uncertain(
@@ -532,15 +544,15 @@ fn response_from_another_cluster_fails_the_call() {
 #[test]
 fn write_is_never_retried_in_another_cluster() {
     let session = leak(Session::new());
-    session.observe(CLUSTER_ID, 10);
+    session.observe_revision(CLUSTER_ID, 10);
     let mut read = start_call_in(session, "a:1,b:2", request("get", 5_000));
     let mut write = start_call_in(session, "a:1,b:2", request("put", 5_000));
     read.send();
     write.send();
-    session.adopt(CLUSTER_ID + 1);
+    session.adopt_cluster(CLUSTER_ID + 1);
     write.wait();
-    assert!(is_uncertain(&write.call.next(write.now).unwrap_err()));
-    let error = read.call.next(write.now).unwrap_err();
+    assert!(is_uncertain(&write.call.next_attempt(write.now).unwrap_err()));
+    let error = read.call.next_attempt(write.now).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
 }
 
@@ -564,7 +576,7 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
     assert!(is_uncertain(&harness.run_until_error()));
     let error = start_call_in(session, "a:1,b:2", put)
         .call
-        .next(harness.now)
+        .next_attempt(harness.now)
         .unwrap_err();
     assert_eq!(
         error.reason(),
@@ -581,7 +593,7 @@ fn auth_failure_is_final_unless_an_endpoint_may_recover() {
             harness.endpoints.mark_up(0);
         }
         let error = loop {
-            let attempt = match harness.call.next(harness.now) {
+            let attempt = match harness.call.next_attempt(harness.now) {
                 Ok(Some(attempt)) => attempt,
                 Ok(None) => {
                     harness.wait();
@@ -618,7 +630,7 @@ fn auth_failure_after_a_sent_write_is_uncertain() {
             break error;
         }
         harness.wait();
-        id = harness.call.next(harness.now).unwrap().unwrap().id;
+        id = harness.call.next_attempt(harness.now).unwrap().unwrap().id;
     };
     assert!(is_uncertain(&error));
 }

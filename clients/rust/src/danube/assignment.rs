@@ -34,9 +34,9 @@ pub(super) const UNASSIGNED_PREFIX: &str = "/cluster/unassigned";
 /// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
 const BROKERS_PREFIX: &str = "/cluster/brokers/";
 /// Followed by `/BROKER`.
-pub(super) const REGISTER_PREFIX: &str = "/cluster/register";
+pub(super) const REGISTRATION_PREFIX: &str = "/cluster/register";
 /// The interval at which the leading broker repeats events.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of topic assignment in one broker.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ struct DeliveredMarker {
     topic: String,
     revision: u64,
     /// The broker that the topic is moving away from.
-    source: Option<u64>,
+    source_broker: Option<u64>,
     /// The broker has tried to assign the topic, so only that transaction may delete the marker.
     is_claimed: bool,
 }
@@ -88,7 +88,7 @@ pub(super) fn is_broker_prefix(prefix: &str) -> bool {
 
 /// Return the broker ID, if the key is a broker's registration.
 pub(super) fn registered_broker(key: &str) -> Option<&str> {
-    key.strip_prefix(REGISTER_PREFIX)?.strip_prefix('/')
+    key.strip_prefix(REGISTRATION_PREFIX)?.strip_prefix('/')
 }
 
 /// Whether the marker makes the topic's old broker unload the topic instead of deleting it.
@@ -131,7 +131,7 @@ impl Assignments {
                     *lock_mutex(&self.last_marker) = Some(DeliveredMarker {
                         topic: String::from_utf8_lossy(topic).into_owned(),
                         revision: mod_revision.map_or(0, i64::unsigned_abs),
-                        source: marker["from_broker"].as_u64(),
+                        source_broker: marker["from_broker"].as_u64(),
                         is_claimed: false,
                     });
                 }
@@ -153,29 +153,29 @@ impl Assignments {
     ///
     /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker. A topic that moves
     /// loses its old assignment here at the latest.
-    pub fn assign(&self, key: &str, value: &[u8]) -> Option<ConditionalWrite> {
+    pub fn plan_assignment(&self, key: &str, value: &[u8]) -> Option<ConditionalWrite> {
         let (_, topic) = parse_assignment(key)?;
         let mut last_marker = lock_mutex(&self.last_marker);
         let last_marker = last_marker
             .as_mut()
             .filter(|last_marker| last_marker.topic == topic && !last_marker.is_claimed)?;
         last_marker.is_claimed = true;
-        let source = last_marker
-            .source
+        let source_key = last_marker
+            .source_broker
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"));
-        let existing = self
+        let existing_key = self
             .registered_brokers()
             .into_iter()
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"))
-            .find(|key| Some(key) != source.as_ref() && self.exists(key));
-        let (marker, target) = (
+            .find(|key| Some(key) != source_key.as_ref() && self.key_exists(key));
+        let (marker_key, target_key) = (
             format!("{UNASSIGNED_PREFIX}{topic}"),
-            existing.as_deref().unwrap_or(key),
+            existing_key.as_deref().unwrap_or(key),
         );
-        let mut conditions = vec![Condition::mod_revision(&marker, last_marker.revision)];
-        conditions.extend(existing.as_deref().map(Condition::exists));
-        let mut steps = vec![Step::put(target, value), Step::delete(&marker)];
-        steps.extend(source.filter(|key| key != target).map(|key| Step::delete(&key)));
+        let mut conditions = vec![Condition::mod_revision(&marker_key, last_marker.revision)];
+        conditions.extend(existing_key.as_deref().map(Condition::exists));
+        let mut steps = vec![Step::put(target_key, value), Step::delete(&marker_key)];
+        steps.extend(source_key.filter(|key| key != target_key).map(|key| Step::delete(&key)));
         Some(ConditionalWrite { conditions, steps })
     }
 
@@ -185,7 +185,7 @@ impl Assignments {
     /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker
     /// nor a marker. The old broker also recognizes the failover by this transaction. Danube completes a failover even
     /// if that broker has registered again or the leadership is lost, so neither is checked.
-    pub fn unassign(&self, key: &str) -> Option<ConditionalWrite> {
+    pub fn plan_failover(&self, key: &str) -> Option<ConditionalWrite> {
         let (broker, topic) = parse_assignment(key)?;
         let is_failover = registered_broker(&lock_mutex(&self.expired_registration)) == Some(broker);
         is_failover.then(|| ConditionalWrite {
@@ -199,7 +199,7 @@ impl Assignments {
 
     /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the
     /// marker is still needed.
-    pub fn should_skip_delete(&self, key: &str) -> bool {
+    pub fn should_skip_marker_delete(&self, key: &str) -> bool {
         let topic = key.strip_prefix(UNASSIGNED_PREFIX);
         lock_mutex(&self.last_marker)
             .take_if(|last_marker| last_marker.is_claimed && topic == Some(&last_marker.topic))
@@ -217,7 +217,7 @@ impl Assignments {
     pub fn is_assigned_or_marked(&self, topic: &str) -> bool {
         let is_assignment =
             |record: &Arc<Record>| parse_assignment(&record.key).is_some_and(|(_, other)| other == topic);
-        self.exists(&format!("{UNASSIGNED_PREFIX}{topic}"))
+        self.key_exists(&format!("{UNASSIGNED_PREFIX}{topic}"))
             || self.records_under(BROKERS_PREFIX).iter().any(is_assignment)
     }
 
@@ -225,14 +225,14 @@ impl Assignments {
     /// have any.
     pub fn repeated_events(self: &Arc<Self>, prefix: &str) -> Option<impl Stream<Item = WatchEvent>> {
         let watches_markers = prefix == UNASSIGNED_PREFIX;
-        if !watches_markers && prefix != REGISTER_PREFIX {
+        if !watches_markers && prefix != REGISTRATION_PREFIX {
             return None;
         }
         let opened_at = Instant::now();
-        let rounds = unfold(self.clone(), move |this| async move {
+        let event_batches = unfold(self.clone(), move |this| async move {
             // Newer changes still have their original events in flight.
             let revision = this.mirror.revision();
-            sleep(REPEAT_INTERVAL).await;
+            sleep(EVENT_REPEAT_INTERVAL).await;
             let keys = if !this.is_leader() {
                 Vec::new()
             } else if watches_markers {
@@ -243,13 +243,13 @@ impl Assignments {
             } else {
                 Vec::new()
             };
-            let current = this.clone();
+            let assignments = this.clone();
             // The state is read again when the broker polls the stream, because it may have done the work in the
             // meantime.
-            let events = keys.into_iter().filter_map(move |key| current.repeated_event(key));
+            let events = keys.into_iter().filter_map(move |key| assignments.repeated_event(key));
             Some((iter(events), this))
         });
-        Some(rounds.flatten())
+        Some(event_batches.flatten())
     }
 
     /// The keys of the markers that have not changed since a revision.
@@ -264,18 +264,20 @@ impl Assignments {
     /// The registration keys of the brokers that have topics but are not registered.
     fn expired_registrations(&self) -> Vec<String> {
         let records = self.records_under(BROKERS_PREFIX);
-        let owners: BTreeSet<&str> = records
+        let owner_ids: BTreeSet<&str> = records
             .iter()
             .filter_map(|record| Some(parse_assignment(&record.key)?.0))
             .collect();
-        let keys = owners.into_iter().map(|broker| format!("{REGISTER_PREFIX}/{broker}"));
-        keys.filter(|key| !self.exists(key)).collect()
+        let registration_keys = owner_ids
+            .into_iter()
+            .map(|broker| format!("{REGISTRATION_PREFIX}/{broker}"));
+        registration_keys.filter(|key| !self.key_exists(key)).collect()
     }
 
     /// The event for a registration that is still missing, or for a marker that still exists.
     fn repeated_event(&self, key: String) -> Option<WatchEvent> {
         if registered_broker(&key).is_some() {
-            return (!self.exists(&key)).then(|| WatchEvent::Delete {
+            return (!self.key_exists(&key)).then(|| WatchEvent::Delete {
                 key: key.into_bytes(),
                 mod_revision: None,
                 version: None,
@@ -285,7 +287,7 @@ impl Assignments {
         let mut marker: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if marker["ready"] == false {
             // The old broker is unloading the topic. It cannot report completion once it has expired.
-            if self.exists(&format!("{REGISTER_PREFIX}/{}", marker["from_broker"])) {
+            if self.key_exists(&format!("{REGISTRATION_PREFIX}/{}", marker["from_broker"])) {
                 return None;
             }
             marker["ready"] = true.into();
@@ -304,7 +306,7 @@ impl Assignments {
 
     /// The IDs of the registered brokers.
     fn registered_brokers(&self) -> Vec<String> {
-        let prefix = format!("{REGISTER_PREFIX}/");
+        let prefix = format!("{REGISTRATION_PREFIX}/");
         let records = self.records_under(&prefix);
         records
             .iter()
@@ -317,7 +319,7 @@ impl Assignments {
         self.mirror.range(prefix).unwrap_or_default()
     }
 
-    fn exists(&self, key: &str) -> bool {
+    fn key_exists(&self, key: &str) -> bool {
         matches!(self.mirror.get(key), Ok(Some(_)))
     }
 }

@@ -19,26 +19,26 @@ use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
 
-pub(super) struct Events {
+pub(super) struct EventStream {
     store: Store,
     prefix: String,
     watch: Watch,
     /// The undelivered events, each with whether its revision contains a receipt.
-    pending: VecDeque<(Event, bool)>,
+    pending_events: VecDeque<(Event, bool)>,
     /// The `create_revision` of each of the broker's assignments, as of the last delivered event. Empty unless this is
     /// its own watch.
     assignments: BTreeMap<String, u64>,
 }
 
-impl Events {
+impl EventStream {
     /// Waits for as long as the nodes are down, because a broker that fails to open its watch runs on and never loads a
     /// topic.
-    pub async fn open(store: &Store, prefix: &str) -> Result<Events> {
-        let purpose = format!("watch {prefix}");
-        retry(&purpose, is_outage, || Events::try_open(store, prefix)).await
+    pub async fn open(store: &Store, prefix: &str) -> Result<EventStream> {
+        let operation_name = format!("watch {prefix}");
+        retry(&operation_name, is_outage, || EventStream::try_open(store, prefix)).await
     }
 
-    async fn try_open(store: &Store, prefix: &str) -> Result<Events> {
+    async fn try_open(store: &Store, prefix: &str) -> Result<EventStream> {
         let (client, mut assignments) = (store.client(), BTreeMap::new());
         let watch = if is_broker_prefix(prefix) {
             let watch = client.watch(prefix).and(RECEIPTS_PREFIX).await?;
@@ -49,11 +49,11 @@ impl Events {
         } else {
             client.watch(prefix).await?
         };
-        Ok(Events {
+        Ok(EventStream {
             store: store.clone(),
             prefix: prefix.to_owned(),
             watch,
-            pending: VecDeque::new(),
+            pending_events: VecDeque::new(),
             assignments,
         })
     }
@@ -61,7 +61,7 @@ impl Events {
     /// Returns the next event, or the error that reports a gap or a stop of the broker.
     pub async fn next(&mut self) -> std::result::Result<WatchEvent, MetadataError> {
         loop {
-            if let Some((event, has_receipt)) = self.pending.pop_front() {
+            if let Some((event, has_receipt)) = self.pending_events.pop_front() {
                 self.track_assignment(&event, has_receipt)
                     .await
                     .map_err(to_metadata_error)?;
@@ -71,8 +71,8 @@ impl Events {
             }
             match self.watch.changes().await {
                 Some(Ok(events)) => self.enqueue(events),
-                Some(Err(error)) => return Err(self.restart(&error.to_string()).await),
-                None => return Err(self.restart("the stream closed").await),
+                Some(Err(error)) => return Err(self.restart_watch(&error.to_string()).await),
+                None => return Err(self.restart_watch("the stream closed").await),
             }
         }
     }
@@ -81,11 +81,11 @@ impl Events {
     fn enqueue(&mut self, events: Vec<Event>) {
         let is_receipt = |event: &&Event| event.kind == Kind::Put && event.record.key.starts_with(RECEIPTS_PREFIX);
         let receipts = events.iter().filter(is_receipt);
-        let revisions: Vec<u64> = receipts.map(|event| event.record.mod_revision).collect();
+        let receipt_revisions: Vec<u64> = receipts.map(|event| event.record.mod_revision).collect();
         for event in events {
             if event.record.key.starts_with(&self.prefix) {
-                let has_receipt = revisions.binary_search(&event.record.mod_revision).is_ok();
-                self.pending.push_back((event, has_receipt));
+                let has_receipt = receipt_revisions.binary_search(&event.record.mod_revision).is_ok();
+                self.pending_events.push_back((event, has_receipt));
             }
         }
     }
@@ -101,10 +101,10 @@ impl Events {
             return Ok(());
         }
         self.assignments.remove(&record.key);
-        let (history, purpose) = (self.store.history(), format!("verify the delete of {}", record.key));
+        let (history, operation_name) = (self.store.history(), format!("verify the delete of {}", record.key));
         let is_running = |_: &Error| history.ensure_running().is_ok();
         let verify = || self.verify_unassignment(record, topic, has_receipt);
-        retry(&purpose, is_running, verify).await
+        retry(&operation_name, is_running, verify).await
     }
 
     /// Stops the broker unless Danube can handle the delete of an assignment.
@@ -114,8 +114,8 @@ impl Events {
         mirror.wait(deleted.mod_revision).await?;
         if !has_receipt && !has_legacy_broker(mirror)? {
             let key = &deleted.key;
-            let evidence = format!("a client other than a broker, such as `danube-raft restore`, deleted {key}");
-            return Err(history.report_change(&evidence));
+            let change_evidence = format!("a client other than a broker, such as `danube-raft restore`, deleted {key}");
+            return Err(history.report_history_change(&change_evidence));
         }
         if self.has_topic_moved(topic, deleted.mod_revision).await? {
             let cause = format!("topic {topic} has moved while this broker was unresponsive or partitioned");
@@ -142,15 +142,21 @@ impl Events {
     }
 
     /// Replaces the watch, and returns the error that makes the broker reload its state.
-    async fn restart(&mut self, cause: &str) -> MetadataError {
+    async fn restart_watch(&mut self, cause: &str) -> MetadataError {
         tracing::warn!("restarting the watch on {:?}: {cause}", self.prefix);
-        let purpose = format!("restart the watch on {}", self.prefix);
-        let events = match retry(&purpose, |_| true, || Events::try_open(&self.store, &self.prefix)).await {
-            Ok(events) => events,
+        let operation_name = format!("restart the watch on {}", self.prefix);
+        let new_stream = match retry(
+            &operation_name,
+            |_| true,
+            || EventStream::try_open(&self.store, &self.prefix),
+        )
+        .await
+        {
+            Ok(new_stream) => new_stream,
             Err(error) => return to_metadata_error(error),
         };
         // Danube does not reload its assignments, so it would keep serving a topic that it has lost.
-        let mut old_assignments = std::mem::replace(self, events).assignments;
+        let mut old_assignments = std::mem::replace(self, new_stream).assignments;
         old_assignments.retain(|key, revision| self.assignments.get(key) != Some(revision));
         if let Some((_, topic)) = old_assignments.keys().find_map(|key| parse_assignment(key)) {
             let cause = format!("it lost topic {topic} during a gap in its watch ({cause})");

@@ -31,8 +31,8 @@ use crate::session::lock_mutex;
 /// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
 pub const STALE_BROKER_EXIT_CODE: i32 = 65;
 
-const RESTORE_SECTION: &str = "Restore the metadata";
-const FAILOVER_SECTION: &str = "Restart a broker after a failover";
+const RESTORE_GUIDE_SECTION: &str = "Restore the metadata";
+const FAILOVER_GUIDE_SECTION: &str = "Restart a broker after a failover";
 
 pub(super) type StopHandler = Box<dyn FnOnce(Error) + Send>;
 
@@ -75,18 +75,18 @@ impl History {
     }
 
     /// Stops the broker because of a change of the history, and returns the error for the current operation.
-    pub fn report_change(&self, evidence: &str) -> Error {
+    pub fn report_history_change(&self, evidence: &str) -> Error {
         let cause = format!("the history of the metadata store has changed: {evidence}");
-        self.stop(&cause, RESTORE_SECTION)
+        self.stop_broker(&cause, RESTORE_GUIDE_SECTION)
     }
 
     /// Stops the broker because it has loaded a topic that it no longer owns, and returns the error for the current
     /// operation.
     pub fn report_lost_topic(&self, cause: &str) -> Error {
-        self.stop(cause, FAILOVER_SECTION)
+        self.stop_broker(cause, FAILOVER_GUIDE_SECTION)
     }
 
-    fn stop(&self, cause: &str, guide_section: &str) -> Error {
+    fn stop_broker(&self, cause: &str, guide_section: &str) -> Error {
         let error = Error::Fatal(format!(
             "stopping the broker, because {cause}. Before you restart it, read \"{guide_section}\" in danube-raft's \
              docs/guides/danube.md"
@@ -110,7 +110,7 @@ impl History {
     }
 
     /// Runs `future`, and cancels it when the broker is stopped.
-    pub async fn unless_stopped<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+    pub async fn run_unless_stopped<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
             error = self.wait_for_stop() => Err(error),
@@ -119,31 +119,31 @@ impl History {
     }
 
     /// Records the serial that a transaction found in the receipt or wrote to it. Transactions must not overlap.
-    pub fn acknowledge(&self, serial: u64) -> Result<()> {
-        self.compare_serials(serial, self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst))
+    pub fn acknowledge_serial(&self, serial: u64) -> Result<()> {
+        self.check_no_lost_transactions(serial, self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst))
     }
 
     /// Verifies that the store contains all acknowledged writes of this broker.
     pub async fn verify(&self) -> Result<()> {
-        let acknowledged = self.acknowledged_serial.load(Ordering::SeqCst);
-        let read = self.client.get(&self.receipt.key);
-        let receipt = read.consistency(Consistency::Linearizable).await?;
-        self.compare_serials(receipt_serial(receipt.as_ref()), acknowledged)
+        let acknowledged_serial = self.acknowledged_serial.load(Ordering::SeqCst);
+        let get_request = self.client.get(&self.receipt.key);
+        let receipt = get_request.consistency(Consistency::Linearizable).await?;
+        self.check_no_lost_transactions(receipt_serial(receipt.as_ref()), acknowledged_serial)
     }
 
-    fn compare_serials(&self, stored: u64, acknowledged: u64) -> Result<()> {
-        if stored >= acknowledged {
+    fn check_no_lost_transactions(&self, stored_serial: u64, acknowledged_serial: u64) -> Result<()> {
+        if stored_serial >= acknowledged_serial {
             return Ok(());
         }
-        Err(self.report_change(&format!(
-            "it contains only {stored} of this broker's {acknowledged} transactions"
+        Err(self.report_history_change(&format!(
+            "it contains only {stored_serial} of this broker's {acknowledged_serial} transactions"
         )))
     }
 
     /// Stops the broker when another cluster replaces the store, or when the nodes reject the mirror permanently.
     pub async fn monitor(&self, mut mirror: Mirror) {
         let session = &self.client.0.session;
-        let rejection = async {
+        let mirror_rejection = async {
             loop {
                 match mirror.changed().await {
                     Ok(()) => {}
@@ -154,12 +154,13 @@ impl History {
             }
         };
         tokio::select! {
-            new_cluster_id = session.wait_for_replacement() => {
-                self.report_change(&format!("cluster {new_cluster_id} has replaced cluster {}", session.cluster_id()));
+            new_cluster_id = session.wait_for_cluster_replacement() => {
+                let evidence = format!("cluster {new_cluster_id} has replaced cluster {}", session.cluster_id());
+                self.report_history_change(&evidence);
             }
-            error = rejection => {
+            error = mirror_rejection => {
                 let cause = format!("it can no longer read the metadata store, which may have been replaced: {error}");
-                self.stop(&cause, RESTORE_SECTION);
+                self.stop_broker(&cause, RESTORE_GUIDE_SECTION);
             }
         }
     }

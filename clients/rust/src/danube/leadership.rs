@@ -20,7 +20,7 @@ use crate::state::State;
 const ELECTION_LOCK: &str = "/danube-raft/brokers/leader";
 /// If the leader crashes, another broker is elected after this time.
 const LOCK_TTL: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A broker leaves the election after this time without a heartbeat, so that failover takes no longer than after a
 /// crash.
@@ -53,17 +53,17 @@ impl Leadership {
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
         let (drop_guard, drop_signal) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
-        let (candidate, held_lock) = (store.clone(), lock.clone());
+        let (task_store, held_lock) = (store.clone(), lock.clone());
         tokio::spawn(async move {
-            let (client, history) = (candidate.client().clone(), candidate.history().clone());
-            let heartbeats = Arc::new(Notify::new());
-            let campaign = campaign_while_responsive(candidate, broker_id, held_lock, heartbeats.clone());
+            let (client, history) = (task_store.client().clone(), task_store.history().clone());
+            let heartbeat_signal = Arc::new(Notify::new());
+            let campaign = campaign_while_responsive(task_store, broker_id, held_lock, heartbeat_signal.clone());
             tokio::select! {
                 biased;
                 _ = history.wait_for_stop() => {}
                 _ = drop_signal => {}
-                _ = client.on_io_thread(|_| campaign) => {}
-                () = send_heartbeats(&heartbeats) => {}
+                _ = client.run_on_io_thread(|_| campaign) => {}
+                () = send_heartbeats(&heartbeat_signal) => {}
             }
         });
         Leadership(Arc::new(Candidate {
@@ -88,14 +88,14 @@ impl Leadership {
     /// if there is no other candidate, because a Danube broker that sees no leader assigns topics itself.
     #[must_use]
     pub fn current_leader(&self) -> Option<u64> {
-        let own_id = self.0.broker_id;
+        let own_broker_id = self.0.broker_id;
         if self.is_leader() {
-            return Some(own_id);
+            return Some(own_broker_id);
         }
         let waiters = self.0.mirror.range(ELECTION_LOCK).ok()?;
         let other_waiters = waiters
             .iter()
-            .filter(|waiter| waiter.value != own_id.to_string().as_bytes());
+            .filter(|waiter| waiter.value != own_broker_id.to_string().as_bytes());
         let leader = find_holder(ELECTION_LOCK, other_waiters.map(|waiter| &**waiter))?;
         std::str::from_utf8(&leader.value).ok()?.parse().ok()
     }
@@ -107,9 +107,9 @@ impl Leadership {
     }
 }
 
-async fn send_heartbeats(heartbeats: &Notify) {
+async fn send_heartbeats(heartbeat_signal: &Notify) {
     loop {
-        heartbeats.notify_one();
+        heartbeat_signal.notify_one();
         sleep(HEARTBEAT_INTERVAL).await;
     }
 }
@@ -118,14 +118,15 @@ async fn campaign_while_responsive(
     store: Store,
     broker_id: u64,
     held_lock: Arc<Mutex<Option<Lock>>>,
-    heartbeats: Arc<Notify>,
+    heartbeat_signal: Arc<Notify>,
 ) -> crate::Result<()> {
     loop {
-        heartbeats.notified().await;
-        let silence = async { while timeout(HEARTBEAT_TIMEOUT, heartbeats.notified()).await.is_ok() {} };
+        heartbeat_signal.notified().await;
+        let heartbeat_timeout =
+            async { while timeout(HEARTBEAT_TIMEOUT, heartbeat_signal.notified()).await.is_ok() {} };
         tokio::select! {
             () = campaign(&store, broker_id, &held_lock) => {}
-            () = silence => {
+            () = heartbeat_timeout => {
                 tracing::warn!("broker {broker_id} leaves the election until its blocked Tokio runtime resumes");
             }
         }
@@ -152,15 +153,15 @@ async fn campaign(store: &Store, broker_id: u64, held_lock: &Mutex<Option<Lock>>
         {
             Ok(lock) => {
                 tracing::info!("broker {broker_id} is now the leader");
-                let loss = lock.when_lost();
+                let lock_loss = lock.when_lost();
                 *lock_mutex(held_lock) = Some(lock);
                 let _guard = LockGuard(held_lock);
                 let _leader_guard = store.assignments().register_leader();
-                let reason = loss.await;
+                let reason = lock_loss.await;
                 tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
             }
             Err(error) => tracing::warn!("broker {broker_id} failed to join the election, retrying: {error}"),
         }
-        sleep(RETRY_DELAY).await;
+        sleep(CAMPAIGN_RETRY_DELAY).await;
     }
 }

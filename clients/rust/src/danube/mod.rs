@@ -33,7 +33,7 @@ pub use leadership::Leadership;
 pub use nodes::Nodes;
 pub use store::Store;
 
-use crate::session::random;
+use crate::session::random_below;
 
 /// The persistent identity of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Identity {
                 })
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let broker_id = 1 + random(u64::MAX);
+                let broker_id = 1 + random_below(u64::MAX);
                 fs::create_dir_all(data_dir)?;
                 // A crash must not leave an empty file.
                 let temporary_path = data_dir.join("node_id.new");

@@ -33,21 +33,21 @@ impl Nodes {
     /// Returns an [`Error`] if a request is rejected or times out.
     pub async fn status(&self) -> Result<ClusterStatusResponse> {
         let (status, members) = (self.0.status().await?, self.0.members().await?);
-        let ids = |voters| {
+        let member_ids = |is_voter| {
             members
                 .iter()
-                .filter(move |member| member.is_voter == voters)
+                .filter(move |member| member.is_voter == is_voter)
                 .map(|member| member.node_id)
         };
-        let responder = members.iter().find(|member| member.node_id == status.node_id);
+        let responding_member = members.iter().find(|member| member.node_id == status.node_id);
         Ok(ClusterStatusResponse {
             leader_id: status.leader_id,
             current_term: status.term,
             last_applied: status.applied_index,
-            voters: ids(true).collect(),
-            learners: ids(false).collect(),
+            voters: member_ids(true).collect(),
+            learners: member_ids(false).collect(),
             self_node_id: status.node_id,
-            raft_addr: responder.map_or_else(String::new, |member| member.raft_address.clone()),
+            raft_addr: responding_member.map_or_else(String::new, |member| member.raft_address.clone()),
         })
     }
 

@@ -19,7 +19,7 @@ pub(super) fn is_outage(error: &Error) -> bool {
 
 /// Retries a request as long as `should_retry` returns true for its error.
 pub(super) async fn retry<T, R>(
-    purpose: &str,
+    operation_name: &str,
     mut should_retry: impl FnMut(&Error) -> bool,
     request: impl Fn() -> R,
 ) -> Result<T>
@@ -33,7 +33,7 @@ where
             result => return result,
         };
         if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");
+            tracing::warn!("waiting for the danube-raft nodes to {operation_name}: {error}");
             logged_at = Some(Instant::now());
         }
         sleep(RETRY_DELAY).await;

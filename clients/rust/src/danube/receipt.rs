@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use serde_json::{json, Value};
 
-use super::assignment::REGISTER_PREFIX;
+use super::assignment::REGISTRATION_PREFIX;
 use crate::client::Client;
 use crate::error::Result;
 use crate::mirror::Mirror;
 use crate::record::Record;
-use crate::session::random;
+use crate::session::random_below;
 use crate::transaction::{Condition, Step, Transaction};
 
 /// Followed by a random ID of the process.
@@ -38,19 +38,19 @@ pub(super) struct Receipt {
 impl Receipt {
     pub fn new() -> Receipt {
         Receipt {
-            key: format!("{RECEIPTS_PREFIX}{:016x}", random(u64::MAX)),
+            key: format!("{RECEIPTS_PREFIX}{:016x}", random_below(u64::MAX)),
             broker_id: OnceLock::new(),
         }
     }
 
     /// Returns the step that records a transaction's serial.
-    pub fn put(&self, serial: u64) -> Step {
+    pub fn put_step(&self, serial: u64) -> Step {
         let value = json!({"broker": self.broker_id.get(), "serial": serial});
         Step::put(&self.key, value.to_string())
     }
 
     /// Announces that the broker writes receipts, for longer than its registration lasts.
-    pub async fn announce(&self, client: &Client, broker_id: &str, registration_ttl: Duration) -> Result<()> {
+    pub async fn announce_support(&self, client: &Client, broker_id: &str, registration_ttl: Duration) -> Result<()> {
         self.broker_id.get_or_init(|| broker_id.to_owned());
         let key = format!("{ANNOUNCEMENTS_PREFIX}/{broker_id}");
         client
@@ -62,18 +62,18 @@ impl Receipt {
 
     /// Deletes the receipts of this broker's earlier processes, unless they have changed since this process created its
     /// receipt.
-    pub async fn delete_predecessors(&self, client: &Client, mirror: &Mirror) -> Result<()> {
+    pub async fn delete_old_receipts(&self, client: &Client, mirror: &Mirror) -> Result<()> {
         let (Some(own_receipt), Some(broker_id)) = (mirror.get(&self.key)?, self.broker_id.get()) else {
             return Ok(());
         };
         for other_receipt in mirror.range(RECEIPTS_PREFIX)? {
             if other_receipt.mod_revision < own_receipt.create_revision
-                && field(&other_receipt, "broker") == **broker_id
+                && json_field(&other_receipt, "broker") == **broker_id
             {
-                let unchanged =
+                let if_unchanged =
                     Transaction::when([Condition::mod_revision(&other_receipt.key, other_receipt.mod_revision)]);
                 client
-                    .transact(&unchanged.then([Step::delete(&other_receipt.key)]))
+                    .transact(&if_unchanged.then([Step::delete(&other_receipt.key)]))
                     .await?;
             }
         }
@@ -83,20 +83,22 @@ impl Receipt {
 
 /// Returns the serial in a receipt, or 0 if the receipt is missing.
 pub(super) fn receipt_serial(receipt: Option<&Record>) -> u64 {
-    receipt.and_then(|record| field(record, "serial").as_u64()).unwrap_or(0)
+    receipt
+        .and_then(|record| json_field(record, "serial").as_u64())
+        .unwrap_or(0)
 }
 
 /// Whether a registered broker may write without receipts.
 pub(super) fn has_legacy_broker(mirror: &Mirror) -> Result<bool> {
-    for registration in mirror.range(&format!("{REGISTER_PREFIX}/"))? {
-        let announcement = registration.key.replacen(REGISTER_PREFIX, ANNOUNCEMENTS_PREFIX, 1);
-        if mirror.get(&announcement)?.is_none() {
+    for registration in mirror.range(&format!("{REGISTRATION_PREFIX}/"))? {
+        let announcement_key = registration.key.replacen(REGISTRATION_PREFIX, ANNOUNCEMENTS_PREFIX, 1);
+        if mirror.get(&announcement_key)?.is_none() {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn field(receipt: &Record, name: &str) -> Value {
+fn json_field(receipt: &Record, name: &str) -> Value {
     serde_json::from_slice::<Value>(&receipt.value).unwrap_or_default()[name].clone()
 }

@@ -10,23 +10,23 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::assignment::{registered_broker, Assignments, UNASSIGNED_PREFIX};
-use super::events::Events;
+use super::events::EventStream;
 use super::history::{exit_process, History};
 use super::outage::{is_outage, retry, RETRY_DELAY};
-use super::writer::{Completion, OnOutage, Writer};
+use super::writer::{OutagePolicy, WriteCompletion, Writer};
 use crate::client::Client;
 use crate::error::{Error, Reason};
 use crate::mirror::Mirror;
 use crate::record::Record;
 
 /// The prefix of all Danube keys.
-const ROOT: &str = "/";
+const ROOT_PREFIX: &str = "/";
 /// Followed by the broker ID.
 const LOAD_REPORTS_PREFIX: &str = "/cluster/load/";
 /// The ID of the leading broker.
 const LEADER_KEY: &str = "/cluster/leader";
 /// The maximum wait for the mirror to reach a revision. Usually no wait is needed.
-const MIRROR_WAIT: Duration = Duration::from_secs(5);
+const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
@@ -85,8 +85,8 @@ impl Store {
             is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
         };
         retry("load the metadata", should_retry, || client.revision()).await?;
-        client.0.session.pin();
-        let mirror = retry("load the metadata", should_retry, || client.mirror(ROOT)).await?;
+        client.0.session.pin_cluster();
+        let mirror = retry("load the metadata", should_retry, || client.mirror(ROOT_PREFIX)).await?;
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         Ok(Store {
             client: client.clone(),
@@ -120,7 +120,7 @@ impl Store {
 
     /// Waits until the mirror has reached a revision. Logs a warning if it does not.
     pub(super) async fn wait_for_mirror(&self, revision: u64) {
-        if let Err(error) = self.mirror.wait_for(revision, MIRROR_WAIT).await {
+        if let Err(error) = self.mirror.wait_for(revision, MIRROR_WAIT_TIMEOUT).await {
             tracing::warn!("metadata reads may be stale until the mirror reaches revision {revision}: {error}");
         }
     }
@@ -139,19 +139,19 @@ impl Store {
     ///
     /// A subscription delivers no messages while it saves its cursor. A lost cursor only causes redelivery, so that
     /// write is deferred.
-    fn outage_policy(&self, key: &str) -> OnOutage {
+    fn outage_policy(&self, key: &str) -> OutagePolicy {
         let creates_topic = key.starts_with(UNASSIGNED_PREFIX) && !self.assignments.is_topic_move(key);
         if creates_topic || key.starts_with(LOAD_REPORTS_PREFIX) || key == LEADER_KEY {
-            OnOutage::Fail
+            OutagePolicy::Fail
         } else if key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor") {
-            OnOutage::Defer
+            OutagePolicy::Defer
         } else {
-            OnOutage::Wait
+            OutagePolicy::Wait
         }
     }
 
     /// Waits until reads reflect a write, and converts a conflict to an error.
-    async fn finish_write(&self, key: &str, completion: crate::Result<Completion>) -> Result<()> {
+    async fn finish_write(&self, key: &str, completion: crate::Result<WriteCompletion>) -> Result<()> {
         let completion = completion.map_err(to_metadata_error)?;
         self.wait_for_mirror(completion.revision).await;
         if completion.is_applied {
@@ -163,14 +163,14 @@ impl Store {
 
     /// Sends one put with a TTL, and returns its revision. A transaction cannot set a TTL, so a separate request
     /// verifies the history.
-    async fn renew(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<u64> {
+    async fn renew_ttl_key(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<u64> {
         self.history.verify().await?;
         if let Some(broker_id) = registered_broker(key) {
             let receipt = &self.history.receipt;
-            receipt.announce(&self.client, broker_id, ttl).await?;
+            receipt.announce_support(&self.client, broker_id, ttl).await?;
             // A process that is still running has had time to write its receipt.
             if self.opened_at.elapsed() >= ttl {
-                receipt.delete_predecessors(&self.client, &self.mirror).await?;
+                receipt.delete_old_receipts(&self.client, &self.mirror).await?;
             }
         }
         Ok(self.client.put(key, value).ttl(ttl).await?.revision)
@@ -220,7 +220,7 @@ impl MetadataStore for Store {
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
         let value = serde_json::to_vec(&value)?;
         let mirror = self.readable_mirror()?;
-        if let Some(assignment) = self.assignments.assign(key, &value) {
+        if let Some(assignment) = self.assignments.plan_assignment(key, &value) {
             // If this fails, the marker remains and its event is repeated.
             return self.finish_write(key, self.writer.transact(assignment).await).await;
         }
@@ -233,21 +233,21 @@ impl MetadataStore for Store {
 
     async fn delete(&self, key: &str) -> Result<()> {
         self.history.ensure_running().map_err(to_metadata_error)?;
-        if self.assignments.should_skip_delete(key) {
+        if self.assignments.should_skip_marker_delete(key) {
             return Ok(());
         }
-        if let Some(failover) = self.assignments.unassign(key) {
+        if let Some(failover) = self.assignments.plan_failover(key) {
             // If this fails, the assignment remains and the broker's expiry is repeated.
             let completion = self.writer.transact(failover).await.map_err(to_metadata_error)?;
             self.wait_for_mirror(completion.revision).await;
             return Ok(());
         }
-        let completion = self.writer.write(key, None, OnOutage::Wait).await;
+        let completion = self.writer.write(key, None, OutagePolicy::Wait).await;
         self.finish_write(key, completion).await
     }
 
     async fn watch(&self, prefix: &str) -> Result<WatchStream> {
-        let events = self.history.unless_stopped(Events::open(self, prefix)).await;
+        let events = self.history.run_unless_stopped(EventStream::open(self, prefix)).await;
         let changes = unfold(events.map_err(to_metadata_error)?, |mut events| async move {
             Some((events.next().await, events))
         });
@@ -274,31 +274,36 @@ impl MetadataStore for Store {
         let value = serde_json::to_vec(&value)?;
         // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no
         // leader.
-        let (started, has_no_limit) = (Instant::now(), registered_broker(key).is_some());
-        if has_no_limit {
+        let (started_at, is_registration) = (Instant::now(), registered_broker(key).is_some());
+        if is_registration {
             self.assignments.set_registration_ttl(ttl);
         }
-        let should_retry = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + RETRY_DELAY < ttl);
-        let purpose = format!("renew {key}");
-        let renewal = retry(&purpose, should_retry, || self.renew(key, &value, ttl));
-        let revision = self.history.unless_stopped(renewal).await.map_err(to_metadata_error)?;
+        let should_retry =
+            |error: &Error| is_outage(error) && (is_registration || started_at.elapsed() + RETRY_DELAY < ttl);
+        let operation_name = format!("renew {key}");
+        let renewal = retry(&operation_name, should_retry, || self.renew_ttl_key(key, &value, ttl));
+        let revision = self
+            .history
+            .run_unless_stopped(renewal)
+            .await
+            .map_err(to_metadata_error)?;
         self.wait_for_mirror(revision).await;
         Ok(())
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {
         let records = self.readable_mirror()?.range(prefix).map_err(to_metadata_error)?;
-        let read = |record: &Arc<Record>| KeyValueVersion {
+        let to_key_value = |record: &Arc<Record>| KeyValueVersion {
             key: record.key.clone(),
             value: record.value.clone(),
             version: to_i64(record.version),
         };
-        Ok(records.iter().map(read).collect())
+        Ok(records.iter().map(to_key_value).collect())
     }
 
     async fn allocate_monotonic_id(&self, counter_key: &str) -> Result<u64> {
         // This is the first write of its request, which the client repeats after an error.
-        let allocation = self.history.unless_stopped(async {
+        let allocation = self.history.run_unless_stopped(async {
             self.history.verify().await?;
             self.client.allocate_id(counter_key).await
         });

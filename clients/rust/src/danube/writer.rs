@@ -36,20 +36,20 @@ use crate::record::Record;
 use crate::transaction::{Condition, Output, Step, Transaction};
 
 /// The number of queued writes. Further callers wait for a slot.
-const QUEUE_MAX: usize = 4_096;
+const QUEUED_WRITES_MAX: usize = 4_096;
 /// The number of writes in a transaction. The nodes accept 128 steps.
-const BATCH_MAX: usize = 100;
+const BATCH_WRITES_MAX: usize = 100;
 /// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
-const BATCHED_WRITE_BYTES: usize = 8 << 10;
+const BATCHABLE_WRITE_BYTES_MAX: usize = 8 << 10;
 /// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its
 /// transactions.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time, a conflicting value may be newer than the write, and is not merely missing from a lagging mirror.
-const RECENT_WRITE_AGE: Duration = Duration::from_secs(2);
+const RECENT_WRITE_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// What a write does while the nodes are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OnOutage {
+pub(super) enum OutagePolicy {
     /// The write is retried until the nodes return, even if its caller is cancelled.
     Wait,
     /// The write is retried as with `Wait`, but its caller continues without the result.
@@ -67,19 +67,19 @@ pub(super) struct ConditionalWrite {
 
 /// The result of a write that reached the store.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Completion {
+pub(super) struct WriteCompletion {
     /// False if a condition failed, or if the write yielded to a newer value.
     pub is_applied: bool,
     pub revision: u64,
 }
 
 /// What the caller of a deferred write gets: no error, and no revision to wait for.
-const DEFERRED: Completion = Completion {
+const DEFERRED_COMPLETION: WriteCompletion = WriteCompletion {
     is_applied: true,
     revision: 0,
 };
 
-type Responder = oneshot::Sender<Result<Completion>>;
+type Responder = oneshot::Sender<Result<WriteCompletion>>;
 
 /// A put, or a delete if there is no value.
 struct KeyWrite {
@@ -89,14 +89,14 @@ struct KeyWrite {
     mod_revision: u64,
     seen_revision: u64,
     started_at: Instant,
-    on_outage: OnOutage,
+    outage_policy: OutagePolicy,
     responder: Responder,
 }
 
 impl KeyWrite {
     fn can_be_batched(&self) -> bool {
-        let bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
-        self.on_outage != OnOutage::Fail && bytes <= BATCHED_WRITE_BYTES
+        let size_bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
+        self.outage_policy != OutagePolicy::Fail && size_bytes <= BATCHABLE_WRITE_BYTES_MAX
     }
 
     fn step(&self) -> Step {
@@ -119,14 +119,14 @@ pub(super) struct Writer {
     mirror: Mirror,
     history: Arc<History>,
     is_in_outage: watch::Receiver<bool>,
-    /// The limit for a write with [`OnOutage::Fail`]: one request timeout in the queue, and one for its own
+    /// The limit for a write with [`OutagePolicy::Fail`]: one request timeout in the queue, and one for its own
     /// transaction.
     time_limit: Duration,
 }
 
 impl Writer {
     pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
-        let (queue, writes) = mpsc::channel(QUEUE_MAX);
+        let (queue, writes) = mpsc::channel(QUEUED_WRITES_MAX);
         let (outage_sender, is_in_outage) = watch::channel(false);
         let task = WriterTask {
             client: client.clone(),
@@ -157,7 +157,12 @@ impl Writer {
     }
 
     /// Puts a value, or deletes the key if there is none.
-    pub async fn write(&self, key: &str, value: Option<Vec<u8>>, on_outage: OnOutage) -> Result<Completion> {
+    pub async fn write(
+        &self,
+        key: &str,
+        value: Option<Vec<u8>>,
+        outage_policy: OutagePolicy,
+    ) -> Result<WriteCompletion> {
         let (started_at, seen_revision) = (Instant::now(), self.mirror.revision());
         let mod_revision = self.mirror.get(key)?.map_or(0, |record| record.mod_revision);
         let write = |responder| {
@@ -167,29 +172,35 @@ impl Writer {
                 mod_revision,
                 seen_revision,
                 started_at,
-                on_outage,
+                outage_policy,
                 responder,
             })
         };
-        self.submit(write, on_outage).await
+        self.submit(write, outage_policy).await
     }
 
     /// Runs a conditional write. It fails during an outage.
-    pub async fn transact(&self, write: ConditionalWrite) -> Result<Completion> {
+    pub async fn transact(&self, write: ConditionalWrite) -> Result<WriteCompletion> {
         let write = |responder| QueuedWrite::Conditional(write, responder);
-        self.submit(write, OnOutage::Fail).await
+        self.submit(write, OutagePolicy::Fail).await
     }
 
-    async fn submit(&self, write: impl FnOnce(Responder) -> QueuedWrite, on_outage: OnOutage) -> Result<Completion> {
+    async fn submit(
+        &self,
+        write: impl FnOnce(Responder) -> QueuedWrite,
+        outage_policy: OutagePolicy,
+    ) -> Result<WriteCompletion> {
         let (responder, response) = oneshot::channel();
-        let completion = self.history.unless_stopped(async {
+        let completion = self.history.run_unless_stopped(async {
             // If the task has exited, the responder is dropped.
             let _ = self.queue.send(write(responder)).await;
             let mut is_in_outage = self.is_in_outage.clone();
             let response = tokio::select! {
                 biased;
                 response = response => response,
-                Ok(_) = is_in_outage.wait_for(|value| *value), if on_outage == OnOutage::Defer => return Ok(DEFERRED),
+                Ok(_) = is_in_outage.wait_for(|value| *value), if outage_policy == OutagePolicy::Defer => {
+                    return Ok(DEFERRED_COMPLETION);
+                }
             };
             response.unwrap_or_else(|_| {
                 self.history.ensure_running()?;
@@ -197,9 +208,9 @@ impl Writer {
                 Err(Error::Fatal(message.to_owned()))
             })
         });
-        match on_outage {
-            OnOutage::Wait | OnOutage::Defer => completion.await,
-            OnOutage::Fail => timeout(self.time_limit, completion).await.unwrap_or_else(|_| {
+        match outage_policy {
+            OutagePolicy::Wait | OutagePolicy::Defer => completion.await,
+            OutagePolicy::Fail => timeout(self.time_limit, completion).await.unwrap_or_else(|_| {
                 let limit_ms = self.time_limit.as_millis();
                 Err(Error::Uncertain(format!(
                     "the metadata write did not complete within {limit_ms} ms; it may have been applied"
@@ -234,33 +245,33 @@ struct WriterTask {
 
 impl WriterTask {
     async fn run(mut self, mut queue: mpsc::Receiver<QueuedWrite>) {
-        let mut next = None;
+        let mut next_write = None;
         loop {
-            if next.is_none() && queue.is_empty() {
+            if next_write.is_none() && queue.is_empty() {
                 self.forget_mirrored_writes();
             }
-            let first = match next.take() {
+            let first_write = match next_write.take() {
                 Some(write) => Ok(Some(write)),
                 None => timeout(HEARTBEAT_INTERVAL, queue.recv()).await,
             };
-            match first {
-                Ok(Some(QueuedWrite::Key(first))) => {
-                    let mut batch = vec![first];
-                    next = fill_batch(&mut batch, &mut queue);
+            match first_write {
+                Ok(Some(QueuedWrite::Key(first_write))) => {
+                    let mut batch = vec![first_write];
+                    next_write = fill_batch(&mut batch, &mut queue);
                     self.write_batch(batch).await;
                 }
                 Ok(Some(QueuedWrite::Conditional(write, mut responder))) => {
                     let result = tokio::select! {
                         biased;
                         () = responder.closed() => continue,
-                        result = self.commit(&write, &[], OnOutage::Fail) => result,
+                        result = self.commit(&write, &[], OutagePolicy::Fail) => result,
                     };
                     let _ = responder.send(result.map(|(completion, _)| completion));
                 }
                 Ok(None) => return,
                 Err(_) if self.receipt_revision == 0 => {}
                 // A failed heartbeat is followed by the next one.
-                Err(_) => drop(self.commit(&ConditionalWrite::default(), &[], OnOutage::Fail).await),
+                Err(_) => drop(self.commit(&ConditionalWrite::default(), &[], OutagePolicy::Fail).await),
             }
         }
     }
@@ -269,7 +280,7 @@ impl WriterTask {
     fn forget_mirrored_writes(&mut self) {
         let mirror_revision = self.mirror.revision();
         self.own_writes.retain(|_, own_write| {
-            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < RECENT_WRITE_AGE
+            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < RECENT_WRITE_AGE_MAX
         });
     }
 
@@ -280,25 +291,27 @@ impl WriterTask {
                 (write.mod_revision, write.seen_revision) = (own_write.mod_revision, own_write.revision);
             }
         }
-        while let Some(on_outage) = batch.first().map(|write| write.on_outage) {
-            let unchanged = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
+        while let Some(outage_policy) = batch.first().map(|write| write.outage_policy) {
+            let unchanged_condition = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
             let writes = ConditionalWrite {
-                conditions: batch.iter().map(unchanged).collect(),
+                conditions: batch.iter().map(unchanged_condition).collect(),
                 steps: batch.iter().map(KeyWrite::step).collect(),
             };
             let reads: Vec<Step> = batch.iter().map(|write| Step::get(&write.key)).collect();
             let result = tokio::select! {
                 biased;
-                () = batch[0].responder.closed(), if on_outage == OnOutage::Fail => return,
-                result = self.commit(&writes, &reads, on_outage) => result,
+                () = batch[0].responder.closed(), if outage_policy == OutagePolicy::Fail => return,
+                result = self.commit(&writes, &reads, outage_policy) => result,
             };
             match result {
                 Ok((completion, _)) if completion.is_applied => {
-                    return batch.into_iter().for_each(|write| self.complete(write, completion));
+                    return batch
+                        .into_iter()
+                        .for_each(|write| self.complete_write(write, completion));
                 }
                 Ok((completion, records)) => {
-                    let remaining = batch.into_iter().zip(records);
-                    batch = remaining
+                    let writes_with_records = batch.into_iter().zip(records);
+                    batch = writes_with_records
                         .filter_map(|(write, record)| self.resolve_conflict(write, record, completion.revision))
                         .collect();
                 }
@@ -313,7 +326,7 @@ impl WriterTask {
         }
     }
 
-    fn complete(&mut self, write: KeyWrite, completion: Completion) {
+    fn complete_write(&mut self, write: KeyWrite, completion: WriteCompletion) {
         let own_write = OwnWrite {
             revision: completion.revision,
             mod_revision: write.value.map_or(0, |_| completion.revision),
@@ -326,13 +339,14 @@ impl WriterTask {
     /// Returns the write if it should be retried. `current` is the key's record at `revision`.
     fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
         let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
-        let is_delayed = write.started_at.elapsed() > RECENT_WRITE_AGE || self.outage_ended_at > Some(write.started_at);
+        let is_delayed =
+            write.started_at.elapsed() > RECENT_WRITE_AGE_MAX || self.outage_ended_at > Some(write.started_at);
         if mod_revision == write.mod_revision || !is_delayed {
             (write.mod_revision, write.seen_revision) = (mod_revision, revision);
             return Some(write);
         }
         let is_applied = current.map(|record| record.value) == write.value;
-        let _ = write.responder.send(Ok(Completion { is_applied, revision }));
+        let _ = write.responder.send(Ok(WriteCompletion { is_applied, revision }));
         None
     }
 
@@ -341,15 +355,15 @@ impl WriterTask {
         &mut self,
         write: &ConditionalWrite,
         reads: &[Step],
-        on_outage: OnOutage,
-    ) -> Result<(Completion, Vec<Option<Record>>)> {
+        outage_policy: OutagePolicy,
+    ) -> Result<(WriteCompletion, Vec<Option<Record>>)> {
         self.serial += 1;
         let receipt = &self.history.receipt;
         loop {
             self.history.ensure_running()?;
-            let unchanged = Condition::mod_revision(&receipt.key, self.receipt_revision);
-            let transaction = Transaction::when(write.conditions.iter().cloned().chain([unchanged]))
-                .then([receipt.put(self.serial)])
+            let unchanged_condition = Condition::mod_revision(&receipt.key, self.receipt_revision);
+            let transaction = Transaction::when(write.conditions.iter().cloned().chain([unchanged_condition]))
+                .then([receipt.put_step(self.serial)])
                 .then(write.steps.iter().cloned())
                 .otherwise([Step::get(&receipt.key)])
                 .otherwise(reads.iter().cloned());
@@ -358,7 +372,7 @@ impl WriterTask {
                 if is_outage(error) {
                     self.is_in_outage.send_replace(true);
                 }
-                is_outage(error) && on_outage != OnOutage::Fail
+                is_outage(error) && outage_policy != OutagePolicy::Fail
             };
             let outcome = retry("write metadata", should_retry, || self.client.transact(&transaction)).await?;
             if self.is_in_outage.send_replace(false) {
@@ -368,11 +382,11 @@ impl WriterTask {
             let mut outputs = outcome.outputs.into_iter();
             let (serial, revision) = match outputs.next() {
                 Some(Output::Written(written)) if written.revision <= mirror_revision => {
-                    let evidence = format!(
+                    let change_evidence = format!(
                         "its revision has gone back from {mirror_revision} to {}",
                         written.revision
                     );
-                    return Err(self.history.report_change(&evidence));
+                    return Err(self.history.report_history_change(&change_evidence));
                 }
                 Some(Output::Written(written)) => (self.serial, written.revision),
                 output => {
@@ -383,11 +397,14 @@ impl WriterTask {
                     )
                 }
             };
-            self.history.acknowledge(serial)?;
+            self.history.acknowledge_serial(serial)?;
             let is_applied = serial == self.serial;
             if std::mem::replace(&mut self.receipt_revision, revision) == revision || is_applied {
                 let revision = if is_applied { revision } else { outcome.revision };
-                return Ok((Completion { is_applied, revision }, outputs.map(into_record).collect()));
+                return Ok((
+                    WriteCompletion { is_applied, revision },
+                    outputs.map(into_record).collect(),
+                ));
             }
         }
     }
@@ -395,7 +412,7 @@ impl WriterTask {
 
 /// Adds queued writes of distinct keys to a batch. Returns the first write that does not fit.
 fn fill_batch(batch: &mut Vec<KeyWrite>, queue: &mut mpsc::Receiver<QueuedWrite>) -> Option<QueuedWrite> {
-    while batch[0].can_be_batched() && batch.len() < BATCH_MAX {
+    while batch[0].can_be_batched() && batch.len() < BATCH_WRITES_MAX {
         match queue.try_recv().ok()? {
             QueuedWrite::Key(write) if write.can_be_batched() && batch.iter().all(|other| other.key != write.key) => {
                 batch.push(write);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, Instant};
 
-use super::{Lease, SharedLease, BACKOFF_MIN};
+use super::{Lease, SharedLease, RETRY_BACKOFF_MIN};
 use crate::client::{milliseconds, Client};
 use crate::error::{Error, Reason, Result};
 use crate::record::Record;
@@ -18,9 +18,9 @@ use crate::state::{deadline_after, State};
 use crate::transaction::Condition;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
-const BLOCK_TIME_MAX: Duration = Duration::from_secs(20);
+const LONG_POLL_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl Client {
     /// Acquires a distributed lock. Waiters are served in FIFO order.
@@ -32,13 +32,13 @@ impl Client {
     /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
     /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`LockRequest::wait`] limit expires.
     pub fn lock<'a>(&'a self, name: &'a str) -> LockRequest<'a> {
-        let waiter = Waiter {
+        let options = LockOptions {
             name: name.to_owned(),
             ttl: DEFAULT_TTL,
-            wait: None,
+            max_wait: None,
             value: Vec::new(),
         };
-        LockRequest { client: self, waiter }
+        LockRequest { client: self, options }
     }
 
     /// Returns the record of a lock's current holder, or `None` if the lock is free.
@@ -61,11 +61,11 @@ impl Client {
 pub(crate) fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
     records
         .filter(|record| {
-            let lease = record
+            let lease_id = record
                 .key
                 .strip_prefix(name)
                 .and_then(|remainder| remainder.strip_prefix('/'));
-            lease.is_some_and(|lease| !lease.is_empty() && lease.bytes().all(|byte| byte.is_ascii_digit()))
+            lease_id.is_some_and(|lease_id| !lease_id.is_empty() && lease_id.bytes().all(|byte| byte.is_ascii_digit()))
         })
         .min_by_key(|record| (record.create_revision, &record.key))
 }
@@ -75,22 +75,22 @@ pub(crate) fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Reco
 #[must_use = "the lock is not acquired unless you `.await` this request"]
 pub struct LockRequest<'a> {
     client: &'a Client,
-    waiter: Waiter,
+    options: LockOptions,
 }
 
 /// The settings of a request to acquire a lock.
 #[derive(Clone, Debug)]
-struct Waiter {
+struct LockOptions {
     name: String,
     ttl: Duration,
-    wait: Option<Duration>,
+    max_wait: Option<Duration>,
     value: Vec<u8>,
 }
 
 impl<'a> LockRequest<'a> {
     /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
     pub fn ttl(mut self, ttl: Duration) -> LockRequest<'a> {
-        self.waiter.ttl = ttl;
+        self.options.ttl = ttl;
         self
     }
 
@@ -98,22 +98,22 @@ impl<'a> LockRequest<'a> {
     ///
     /// The total time can exceed `limit` by the client's request timeout.
     pub fn wait(mut self, limit: Duration) -> LockRequest<'a> {
-        self.waiter.wait = Some(limit);
+        self.options.max_wait = Some(limit);
         self
     }
 
     /// Sets a value that identifies the holder, as in an election. Other clients read it with [`Client::holder`].
     pub fn value(mut self, value: impl Into<Vec<u8>>) -> LockRequest<'a> {
-        self.waiter.value = value.into();
+        self.options.value = value.into();
         self
     }
 }
 
-impl Waiter {
+impl LockOptions {
     async fn acquire(self, client: Client) -> Result<Lock> {
-        let deadline = self.wait.map(deadline_after);
+        let deadline = self.max_wait.map(deadline_after);
         let mut lease = client.lease(self.ttl).await?;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             match self.wait_in_queue(&client, &lease, deadline).await {
                 Ok(token) => {
@@ -122,7 +122,7 @@ impl Waiter {
                         name: self.name,
                         token,
                     };
-                    tokio::spawn(watch_key(lock.lease.shared.clone(), lock.key(), token));
+                    tokio::spawn(watch_lock_key(lock.lease.shared.clone(), lock.key(), token));
                     return Ok(lock);
                 }
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
@@ -131,7 +131,7 @@ impl Waiter {
             // The lease is lost, and its queue position with it. Queue again with a new lease.
             lease = loop {
                 sleep(backoff).await;
-                backoff = BACKOFF_MAX.min(2 * backoff);
+                backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
                 match client.lease(self.ttl).await {
                     Err(error) if error.is_transient() && deadline.is_none_or(|deadline| Instant::now() < deadline) => {
                     }
@@ -143,36 +143,36 @@ impl Waiter {
 
     /// Waits for the lock with this lease, and returns the fencing token.
     async fn wait_in_queue(&self, client: &Client, lease: &Lease, deadline: Option<Instant>) -> Result<u64> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let wait = BLOCK_TIME_MAX.min(remaining.unwrap_or(BLOCK_TIME_MAX));
-            let wait_ms = milliseconds(wait).unwrap_or(0);
+            let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let poll_time = LONG_POLL_TIME_MAX.min(remaining_time.unwrap_or(LONG_POLL_TIME_MAX));
+            let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
             let arguments = vec![
                 self.name.as_str().into(),
                 lease.id().into(),
-                wait_ms.into(),
+                poll_time_ms.into(),
                 self.value.clone().into(),
             ];
-            let request = client.request_for(lease.shared.lease_id, "lock", arguments);
+            let request = client.request_for_lease(lease.shared.lease_id, "lock", arguments);
             match lease.hold(client.0.execute(request)).await? {
                 Ok(mut reply) => {
-                    let (token, waiters_ahead) = (reply.result.read_u64()?, reply.result.read_u64()?);
+                    let (fencing_token, waiters_ahead) = (reply.result.read_u64()?, reply.result.read_u64()?);
                     if waiters_ahead == 0 {
-                        return Ok(token);
+                        return Ok(fencing_token);
                     }
                 }
                 Err(error) if !error.is_transient() => return Err(error),
-                Err(error) if remaining == Some(Duration::ZERO) => return Err(error),
+                Err(error) if remaining_time == Some(Duration::ZERO) => return Err(error),
                 Err(_) => {
                     sleep(backoff).await;
-                    backoff = BACKOFF_MAX.min(2 * backoff);
+                    backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
                 }
             }
-            if remaining == Some(Duration::ZERO) {
+            if remaining_time == Some(Duration::ZERO) {
                 let message = format!(
                     "timed out after {:?} waiting for lock {}",
-                    self.wait.unwrap_or_default(),
+                    self.max_wait.unwrap_or_default(),
                     self.name
                 );
                 return Err(Error::Rejected(Reason::Timeout, message));
@@ -186,16 +186,16 @@ impl<'a> IntoFuture for LockRequest<'a> {
     type IntoFuture = Pin<Box<dyn Future<Output = Result<Lock>> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.client.on_io_thread(|client| self.waiter.acquire(client)))
+        Box::pin(self.client.run_on_io_thread(|client| self.options.acquire(client)))
     }
 }
 
 /// Marks a lock as lost when its key is deleted or modified.
-async fn watch_key(shared: Arc<SharedLease>, key: String, token: u64) {
+async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u64) {
     let key_change = async {
         // Errors are retried. Detecting an outage is left to the lease.
-        while !matches!(wait_for_key_change(&shared.client, &key, token).await, Ok(true)) {
-            sleep(BACKOFF_MAX).await;
+        while !matches!(wait_for_key_change(&shared.client, &key, fencing_token).await, Ok(true)) {
+            sleep(RETRY_BACKOFF_MAX).await;
         }
     };
     if shared.hold(key_change).await.is_ok() {
@@ -204,14 +204,14 @@ async fn watch_key(shared: Arc<SharedLease>, key: String, token: u64) {
 }
 
 /// Waits until the key is deleted or modified. Returns false if the watch closes first.
-async fn wait_for_key_change(client: &Client, key: &str, token: u64) -> Result<bool> {
+async fn wait_for_key_change(client: &Client, key: &str, fencing_token: u64) -> Result<bool> {
     let listing = client.range(key).for_watch().keys_only().await?;
-    let is_lock_key = |record: &Record| record.key == key && record.create_revision == token;
+    let is_lock_key = |record: &Record| record.key == key && record.create_revision == fencing_token;
     if !listing.records.iter().any(is_lock_key) {
         return Ok(true);
     }
-    let mut changes = client.watch(key).from(listing.revision + 1).keys_only().await?;
-    while let Some(event) = changes.next().await {
+    let mut watch = client.watch(key).from(listing.revision + 1).keys_only().await?;
+    while let Some(event) = watch.next().await {
         // The watch covers a prefix, so it can match other keys.
         if event?.record.key == key {
             return Ok(true);

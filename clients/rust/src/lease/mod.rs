@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, Notify};
 use tokio::time::{sleep, timeout, Instant};
 
 use crate::call::Request;
-use crate::client::{check_renewal, milliseconds, Client};
+use crate::client::{check_renewal_reply, milliseconds, Client};
 use crate::error::{Error, Reason, Result};
 use crate::session::lock_mutex;
 use crate::state::{uptime, State};
@@ -39,7 +39,7 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 5;
 /// The delay after a failed attempt. It is short because the TTL keeps running.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The pause before a failed revocation is retried.
 const REVOKE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by
@@ -91,13 +91,13 @@ struct SharedLease {
     client: Client,
     lease_id: LeaseId,
     ttl: Duration,
-    renewal: Mutex<Renewal>,
+    renewal: Mutex<RenewalState>,
     /// Notified only when the lease is lost.
     loss_signal: Notify,
 }
 
 #[derive(Debug)]
-struct Renewal {
+struct RenewalState {
     /// When the last successful renewal request started.
     started_at: Duration,
     /// Why the lease was lost. Never cleared, because the owner may already have observed the loss.
@@ -121,18 +121,18 @@ impl Client {
         }
         // The grant outlives a dropped future, because only its response has the ID that the revocation needs.
         let client = self.clone();
-        let start = move |caller| async move {
-            let lease = client.start_lease(ttl, &caller).await;
-            drop(caller.send(lease));
+        let grant_job = move |result_sender| async move {
+            let lease = client.start_lease(ttl, &result_sender).await;
+            drop(result_sender.send(lease));
         };
-        self.0.io_thread.spawn(start).await
+        self.0.io_thread.spawn(grant_job).await
     }
 
-    /// Grants a lease for `caller` and spawns the task that renews it.
-    async fn start_lease(&self, ttl: Duration, caller: &oneshot::Sender<Result<Lease>>) -> Result<Lease> {
+    /// Grants a lease and spawns the task that renews it. `result_sender` closes if the caller is gone.
+    async fn start_lease(&self, ttl: Duration, result_sender: &oneshot::Sender<Result<Lease>>) -> Result<Lease> {
         let mut started_at = uptime();
         let mut lease_id = self.grant(ttl).await?;
-        while uptime().saturating_sub(started_at) > ttl / RENEWALS_PER_TTL && !caller.is_closed() {
+        while uptime().saturating_sub(started_at) > ttl / RENEWALS_PER_TTL && !result_sender.is_closed() {
             // The grant was slow, so the lease may be new or about to expire. Renew it to get a known start time.
             started_at = uptime();
             match self.keep_alive(lease_id, self.0.timeout).await {
@@ -147,7 +147,7 @@ impl Client {
             client: self.clone(),
             lease_id,
             ttl,
-            renewal: Mutex::new(Renewal {
+            renewal: Mutex::new(RenewalState {
                 started_at,
                 loss_reason: None,
                 is_deleted: false,
@@ -174,14 +174,14 @@ impl Client {
 
     /// Renews a lease. This runs on the I/O thread and bypasses its job queue, which may have a backlog.
     async fn keep_alive(&self, lease: LeaseId, time_limit: Duration) -> Result<()> {
-        let leases = Value::Array(vec![lease.id.into()]);
-        let mut request = self.request_for(lease, "lease_keep_alive", vec![leases]);
+        let lease_ids = Value::Array(vec![lease.id.into()]);
+        let mut request = self.request_for_lease(lease, "lease_keep_alive", vec![lease_ids]);
         request.timeout = request.timeout.min(time_limit);
-        check_renewal(self.0.execute(request).await?, lease.id)
+        check_renewal_reply(self.0.execute(request).await?, lease.id)
     }
 
     /// Creates a request that has no effect if the lease's cluster has been replaced.
-    fn request_for(&self, lease: LeaseId, op: &'static str, arguments: Arguments) -> Request {
+    fn request_for_lease(&self, lease: LeaseId, op: &'static str, arguments: Arguments) -> Request {
         Request {
             cluster_id: lease.cluster_id,
             ..self.0.request(op, arguments)
@@ -230,16 +230,17 @@ impl Lease {
 impl SharedLease {
     fn state(&self) -> State {
         let mut renewal = lock_mutex(&self.renewal);
-        let elapsed = uptime().saturating_sub(renewal.started_at);
-        if renewal.loss_reason.is_none() && 3 * elapsed >= 2 * self.ttl {
-            let limit = 2 * self.ttl / 3;
+        let since_renewal = uptime().saturating_sub(renewal.started_at);
+        if renewal.loss_reason.is_none() && 3 * since_renewal >= 2 * self.ttl {
+            let loss_threshold = 2 * self.ttl / 3;
             renewal.loss_reason = Some(format!(
-                "it was not renewed for {limit:?}, because the cluster was unavailable or this process was paused"
+                "it was not renewed for {loss_threshold:?}, because the cluster was unavailable or this process was \
+                 paused"
             ));
         }
         if renewal.loss_reason.is_some() {
             State::Lost
-        } else if 5 * elapsed >= 2 * self.ttl {
+        } else if 5 * since_renewal >= 2 * self.ttl {
             State::Suspended
         } else {
             State::Connected
@@ -282,10 +283,10 @@ impl SharedLease {
     /// Checks the clock until the lease is lost, and then wakes the callers of `lost`.
     async fn detect_loss(&self) {
         while self.state() != State::Lost {
-            let elapsed = uptime().saturating_sub(lock_mutex(&self.renewal).started_at);
-            let remaining = (2 * self.ttl / 3).saturating_sub(elapsed);
+            let since_renewal = uptime().saturating_sub(lock_mutex(&self.renewal).started_at);
+            let time_until_loss = (2 * self.ttl / 3).saturating_sub(since_renewal);
             let _ = timeout(
-                remaining.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL),
+                time_until_loss.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL),
                 self.lost(),
             )
             .await;
@@ -316,7 +317,7 @@ impl SharedLease {
     async fn revoke(&self) -> Result<()> {
         let request = self
             .client
-            .request_for(self.lease_id, "lease_revoke", vec![self.lease_id.id.into()]);
+            .request_for_lease(self.lease_id, "lease_revoke", vec![self.lease_id.id.into()]);
         match self.client.0.call(request).await {
             Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
             _ => lock_mutex(&self.renewal).is_deleted = true,
@@ -332,9 +333,9 @@ impl SharedLease {
 async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Receiver<()>) {
     tokio::select! {
         _ = &mut drop_signal => {}
-        _ = join(shared.detect_loss(), shared.hold(renew(&shared))) => {
-            let elapsed = uptime().saturating_sub(lock_mutex(&shared.renewal).started_at);
-            let _ = timeout(shared.ttl.saturating_sub(elapsed), drop_signal).await;
+        _ = join(shared.detect_loss(), shared.hold(keep_renewing(&shared))) => {
+            let since_renewal = uptime().saturating_sub(lock_mutex(&shared.renewal).started_at);
+            let _ = timeout(shared.ttl.saturating_sub(since_renewal), drop_signal).await;
         }
     }
     shared.mark_lost("it was dropped");
@@ -349,7 +350,7 @@ async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Rece
     }
 }
 
-async fn renew(shared: &SharedLease) {
+async fn keep_renewing(shared: &SharedLease) {
     let mut delay = shared.ttl / RENEWALS_PER_TTL;
     loop {
         sleep(delay).await;
@@ -365,7 +366,7 @@ async fn renew(shared: &SharedLease) {
                 lock_mutex(&shared.renewal).is_deleted = true;
                 return shared.mark_lost("it expired or was revoked");
             }
-            Err(_) => delay = BACKOFF_MIN.min(shared.ttl / RENEWALS_PER_TTL),
+            Err(_) => delay = RETRY_BACKOFF_MIN.min(shared.ttl / RENEWALS_PER_TTL),
         }
     }
 }
@@ -399,7 +400,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn hold_does_not_poll_its_work_after_a_process_pause() {
+    async fn lease_hold_stops_polling_its_future_after_a_long_process_pause() {
         let mut node = FakeNode::start().await;
         let lease = lease(&mut node, Duration::from_secs(30)).await;
         let steps = Cell::new(0);
@@ -420,7 +421,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn slow_grant_is_followed_by_an_immediate_renewal() {
+    async fn slow_lease_grant_is_followed_by_an_immediate_renewal() {
         let mut node = FakeNode::start().await;
         let store = node.client();
         let grant_task = tokio::spawn(async move { store.lease(Duration::from_millis(2_500)).await });
@@ -464,7 +465,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn release_sends_only_one_revocation() {
+    async fn lease_release_sends_only_one_revocation() {
         let mut node = FakeNode::start().await;
         let lease = lease(&mut node, WAIT_LIMIT).await;
         let release_task = tokio::spawn(lease.release());

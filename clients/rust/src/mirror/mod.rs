@@ -22,16 +22,16 @@ use tokio::time::{sleep, Instant};
 
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
-use crate::io_thread::{receive_until, task_panicked, IoThread};
+use crate::io_thread::{receive_until, task_panic_error, IoThread};
 use crate::record::{Event, Kind, Record};
 use crate::state::{deadline_after, State};
 use crate::watch::{Watch, EVENTS_PER_YIELD, URGENT_PROGRESS_INTERVAL};
 
 /// The initial delay after a failed listing. It doubles with each failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const RELOAD_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The state stays `Connected` if the watch fails over within this time.
-const FAILOVER_GRACE: Duration = Duration::from_secs(2);
+const FAILOVER_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long `wait` waits before it requests a progress mark. Most changes arrive sooner.
 const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(5);
 const DEFAULT_MAX_BYTES: usize = 256 << 20;
@@ -75,7 +75,7 @@ struct View {
     revision: u64,
     size_bytes: usize,
     /// When the watch lost its node, if it has not resumed yet.
-    lost_at: Option<Instant>,
+    disconnected_at: Option<Instant>,
     /// The error that stopped the mirror.
     error: Option<Error>,
 }
@@ -128,25 +128,25 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let (view, view_receiver) = watch::channel(View::default());
-            let progress_signal = Arc::new(Notify::new());
+            let progress_request_signal = Arc::new(Notify::new());
             let io_thread = self.client.0.io_thread.clone();
             let mut updater = Updater {
                 client: self.client.clone(),
                 prefix: self.prefix.to_owned(),
                 max_bytes: self.max_bytes,
                 view,
-                progress_signal: progress_signal.clone(),
+                progress_request_signal: progress_request_signal.clone(),
             };
-            let start = || async move {
+            let load_job = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-                let changes = updater.load().await?;
-                tokio::spawn(updater.run(changes));
+                let watch = updater.load().await?;
+                tokio::spawn(updater.run(watch));
                 Ok(())
             };
-            io_thread.run(start).await?;
+            io_thread.run(load_job).await?;
             Ok(Mirror {
                 view_receiver,
-                progress_signal,
+                progress_request_signal,
                 io_thread,
             })
         })
@@ -164,7 +164,7 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
 pub struct Mirror {
     view_receiver: watch::Receiver<View>,
     /// Signals that a caller is waiting for a revision.
-    progress_signal: Arc<Notify>,
+    progress_request_signal: Arc<Notify>,
     io_thread: IoThread,
 }
 
@@ -183,7 +183,7 @@ impl Mirror {
         match &view.error {
             Some(error) => Err(error.clone()),
             // The background task is gone, so the view would never be updated again.
-            None if self.view_receiver.has_changed().is_err() => Err(task_panicked("mirror")),
+            None if self.view_receiver.has_changed().is_err() => Err(task_panic_error("mirror")),
             None => Ok(view),
         }
     }
@@ -203,8 +203,8 @@ impl Mirror {
     pub fn range(&self, prefix: &str) -> Result<Vec<Arc<Record>>> {
         // Cloning the set is cheap, and keeps a long listing from blocking updates.
         let entries = self.view()?.entries.clone();
-        let tail = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
-        Ok(tail
+        let entries_from_prefix = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
+        Ok(entries_from_prefix
             .take_while(|entry| entry.0.key.starts_with(prefix))
             .map(|entry| entry.0.clone())
             .collect())
@@ -248,10 +248,12 @@ impl Mirror {
     /// Returns the mirror's state: [`State::Suspended`] during an outage, [`State::Lost`] after a permanent failure.
     #[must_use]
     pub fn state(&self) -> State {
-        match self.view().map(|view| view.lost_at) {
+        match self.view().map(|view| view.disconnected_at) {
             Err(_) => State::Lost,
             // The caller's Tokio clock may be paused.
-            Ok(Some(lost_at)) if lost_at.into_std().elapsed() >= FAILOVER_GRACE => State::Suspended,
+            Ok(Some(disconnected_at)) if disconnected_at.into_std().elapsed() >= FAILOVER_GRACE_PERIOD => {
+                State::Suspended
+            }
             Ok(_) => State::Connected,
         }
     }
@@ -273,8 +275,8 @@ impl Mirror {
             return Ok(());
         }
         let mirror = self.clone();
-        let wait = move || async move { mirror.catch_up(revision, limit).await };
-        self.io_thread.run(wait).await
+        let catch_up_job = move || async move { mirror.catch_up(revision, limit).await };
+        self.io_thread.run(catch_up_job).await
     }
 
     /// Requests progress marks until the mirror has reached `revision`, or `limit` has passed.
@@ -300,7 +302,7 @@ impl Mirror {
                 return Err(Error::Rejected(Reason::Timeout, message));
             }
             // The revision may have no event under the prefix, so request a progress mark.
-            self.progress_signal.notify_one();
+            self.progress_request_signal.notify_one();
             delay = URGENT_PROGRESS_INTERVAL;
         }
         self.view().map(drop)
@@ -334,13 +336,13 @@ struct Updater {
     prefix: String,
     max_bytes: usize,
     view: watch::Sender<View>,
-    progress_signal: Arc<Notify>,
+    progress_request_signal: Arc<Notify>,
 }
 
 impl Updater {
-    async fn run(mut self, mut changes: Watch) {
+    async fn run(mut self, mut watch: Watch) {
         let error = loop {
-            let Some(error) = self.apply_changes(&mut changes).await else {
+            let Some(error) = self.apply_changes(&mut watch).await else {
                 return;
             };
             // This node may lag behind a permission change. If all nodes deny access, the next listing fails.
@@ -348,8 +350,8 @@ impl Updater {
             if !error.is_transient() && !is_node_local {
                 break error;
             }
-            changes = match self.reload().await {
-                Ok(Some(changes)) => changes,
+            watch = match self.reload().await {
+                Ok(Some(watch)) => watch,
                 Ok(None) => return,
                 Err(error) => break error,
             };
@@ -364,26 +366,26 @@ impl Updater {
     }
 
     /// Applies changes until the watch fails, and returns the error. Returns `None` if the mirror was dropped.
-    async fn apply_changes(&mut self, changes: &mut Watch) -> Option<Error> {
+    async fn apply_changes(&mut self, watch: &mut Watch) -> Option<Error> {
         loop {
             tokio::select! {
-                batch = changes.changes() => {
+                batch = watch.changes() => {
                     let result = match batch? {
-                        Ok(events) => self.apply(events, changes.revision(), changes.has_node()).await,
+                        Ok(events) => self.apply_events(events, watch.revision(), watch.is_connected_to_node()).await,
                         Err(error) => Err(error),
                     };
                     if let Err(error) = result {
                         return Some(error);
                     }
                 }
-                () = self.progress_signal.notified() => changes.request_progress(),
+                () = self.progress_request_signal.notified() => watch.request_progress(),
                 () = self.view.closed() => return None,
             }
         }
     }
 
     async fn reload(&mut self) -> Result<Option<Watch>> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = RELOAD_BACKOFF_MIN;
         loop {
             match self.load().await {
                 Err(error) if error.is_transient() => {
@@ -392,14 +394,14 @@ impl Updater {
                 other => return other.map(Some),
             }
             self.view.send_if_modified(|view| {
-                view.lost_at = view.lost_at.or(Some(Instant::now()));
+                view.disconnected_at = view.disconnected_at.or(Some(Instant::now()));
                 false
             });
             tokio::select! {
                 () = sleep(backoff) => {}
                 () = self.view.closed() => return Ok(None),
             }
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            backoff = RELOAD_BACKOFF_MAX.min(2 * backoff);
         }
     }
 
@@ -411,24 +413,24 @@ impl Updater {
             for record in records {
                 view.put(record);
             }
-            self.check_size(&view)?;
+            self.check_memory_limit(&view)?;
             tokio::task::yield_now().await;
         }
         view.revision = pages.revision();
-        let changes = self
+        let watch = self
             .client
             .watch(&self.prefix)
             .from(view.revision + 1)
             .in_cluster(pages.cluster_id())
             .await?;
-        let old_count = self.view.borrow().entries.len();
-        self.publish(view, old_count);
-        Ok(changes)
+        let old_record_count = self.view.borrow().entries.len();
+        self.publish_view(view, old_record_count);
+        Ok(watch)
     }
 
-    async fn apply(&mut self, events: Vec<Event>, revision: u64, has_node: bool) -> Result<()> {
+    async fn apply_events(&mut self, events: Vec<Event>, revision: u64, is_connected_to_node: bool) -> Result<()> {
         let mut view = self.view.borrow().clone();
-        let count = events.len();
+        let event_count = events.len();
         for (index, event) in events.into_iter().enumerate() {
             match event.kind {
                 Kind::Put => view.put(event.record),
@@ -438,19 +440,19 @@ impl Updater {
                 tokio::task::yield_now().await;
             }
         }
-        self.check_size(&view)?;
+        self.check_memory_limit(&view)?;
         view.revision = revision.max(view.revision);
-        view.lost_at = if has_node {
+        view.disconnected_at = if is_connected_to_node {
             None
         } else {
-            view.lost_at.or(Some(Instant::now()))
+            view.disconnected_at.or(Some(Instant::now()))
         };
-        self.publish(view, count);
+        self.publish_view(view, event_count);
         Ok(())
     }
 
     /// Publishes a view. `replaced_count` is an upper bound on the number of old records that it no longer contains.
-    fn publish(&self, view: View, replaced_count: usize) {
+    fn publish_view(&self, view: View, replaced_count: usize) {
         let old_view = self.view.send_replace(view);
         if replaced_count > EVENTS_PER_YIELD {
             // Freeing many records is slow and would block the runtime.
@@ -458,7 +460,7 @@ impl Updater {
         }
     }
 
-    fn check_size(&self, view: &View) -> Result<()> {
+    fn check_memory_limit(&self, view: &View) -> Result<()> {
         if view.size_bytes <= self.max_bytes {
             return Ok(());
         }
@@ -485,14 +487,14 @@ impl fmt::Debug for View {
 impl View {
     fn put(&mut self, record: Record) {
         self.size_bytes += record_bytes(&record);
-        if let Some(old) = self.entries.insert(Entry(Arc::new(record))) {
-            self.size_bytes -= record_bytes(&old.0);
+        if let Some(old_entry) = self.entries.insert(Entry(Arc::new(record))) {
+            self.size_bytes -= record_bytes(&old_entry.0);
         }
     }
 
     fn delete(&mut self, key: &str) {
-        if let Some(old) = self.entries.remove(key) {
-            self.size_bytes -= record_bytes(&old.0);
+        if let Some(old_entry) = self.entries.remove(key) {
+            self.size_bytes -= record_bytes(&old_entry.0);
         }
     }
 }

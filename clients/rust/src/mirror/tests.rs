@@ -54,7 +54,7 @@ async fn mirror_requests_progress_only_while_a_caller_waits() {
 }
 
 #[tokio::test]
-async fn mirror_of_a_stale_client_loads_with_a_session_read() {
+async fn mirror_loads_with_a_session_read_despite_stale_consistency() {
     let mut node = FakeNode::start().await;
     let store = Client::builder(&node.endpoint)
         .key_file("")
@@ -99,7 +99,7 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
         prefix: "/a".to_owned(),
         max_bytes: DEFAULT_MAX_BYTES,
         view: watch::channel(View::default()).0,
-        progress_signal: Arc::default(),
+        progress_request_signal: Arc::default(),
     };
     let event = |index| Event {
         kind: Kind::Put,
@@ -110,7 +110,7 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
         previous: None,
     };
     let events = (0..EVENT_COUNT).map(event).collect();
-    assert!(count_yields(updater.apply(events, 5, true)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
+    assert!(count_yields(updater.apply_events(events, 5, true)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
     assert_eq!(updater.view.borrow().entries.len(), EVENT_COUNT);
 }
 
@@ -119,7 +119,7 @@ fn mirror_fails_reads_after_its_task_exits() {
     let (task, view_receiver) = watch::channel(View::default());
     let mut mirror = Mirror {
         view_receiver,
-        progress_signal: Arc::default(),
+        progress_request_signal: Arc::default(),
         io_thread: IoThread::default(),
     };
     assert_eq!(mirror.count(), Ok(0));
@@ -133,7 +133,7 @@ fn mirror_fails_reads_after_its_task_exits() {
 
 /// The application's writer can block, for example on a full pipe.
 #[test]
-fn printing_a_mirror_does_not_block_the_io_thread() {
+fn debug_formatting_a_mirror_does_not_block_the_io_thread() {
     struct Output<'a>(&'a watch::Sender<View>);
 
     impl fmt::Write for Output<'_> {
@@ -147,7 +147,7 @@ fn printing_a_mirror_does_not_block_the_io_thread() {
     let (view, view_receiver) = watch::channel(View::default());
     let mirror = Mirror {
         view_receiver,
-        progress_signal: Arc::default(),
+        progress_request_signal: Arc::default(),
         io_thread: IoThread::default(),
     };
     fmt::write(&mut Output(&view), format_args!("{mirror:?}")).expect("an update was blocked");

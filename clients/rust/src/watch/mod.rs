@@ -26,24 +26,24 @@ use crate::connection::{Connection, ExpectedResponses, Message, Notification, Se
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
-use crate::io_thread::{receive_until, task_panicked};
+use crate::io_thread::{receive_until, task_panic_error};
 use crate::record::Event;
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
-const CREDIT_BYTES: u64 = 1 << 20;
+const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
 /// Progress marks are dropped once this many messages are queued, which bounds the memory of an unread watch.
-const QUEUED_MARKS_MAX: u64 = 100;
+const QUEUED_PROGRESS_MARKS_MAX: u64 = 100;
 /// The interval between progress requests. They also keep the watch alive on the node.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between progress requests while the application is waiting for a revision.
 pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// The watch fails over if a progress request gets no response within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial delay before trying the next endpoint. It doubles until a node responds.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The number of events to process before yielding to other tasks.
 pub(crate) const EVENTS_PER_YIELD: usize = 500;
 /// The maximum connect timeout.
@@ -56,13 +56,13 @@ const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 pub struct WatchRequest<'a> {
     client: &'a Client,
     prefixes: Vec<String>,
-    from: Option<u64>,
+    start_revision: Option<u64>,
     cluster_id: u64,
-    previous: bool,
+    with_previous: bool,
     keys_only: bool,
-    puts: bool,
-    deletes: bool,
-    latest: bool,
+    include_puts: bool,
+    include_deletes: bool,
+    latest_only: bool,
 }
 
 impl Client {
@@ -86,13 +86,13 @@ impl Client {
         WatchRequest {
             client: self,
             prefixes: vec![prefix.to_owned()],
-            from: None,
+            start_revision: None,
             cluster_id: 0,
-            previous: false,
+            with_previous: false,
             keys_only: false,
-            puts: true,
-            deletes: true,
-            latest: false,
+            include_puts: true,
+            include_deletes: true,
+            latest_only: false,
         }
     }
 }
@@ -106,7 +106,7 @@ impl<'a> WatchRequest<'a> {
 
     /// Starts the watch at `revision`, inclusive. The revision must be at least 1.
     pub fn from(mut self, revision: u64) -> WatchRequest<'a> {
-        self.from = Some(revision);
+        self.start_revision = Some(revision);
         self
     }
 
@@ -118,7 +118,7 @@ impl<'a> WatchRequest<'a> {
 
     /// Includes the key's previous record in each event, as [`Event::previous`].
     pub fn with_previous(mut self) -> WatchRequest<'a> {
-        self.previous = true;
+        self.with_previous = true;
         self
     }
 
@@ -130,19 +130,19 @@ impl<'a> WatchRequest<'a> {
 
     /// Delivers only put events.
     pub fn puts_only(mut self) -> WatchRequest<'a> {
-        self.deletes = false;
+        self.include_deletes = false;
         self
     }
 
     /// Delivers only delete events.
     pub fn deletes_only(mut self) -> WatchRequest<'a> {
-        self.puts = false;
+        self.include_puts = false;
         self
     }
 
     /// Coalesces events while the consumer lags, delivering only the latest change of each key.
     pub fn latest(mut self) -> WatchRequest<'a> {
-        self.latest = true;
+        self.latest_only = true;
         self
     }
 
@@ -153,11 +153,11 @@ impl<'a> WatchRequest<'a> {
             Value::Array(prefixes),
             Value::Nil,
             Value::Nil,
-            self.previous.into(),
+            self.with_previous.into(),
             self.keys_only.into(),
-            self.puts.into(),
-            self.deletes.into(),
-            self.latest.into(),
+            self.include_puts.into(),
+            self.include_deletes.into(),
+            self.latest_only.into(),
         ]
     }
 }
@@ -168,12 +168,12 @@ impl<'a> IntoFuture for WatchRequest<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            if !self.puts && !self.deletes {
+            if !self.include_puts && !self.include_deletes {
                 return Err(Error::invalid("a watch cannot be both puts_only and deletes_only"));
             }
             let arguments = self.arguments();
             self.client
-                .on_io_thread(move |client| start_watch(client.0, arguments, self.from, self.cluster_id))
+                .run_on_io_thread(move |client| start_watch(client.0, arguments, self.start_revision, self.cluster_id))
                 .await
         })
     }
@@ -183,14 +183,14 @@ impl<'a> IntoFuture for WatchRequest<'a> {
 async fn start_watch(
     dispatcher: Arc<Dispatcher>,
     arguments: Arguments,
-    from: Option<u64>,
+    start_revision: Option<u64>,
     cluster_id: u64,
 ) -> Result<Watch> {
-    let (from, cluster_id) = match from {
+    let (start_revision, cluster_id) = match start_revision {
         Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
-        Some(from) => {
+        Some(start_revision) => {
             dispatcher.discover_cluster(Instant::now() + dispatcher.timeout).await?;
-            (from, cluster_id)
+            (start_revision, cluster_id)
         }
         // Pin the start revision. Otherwise a disconnect before the first event would lose events.
         None => {
@@ -205,19 +205,19 @@ async fn start_watch(
     } else {
         cluster_id
     };
-    let (changes, receiver) = unbounded_channel();
-    let shared = Arc::new(Shared::default());
+    let (batch_sender, receiver) = unbounded_channel();
+    let shared = Arc::new(SharedWatchState::default());
     let task = WatchTask {
         arguments,
-        position: Position {
-            next_revision: from,
-            partial: Vec::new(),
+        position: WatchPosition {
+            next_revision: start_revision,
+            partial_revision_events: Vec::new(),
         },
         cluster_id,
         dispatcher,
         shared: shared.clone(),
-        changes,
-        has_node: true,
+        batch_sender,
+        is_connected_to_node: true,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
     };
@@ -226,33 +226,33 @@ async fn start_watch(
         receiver,
         shared,
         events: VecDeque::new(),
-        received_revision: from - 1,
-        revision: from - 1,
-        has_node: false,
+        received_revision: start_revision - 1,
+        revision: start_revision - 1,
+        is_connected_to_node: false,
         is_closed: false,
     })
 }
 
 /// The state shared between a [`Watch`] and its background task.
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedWatchState {
     /// The number of bytes that the application has not consumed yet.
     unconsumed_bytes: AtomicU64,
     /// The number of messages that the application has not consumed yet.
-    queued_messages: AtomicU64,
+    queued_batch_count: AtomicU64,
     /// Whether the application is waiting for a revision.
     is_progress_urgent: AtomicBool,
-    wakeup: Notify,
+    task_wakeup: Notify,
 }
 
 /// A message from the background task: the events of zero or more complete revisions, up to `revision`.
 #[derive(Debug)]
-struct Batch {
+struct EventBatch {
     events: Vec<Event>,
     revision: u64,
-    size: u64,
+    size_bytes: u64,
     /// Whether a node is currently serving the watch.
-    has_node: bool,
+    is_connected_to_node: bool,
 }
 
 /// A `Stream` of events in revision order. Created by [`Client::watch`].
@@ -264,13 +264,13 @@ struct Batch {
 /// a new watch after the revision of that listing.
 #[derive(Debug)]
 pub struct Watch {
-    receiver: UnboundedReceiver<Result<Batch>>,
-    shared: Arc<Shared>,
+    receiver: UnboundedReceiver<Result<EventBatch>>,
+    shared: Arc<SharedWatchState>,
     events: VecDeque<Event>,
     /// The revision of the last message received from the background task.
     received_revision: u64,
     revision: u64,
-    has_node: bool,
+    is_connected_to_node: bool,
     is_closed: bool,
 }
 
@@ -305,21 +305,26 @@ impl Watch {
 
     fn poll_changes(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<Event>>>> {
         if self.events.is_empty() {
-            let changes = match ready!(self.receiver.poll_recv(context)) {
-                Some(Ok(changes)) => changes,
+            let batch = match ready!(self.receiver.poll_recv(context)) {
+                Some(Ok(batch)) => batch,
                 _ if self.is_closed => return Poll::Ready(None),
                 other => {
                     self.is_closed = true;
-                    let panic_error = || task_panicked("watch");
+                    let panic_error = || task_panic_error("watch");
                     return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(panic_error))));
                 }
             };
-            (self.received_revision, self.has_node) = (changes.revision, changes.has_node);
-            self.events = changes.events.into();
-            self.shared.queued_messages.fetch_sub(1, Ordering::Relaxed);
-            let previous_bytes = self.shared.unconsumed_bytes.fetch_sub(changes.size, Ordering::Relaxed);
-            if previous_bytes >= CREDIT_BYTES / 2 && previous_bytes - changes.size < CREDIT_BYTES / 2 {
-                self.shared.wakeup.notify_one();
+            (self.received_revision, self.is_connected_to_node) = (batch.revision, batch.is_connected_to_node);
+            self.events = batch.events.into();
+            self.shared.queued_batch_count.fetch_sub(1, Ordering::Relaxed);
+            let previous_unconsumed_bytes = self
+                .shared
+                .unconsumed_bytes
+                .fetch_sub(batch.size_bytes, Ordering::Relaxed);
+            if previous_unconsumed_bytes >= CREDIT_WINDOW_BYTES / 2
+                && previous_unconsumed_bytes - batch.size_bytes < CREDIT_WINDOW_BYTES / 2
+            {
+                self.shared.task_wakeup.notify_one();
             }
         }
         self.revision = self.received_revision;
@@ -333,14 +338,14 @@ impl Watch {
     }
 
     /// Whether a node was serving the watch as of the last message.
-    pub(crate) fn has_node(&self) -> bool {
-        self.has_node
+    pub(crate) fn is_connected_to_node(&self) -> bool {
+        self.is_connected_to_node
     }
 
     /// Requests a progress mark soon. The mark is delivered through `changes`.
     pub(crate) fn request_progress(&self) {
         self.shared.is_progress_urgent.store(true, Ordering::Relaxed);
-        self.shared.wakeup.notify_one();
+        self.shared.task_wakeup.notify_one();
     }
 }
 
@@ -374,13 +379,13 @@ impl Stream for Watch {
 
 /// The position of a watch. All revisions before `next_revision` have been received completely.
 #[derive(Debug)]
-struct Position {
+struct WatchPosition {
     next_revision: u64,
     /// The events of revision `next_revision` received so far, if that revision is incomplete.
-    partial: Vec<Event>,
+    partial_revision_events: Vec<Event>,
 }
 
-impl Position {
+impl WatchPosition {
     /// Accepts events up to revision `last_revision`, which continues in the next frame if `has_more` is set. Returns
     /// the events of the complete revisions.
     fn advance(&mut self, received: Vec<Event>, last_revision: u64, has_more: bool) -> Vec<Event> {
@@ -388,7 +393,7 @@ impl Position {
             // A progress mark can arrive between the frames of a large revision.
             return Vec::new();
         }
-        let mut events = std::mem::take(&mut self.partial);
+        let mut events = std::mem::take(&mut self.partial_revision_events);
         events.extend(
             received
                 .into_iter()
@@ -400,7 +405,7 @@ impl Position {
         }
         self.next_revision = last_revision;
         // Usually all the events belong to one large revision.
-        self.partial = match events.partition_point(|event| event.record.mod_revision < last_revision) {
+        self.partial_revision_events = match events.partition_point(|event| event.record.mod_revision < last_revision) {
             0 => std::mem::take(&mut events),
             complete_count => events.split_off(complete_count),
         };
@@ -411,12 +416,12 @@ impl Position {
 struct WatchTask {
     dispatcher: Arc<Dispatcher>,
     arguments: Arguments,
-    position: Position,
+    position: WatchPosition,
     cluster_id: u64,
-    shared: Arc<Shared>,
-    changes: UnboundedSender<Result<Batch>>,
+    shared: Arc<SharedWatchState>,
+    batch_sender: UnboundedSender<Result<EventBatch>>,
     /// Whether a node is serving the watch, as last reported to the application.
-    has_node: bool,
+    is_connected_to_node: bool,
     /// The number of failovers since the last response from a node of the watch's cluster.
     failover_count: usize,
     /// The timeout for the next connection attempt.
@@ -424,7 +429,7 @@ struct WatchTask {
 }
 
 /// The reason why a watch leaves a node.
-enum Disconnect {
+enum DisconnectReason {
     /// A transient failure. The watch resumes on the next endpoint.
     Lost,
     /// Authentication failed.
@@ -438,41 +443,43 @@ enum Disconnect {
 
 impl WatchTask {
     async fn run(mut self) {
-        let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), BACKOFF_MIN);
+        let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), RECONNECT_BACKOFF_MIN);
         // The number of consecutive authentication failures.
-        let mut auth_failures = 0;
+        let mut auth_failure_count = 0;
         loop {
-            let names = self.dispatcher.endpoints.names();
-            let disconnect = self.run_on_node(&names[endpoint_index % names.len()]).await;
+            let endpoint_names = self.dispatcher.endpoints.names();
+            let disconnect_reason = self
+                .run_on_node(&endpoint_names[endpoint_index % endpoint_names.len()])
+                .await;
             endpoint_index += 1;
             if self.failover_count == 0 {
-                (backoff, auth_failures) = (BACKOFF_MIN, 0);
+                (backoff, auth_failure_count) = (RECONNECT_BACKOFF_MIN, 0);
             }
             self.failover_count += 1;
-            if self.has_node {
-                self.has_node = false;
-                let _ = self.deliver(Vec::new(), 0);
+            if self.is_connected_to_node {
+                self.is_connected_to_node = false;
+                let _ = self.deliver_events(Vec::new(), 0);
             }
-            let error = match disconnect {
-                Disconnect::Dropped => return,
-                Disconnect::Failed(error) => Some(error),
-                Disconnect::Lost => None,
-                Disconnect::AuthFailed(cause) => {
-                    auth_failures += 1;
-                    let is_final = auth_failures >= AUTH_FAILURES_MAX as usize * names.len();
+            let error = match disconnect_reason {
+                DisconnectReason::Dropped => return,
+                DisconnectReason::Failed(error) => Some(error),
+                DisconnectReason::Lost => None,
+                DisconnectReason::AuthFailed(cause) => {
+                    auth_failure_count += 1;
+                    let is_final = auth_failure_count >= AUTH_FAILURES_MAX as usize * endpoint_names.len();
                     is_final.then_some(Error::Rejected(Reason::Unauthenticated, cause))
                 }
-                Disconnect::WrongCluster(other) => self.check_cluster_change(other, names.len()),
+                DisconnectReason::WrongCluster(other) => self.check_cluster_change(other, endpoint_names.len()),
             };
             if let Some(error) = error {
-                let _ = self.changes.send(Err(error));
+                let _ = self.batch_sender.send(Err(error));
                 return;
             }
             tokio::select! {
                 () = tokio::time::sleep(backoff) => {}
-                () = self.changes.closed() => return,
+                () = self.batch_sender.closed() => return,
             }
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            backoff = RECONNECT_BACKOFF_MAX.min(2 * backoff);
         }
     }
 
@@ -492,97 +499,101 @@ impl WatchTask {
     }
 
     /// Runs the watch on one node until it fails there.
-    async fn run_on_node(&mut self, endpoint: &Arc<str>) -> Disconnect {
+    async fn run_on_node(&mut self, endpoint: &Arc<str>) -> DisconnectReason {
         let mut inbox = Inbox::new();
-        let mut node = NodeWatch {
+        let mut node_watch = NodeWatch {
             connection: self.dispatcher.connection(endpoint),
             id: self.dispatcher.session.request_id(),
-            control_id: self.dispatcher.session.request_id(),
+            control_request_id: self.dispatcher.session.request_id(),
             notifier: inbox.sender(),
-            credit: to_i64(CREDIT_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed))),
+            credit_bytes: to_i64(
+                CREDIT_WINDOW_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed)),
+            ),
         };
-        self.position.partial.clear();
+        self.position.partial_revision_events.clear();
         self.arguments[1] = self.position.next_revision.into();
-        self.arguments[2] = node.credit.into();
-        let token = SendToken::default();
-        let watch = encode_request("watch", node.id, &self.arguments);
-        if !node.send(node.id, watch, ExpectedResponses::Stream, &token)
-            || !node.request_progress(ExpectedResponses::Stream)
+        self.arguments[2] = node_watch.credit_bytes.into();
+        let send_token = SendToken::default();
+        let watch_request = encode_request("watch", node_watch.id, &self.arguments);
+        if !node_watch.send(node_watch.id, watch_request, ExpectedResponses::Stream, &send_token)
+            || !node_watch.request_progress(ExpectedResponses::Stream)
         {
-            return Disconnect::Lost;
+            return DisconnectReason::Lost;
         }
         // Wait for the connection.
         match receive_until(Instant::now() + self.connect_timeout, inbox.receive()).await {
             Some(Notification::Lost(_, failure)) => {
                 return match failure {
-                    Failure::AuthFailed(cause) => Disconnect::AuthFailed(cause),
-                    Failure::Lost(_) => Disconnect::Lost,
+                    Failure::AuthFailed(cause) => DisconnectReason::AuthFailed(cause),
+                    Failure::Lost(_) => DisconnectReason::Lost,
                 }
             }
             Some(_) => self.connect_timeout = CONNECT_TIMEOUT,
             // The request is waiting in the send queue.
-            None if node.connection.is_connected() => {}
+            None if node_watch.connection.is_connected() => {}
             None => {
                 // The node or DNS may have high latency.
                 self.connect_timeout = CONNECT_TIMEOUT_MAX.min(2 * self.connect_timeout);
-                if token.claim() {
-                    return Disconnect::Lost;
+                if send_token.claim() {
+                    return DisconnectReason::Lost;
                 }
             }
         }
-        let disconnect = self.receive_all(&mut node, &mut inbox).await;
+        let disconnect_reason = self.receive_all(&mut node_watch, &mut inbox).await;
         // Cancel the watch explicitly, because the connection may outlive it.
-        let cancel = encode_request("watch_cancel", node.control_id, &[node.id.into()]);
-        node.send(
-            node.control_id,
-            cancel,
+        let cancel_request = encode_request("watch_cancel", node_watch.control_request_id, &[node_watch.id.into()]);
+        node_watch.send(
+            node_watch.control_request_id,
+            cancel_request,
             ExpectedResponses::Nothing,
             &SendToken::default(),
         );
-        disconnect
+        disconnect_reason
     }
 
-    async fn receive_all(&mut self, node: &mut NodeWatch, inbox: &mut Inbox<Notification>) -> Disconnect {
-        let mut requested_at = Instant::now();
+    async fn receive_all(&mut self, node_watch: &mut NodeWatch, inbox: &mut Inbox<Notification>) -> DisconnectReason {
+        let mut progress_requested_at = Instant::now();
         // When the oldest request without a response was sent.
-        let mut silent_since = Some(requested_at);
+        let mut unanswered_since = Some(progress_requested_at);
         loop {
-            if self.available_credit(node) >= to_i64(CREDIT_BYTES / 2) && !self.grant_credit(node) {
-                return Disconnect::Lost;
+            if self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2) && !self.grant_credit(node_watch) {
+                return DisconnectReason::Lost;
             }
             let is_progress_urgent = self.shared.is_progress_urgent.load(Ordering::Relaxed);
-            let next_request_at = requested_at
+            let next_progress_request_at = progress_requested_at
                 + if is_progress_urgent {
                     URGENT_PROGRESS_INTERVAL
                 } else {
-                    PROGRESS_INTERVAL
+                    PROGRESS_REQUEST_INTERVAL
                 };
             tokio::select! {
                 // After a process pause, check for a pending response before checking the timeout.
                 biased;
-                () = self.changes.closed() => return Disconnect::Dropped,
+                () = self.batch_sender.closed() => return DisconnectReason::Dropped,
                 notification = inbox.receive() => {
                     let response = match notification {
                         Notification::Response(response) => response,
                         Notification::Sent(_) => continue,
-                        Notification::Lost(..) => return Disconnect::Lost,
+                        Notification::Lost(..) => return DisconnectReason::Lost,
                     };
-                    if let Err(disconnect) = self.receive(node, response).await {
-                        return disconnect;
+                    if let Err(disconnect_reason) = self.receive(node_watch, response).await {
+                        return disconnect_reason;
                     }
-                    silent_since = None;
+                    unanswered_since = None;
                 }
-                () = self.shared.wakeup.notified() => {}
-                () = sleep_until(next_request_at) => {
+                () = self.shared.task_wakeup.notified() => {}
+                () = sleep_until(next_progress_request_at) => {
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
-                    requested_at = Instant::now();
-                    silent_since = silent_since.or(Some(requested_at));
-                    if !self.grant_credit(node) || !node.request_progress(ExpectedResponses::Nothing) {
-                        return Disconnect::Lost;
+                    progress_requested_at = Instant::now();
+                    unanswered_since = unanswered_since.or(Some(progress_requested_at));
+                    if !self.grant_credit(node_watch) || !node_watch.request_progress(ExpectedResponses::Nothing) {
+                        return DisconnectReason::Lost;
                     }
                     self.maybe_discover_members();
                 }
-                () = sleep_until(silent_since.unwrap_or(next_request_at) + PROGRESS_TIMEOUT) => return Disconnect::Lost,
+                () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + PROGRESS_TIMEOUT) => {
+                    return DisconnectReason::Lost;
+                }
             }
         }
     }
@@ -596,45 +607,53 @@ impl WatchTask {
     }
 
     /// The credit that can be granted to the node now, in bytes.
-    fn available_credit(&self, node: &NodeWatch) -> i64 {
-        to_i64(CREDIT_BYTES) - to_i64(self.shared.unconsumed_bytes.load(Ordering::Relaxed)) - node.credit
+    fn available_credit(&self, node_watch: &NodeWatch) -> i64 {
+        to_i64(CREDIT_WINDOW_BYTES)
+            - to_i64(self.shared.unconsumed_bytes.load(Ordering::Relaxed))
+            - node_watch.credit_bytes
     }
 
-    fn grant_credit(&self, node: &mut NodeWatch) -> bool {
-        let credit = self.available_credit(node).max(0);
-        node.credit += credit;
-        let arguments = [node.id.into(), credit.into()];
-        node.send(
-            node.control_id,
-            encode_request("watch_credit", node.control_id, &arguments),
+    fn grant_credit(&self, node_watch: &mut NodeWatch) -> bool {
+        let credit_bytes = self.available_credit(node_watch).max(0);
+        node_watch.credit_bytes += credit_bytes;
+        let arguments = [node_watch.id.into(), credit_bytes.into()];
+        node_watch.send(
+            node_watch.control_request_id,
+            encode_request("watch_credit", node_watch.control_request_id, &arguments),
             ExpectedResponses::Nothing,
             &SendToken::default(),
         )
     }
 
-    async fn receive(&mut self, node: &mut NodeWatch, response: Response) -> std::result::Result<(), Disconnect> {
+    async fn receive(
+        &mut self,
+        node_watch: &mut NodeWatch,
+        response: Response,
+    ) -> std::result::Result<(), DisconnectReason> {
         if ![0, response.cluster_id].contains(&self.cluster_id) {
-            return Err(Disconnect::WrongCluster(response.cluster_id));
+            return Err(DisconnectReason::WrongCluster(response.cluster_id));
         }
         let mut frame = match response.result {
             Ok(frame) => frame,
-            Err(error_response) => return Err(self.on_error_response(response.id == node.id, error_response)),
+            Err(error_response) => return Err(self.on_error_response(response.id == node_watch.id, error_response)),
         };
         self.cluster_id = response.cluster_id;
-        (self.has_node, self.failover_count) = (true, 0);
-        let (events, last_revision, size) = self
+        (self.is_connected_to_node, self.failover_count) = (true, 0);
+        let (events, last_revision, size_bytes) = self
             .decode_frame(&mut frame, response.size as u64)
             .await
-            .map_err(Disconnect::Failed)?;
-        self.dispatcher.session.observe(response.cluster_id, last_revision);
-        node.credit -= to_i64(size);
+            .map_err(DisconnectReason::Failed)?;
+        self.dispatcher
+            .session
+            .observe_revision(response.cluster_id, last_revision);
+        node_watch.credit_bytes -= to_i64(size_bytes);
         // The application cannot consume a partial revision. Withholding its credit would block the remaining frames.
-        let unconsumed_size = if events.is_empty() { 0 } else { size };
-        self.deliver(events, unconsumed_size)
+        let unconsumed_bytes = if events.is_empty() { 0 } else { size_bytes };
+        self.deliver_events(events, unconsumed_bytes)
     }
 
     /// Decodes a frame. Returns the events of complete revisions, the frame's last revision, and the credit it used.
-    async fn decode_frame(&mut self, frame: &mut Fields, size: u64) -> Result<(Vec<Event>, u64, u64)> {
+    async fn decode_frame(&mut self, frame: &mut Fields, size_bytes: u64) -> Result<(Vec<Event>, u64, u64)> {
         if frame.read_u64()? != 0 {
             let last_revision = frame.read_u64()?;
             return Ok((
@@ -654,38 +673,40 @@ impl WatchTask {
         Ok((
             self.position.advance(events, last_revision, has_more),
             last_revision,
-            size,
+            size_bytes,
         ))
     }
 
-    /// Passes events to the application. `size` is the credit that is freed when it consumes them.
-    fn deliver(&self, events: Vec<Event>, size: u64) -> std::result::Result<(), Disconnect> {
-        if events.is_empty() && self.has_node && self.shared.queued_messages.load(Ordering::Relaxed) >= QUEUED_MARKS_MAX
+    /// Passes events to the application. `size_bytes` is the credit that is freed when it consumes them.
+    fn deliver_events(&self, events: Vec<Event>, size_bytes: u64) -> std::result::Result<(), DisconnectReason> {
+        if events.is_empty()
+            && self.is_connected_to_node
+            && self.shared.queued_batch_count.load(Ordering::Relaxed) >= QUEUED_PROGRESS_MARKS_MAX
         {
             return Ok(());
         }
-        self.shared.queued_messages.fetch_add(1, Ordering::Relaxed);
-        self.shared.unconsumed_bytes.fetch_add(size, Ordering::Relaxed);
-        let changes = Batch {
+        self.shared.queued_batch_count.fetch_add(1, Ordering::Relaxed);
+        self.shared.unconsumed_bytes.fetch_add(size_bytes, Ordering::Relaxed);
+        let batch = EventBatch {
             events,
             revision: self.position.next_revision - 1,
-            size,
-            has_node: self.has_node,
+            size_bytes,
+            is_connected_to_node: self.is_connected_to_node,
         };
-        self.changes.send(Ok(changes)).map_err(|_| Disconnect::Dropped)
+        self.batch_sender.send(Ok(batch)).map_err(|_| DisconnectReason::Dropped)
     }
 
     /// Handles an error response. `is_for_watch` is false if the error is for a control request, which happens when the
     /// node has dropped the watch.
-    fn on_error_response(&self, is_for_watch: bool, error_response: ErrorResponse) -> Disconnect {
+    fn on_error_response(&self, is_for_watch: bool, error_response: ErrorResponse) -> DisconnectReason {
         let is_node_local =
             error_response.is_node_local() && self.failover_count + 1 < self.dispatcher.endpoints.count();
         let is_transient = is_node_local || error_response.is_transient();
         let error = error_response.into_error();
         if !is_for_watch || is_transient || matches!(error, Error::Fatal(_)) {
-            Disconnect::Lost
+            DisconnectReason::Lost
         } else {
-            Disconnect::Failed(error)
+            DisconnectReason::Failed(error)
         }
     }
 }
@@ -694,23 +715,23 @@ fn to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A watch on one node. All its control requests use the request ID `control_id`.
+/// A watch on one node. All its control requests use the request ID `control_request_id`.
 struct NodeWatch {
     connection: Connection,
     id: u64,
-    control_id: u64,
+    control_request_id: u64,
     notifier: Sender<Notification>,
     /// The node's remaining credit, in bytes.
-    credit: i64,
+    credit_bytes: i64,
 }
 
 impl NodeWatch {
-    fn send(&self, id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, token: &SendToken) -> bool {
+    fn send(&self, id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, send_token: &SendToken) -> bool {
         self.connection.send(Message {
             id,
             body,
             expected_responses,
-            token: token.clone(),
+            send_token: send_token.clone(),
             notifier: self.notifier.clone(),
         })
     }
@@ -718,8 +739,8 @@ impl NodeWatch {
     /// Requests a progress mark.
     fn request_progress(&self, expected_responses: ExpectedResponses) -> bool {
         self.send(
-            self.control_id,
-            encode_request("watch_progress", self.control_id, &[self.id.into()]),
+            self.control_request_id,
+            encode_request("watch_progress", self.control_request_id, &[self.id.into()]),
             expected_responses,
             &SendToken::default(),
         )

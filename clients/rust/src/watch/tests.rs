@@ -4,7 +4,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use super::*;
-use crate::session::random;
+use crate::session::random_below;
 use crate::wire::zmtp::tests::{accept, listen};
 use crate::wire::zmtp::{Reader, Writer};
 
@@ -147,14 +147,14 @@ fn watch_task(store: &Client) -> WatchTask {
     WatchTask {
         dispatcher: store.0.clone(),
         arguments: Vec::new(),
-        position: Position {
+        position: WatchPosition {
             next_revision: 5,
-            partial: Vec::new(),
+            partial_revision_events: Vec::new(),
         },
         cluster_id: CLUSTER_ID,
         shared: Arc::default(),
-        changes: unbounded_channel().0,
-        has_node: true,
+        batch_sender: unbounded_channel().0,
+        is_connected_to_node: true,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
     }
@@ -165,7 +165,7 @@ fn keys(names: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn split_revision_is_delivered_complete_despite_progress_marks() {
+async fn revision_split_across_frames_arrives_whole_despite_progress_marks() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
@@ -193,14 +193,16 @@ async fn serve_with_faults(mut node: FakeNode, history: Vec<(u64, String)>) {
         let request = node.expect_request("watch").await;
         let from = request.arguments[1].as_u64().unwrap();
         let mut offset = history.partition_point(|(revision, _)| *revision < from);
-        while random(8) > 0 {
+        while random_below(8) > 0 {
             let next_revision = history
                 .get(offset)
                 .map_or(final_revision + 1, |(revision, _)| *revision);
-            if random(3) == 0 {
+            if random_below(3) == 0 {
                 node.send_progress(request.id, next_revision - 1).await;
             }
-            let end_offset = history.len().min(offset + 1 + usize::try_from(random(6)).unwrap());
+            let end_offset = history
+                .len()
+                .min(offset + 1 + usize::try_from(random_below(6)).unwrap());
             if offset < end_offset {
                 let last_revision = history[end_offset - 1].0;
                 let has_more = history
@@ -214,7 +216,7 @@ async fn serve_with_faults(mut node: FakeNode, history: Vec<(u64, String)>) {
                 offset = end_offset;
             }
         }
-        if random(2) == 0 {
+        if random_below(2) == 0 {
             node.connection = None;
         } else {
             node.send(request.id, 13, vec!["full".into(), Value::Nil]).await;
@@ -226,8 +228,8 @@ async fn serve_with_faults(mut node: FakeNode, history: Vec<(u64, String)>) {
 async fn events_arrive_once_and_in_order_under_random_faults() {
     // Revisions of 1 to 9 events, and some without any.
     let mut history = Vec::new();
-    for revision in (5..105).filter(|_| random(4) > 0) {
-        history.extend((0..=random(9)).map(|number| (revision, format!("/a{number}"))));
+    for revision in (5..105).filter(|_| random_below(4) > 0) {
+        history.extend((0..=random_below(9)).map(|number| (revision, format!("/a{number}"))));
     }
     let node = FakeNode::start().await;
     let store = node.client();
@@ -235,7 +237,7 @@ async fn events_arrive_once_and_in_order_under_random_faults() {
     let mut changes = store.watch("/a").from(5).await.unwrap();
     let mut delivered = Vec::new();
     while delivered.len() < history.len() {
-        let reads_single_event = random(2) == 0;
+        let reads_single_event = random_below(2) == 0;
         let events = if reads_single_event {
             vec![timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap().unwrap()]
         } else {
@@ -255,7 +257,7 @@ async fn events_arrive_once_and_in_order_under_random_faults() {
 }
 
 #[tokio::test]
-async fn watch_from_a_future_revision_does_not_advance_the_session() {
+async fn future_start_revision_does_not_raise_the_session_revision() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(1_000).await.unwrap();
@@ -269,7 +271,7 @@ async fn watch_from_a_future_revision_does_not_advance_the_session() {
 }
 
 #[tokio::test]
-async fn credit_is_granted_as_events_are_consumed() {
+async fn flow_control_credit_is_granted_as_events_are_consumed() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
@@ -354,12 +356,12 @@ async fn unread_watch_queues_a_bounded_number_of_progress_marks() {
     while store.0.session.seen_revision() != Some((CLUSTER_ID, 1_000)) {
         tokio::task::yield_now().await;
     }
-    assert!(changes.receiver.len() as u64 <= QUEUED_MARKS_MAX + 1);
+    assert!(changes.receiver.len() as u64 <= QUEUED_PROGRESS_MARKS_MAX + 1);
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a1"]), 1_000));
 }
 
 #[tokio::test]
-async fn watch_only_client_discovers_new_members() {
+async fn client_that_only_watches_discovers_new_members() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let task = watch_task(&store);

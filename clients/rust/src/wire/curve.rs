@@ -12,7 +12,7 @@ use crate::key::UserKey;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 const COOKIE_BYTES: usize = 96;
-const MESSAGE: &[u8] = b"\x07MESSAGE";
+const MESSAGE_COMMAND: &[u8] = b"\x07MESSAGE";
 
 /// The peer violated the protocol or uses a different key pair.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct Handshake {
     client_key: SecretKey,
     /// The ephemeral secret key of this connection.
     ephemeral_key: SecretKey,
-    session: Option<SalsaBox>,
+    session_box: Option<SalsaBox>,
 }
 
 impl Handshake {
@@ -47,7 +47,7 @@ impl Handshake {
             server_key: key.server_key.into(),
             client_key: key.secret.into(),
             ephemeral_key: SecretKey::generate(&mut OsRng),
-            session: None,
+            session_box: None,
         }
     }
 
@@ -77,7 +77,7 @@ impl Handshake {
             return Err(CurveError);
         }
         let server_key = PublicKey::from(<[u8; KEY_BYTES]>::try_from(server_key).map_err(|_| CurveError)?);
-        let session = SalsaBox::new(&server_key, &self.ephemeral_key);
+        let session_box = SalsaBox::new(&server_key, &self.ephemeral_key);
 
         let mut nonce_suffix = [0; 16];
         OsRng.fill_bytes(&mut nonce_suffix);
@@ -89,17 +89,17 @@ impl Handshake {
         let client_key = self.client_key.public_key();
         let credentials = [&client_key.as_bytes()[..], &nonce_suffix, &vouch, properties].concat();
         let nonce_suffix = 2_u64.to_be_bytes();
-        let ciphertext = session.encrypt(&nonce(b"CurveZMQINITIATE", &nonce_suffix), &*credentials)?;
-        self.session = Some(session);
+        let ciphertext = session_box.encrypt(&nonce(b"CurveZMQINITIATE", &nonce_suffix), &*credentials)?;
+        self.session_box = Some(session_box);
         Ok([b"\x08INITIATE", cookie, &nonce_suffix, &ciphertext].concat())
     }
 
     /// Verifies the node's READY command, which completes the handshake.
     pub fn ready(self, ready: &[u8]) -> Result<(Encryptor, Decryptor), CurveError> {
-        let session = self.session.ok_or(CurveError)?;
+        let session_box = self.session_box.ok_or(CurveError)?;
         let (nonce_counter, ciphertext) = ready.split_first_chunk().ok_or(CurveError)?;
-        session.decrypt(&nonce(b"CurveZMQREADY---", nonce_counter), ciphertext)?;
-        let key = Arc::new(session);
+        session_box.decrypt(&nonce(b"CurveZMQREADY---", nonce_counter), ciphertext)?;
+        let key = Arc::new(session_box);
         Ok((
             Encryptor {
                 key: key.clone(),
@@ -124,8 +124,8 @@ impl Encryptor {
     pub fn encrypt(&mut self, body: &[u8]) -> Vec<u8> {
         self.nonce_counter += 1;
         let nonce_counter = self.nonce_counter.to_be_bytes();
-        let mut message = Vec::with_capacity(MESSAGE.len() + nonce_counter.len() + TAG_BYTES + 1 + body.len());
-        message.extend_from_slice(MESSAGE);
+        let mut message = Vec::with_capacity(MESSAGE_COMMAND.len() + nonce_counter.len() + TAG_BYTES + 1 + body.len());
+        message.extend_from_slice(MESSAGE_COMMAND);
         message.extend_from_slice(&nonce_counter);
         let tag_offset = message.len();
         message.extend_from_slice(&[0; TAG_BYTES]);
@@ -154,11 +154,12 @@ pub(crate) struct Decryptor {
 
 impl Decryptor {
     pub fn decrypt(&mut self, mut message: Vec<u8>) -> Result<Vec<u8>, CurveError> {
-        let header_bytes = MESSAGE.len() + 8;
-        if message.len() <= header_bytes + TAG_BYTES || !message.starts_with(MESSAGE) {
+        let header_bytes = MESSAGE_COMMAND.len() + 8;
+        if message.len() <= header_bytes + TAG_BYTES || !message.starts_with(MESSAGE_COMMAND) {
             return Err(CurveError);
         }
-        let nonce_counter = <[u8; 8]>::try_from(&message[MESSAGE.len()..header_bytes]).map_err(|_| CurveError)?;
+        let nonce_counter =
+            <[u8; 8]>::try_from(&message[MESSAGE_COMMAND.len()..header_bytes]).map_err(|_| CurveError)?;
         if u64::from_be_bytes(nonce_counter) <= self.nonce_counter {
             return Err(CurveError);
         }
@@ -182,7 +183,7 @@ mod tests {
         let ciphertext = key
             .encrypt(&nonce(b"CurveZMQMESSAGES", &nonce_counter), &*[b"\0", body].concat())
             .unwrap();
-        [MESSAGE, &nonce_counter, &ciphertext].concat()
+        [MESSAGE_COMMAND, &nonce_counter, &ciphertext].concat()
     }
 
     #[test]
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn handshake_rejects_garbage_welcome_and_ready() {
+    fn handshake_rejects_malformed_welcome_and_ready_commands() {
         let key = UserKey {
             server_key: [1; 32],
             secret: [2; 32],

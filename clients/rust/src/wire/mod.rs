@@ -9,17 +9,17 @@ use rmpv::Value;
 
 use crate::error::{Error, ErrorResponse, Result};
 
-const VERSION: u64 = 1;
+const PROTOCOL_VERSION: u64 = 1;
 
 // Limits that every node enforces.
 pub(crate) const REQUEST_BYTES_MAX: usize = 1_572_864;
 pub(crate) const FRAME_REQUESTS_MAX: usize = 1_000;
 pub(crate) const FRAME_BYTES_MAX: usize = 1 << 20;
 /// A session spans fewer serials than this.
-pub(crate) const SERIAL_WINDOW: usize = 4_096;
+pub(crate) const SERIAL_WINDOW_SIZE: usize = 4_096;
 
 /// The nesting limit for decoding, which prevents a stack overflow. Each array level counts twice.
-const DEPTH_MAX: usize = 64;
+const NESTING_DEPTH_MAX: usize = 64;
 
 /// The arguments of an operation.
 pub(crate) type Arguments = Vec<Value>;
@@ -47,7 +47,7 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments:
         .min_revision
         .map(|(cluster_id, revision)| Value::Array(vec![cluster_id.into(), revision.into()]));
     let fields = [
-        VERSION.into(),
+        PROTOCOL_VERSION.into(),
         op.into(),
         header.id.into(),
         nil_or((header.timeout_ms > 0).then_some(header.timeout_ms)),
@@ -57,8 +57,8 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments:
         nil_or(serial),
         nil_or(low_water),
     ];
-    let count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
-    rmp::encode::write_array_len(buffer, count).expect("writing to a Vec cannot fail");
+    let field_count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
+    rmp::encode::write_array_len(buffer, field_count).expect("writing to a Vec cannot fail");
     for field in fields.iter().chain(arguments) {
         write_value(buffer, field).expect("writing to a Vec cannot fail");
     }
@@ -88,25 +88,25 @@ pub(crate) struct Response {
 
 /// The bytes are not a valid response, so the peer is not a danube-raft node.
 #[derive(Debug)]
-pub(crate) struct Malformed;
+pub(crate) struct MalformedResponse;
 
-impl From<rmpv::decode::Error> for Malformed {
-    fn from(_: rmpv::decode::Error) -> Malformed {
-        Malformed
+impl From<rmpv::decode::Error> for MalformedResponse {
+    fn from(_: rmpv::decode::Error) -> MalformedResponse {
+        MalformedResponse
     }
 }
 
 impl Response {
     /// Decodes the next response and advances `frame` past it.
-    pub fn decode(frame: &mut &[u8]) -> std::result::Result<Response, Malformed> {
-        let length_before = frame.len();
-        let Value::Array(fields) = read_value_with_max_depth(frame, DEPTH_MAX)? else {
-            return Err(Malformed);
+    pub fn decode(frame: &mut &[u8]) -> std::result::Result<Response, MalformedResponse> {
+        let initial_frame_length = frame.len();
+        let Value::Array(fields) = read_value_with_max_depth(frame, NESTING_DEPTH_MAX)? else {
+            return Err(MalformedResponse);
         };
         let mut fields = Fields(fields.into_iter());
-        let mut next_u64 = || fields.next().as_u64().ok_or(Malformed);
-        if next_u64()? != VERSION {
-            return Err(Malformed);
+        let mut next_u64 = || fields.next().as_u64().ok_or(MalformedResponse);
+        if next_u64()? != PROTOCOL_VERSION {
+            return Err(MalformedResponse);
         }
         let (id, status, cluster_id) = (next_u64()?, next_u64()?, next_u64()?);
         let (_node_id, _term, revision) = (next_u64()?, next_u64()?, next_u64()?);
@@ -125,7 +125,7 @@ impl Response {
             cluster_id,
             revision,
             result,
-            size: length_before - frame.len(),
+            size: initial_frame_length - frame.len(),
         })
     }
 }
@@ -277,12 +277,15 @@ mod tests {
         for frame in malformed_frames {
             let mut remainder = &*frame;
             while !remainder.is_empty() {
-                let length_before = remainder.len();
+                let initial_frame_length = remainder.len();
                 match Response::decode(&mut remainder) {
                     Ok(response) => {
-                        assert!(remainder.len() < length_before && response.size == length_before - remainder.len());
+                        assert!(
+                            remainder.len() < initial_frame_length
+                                && response.size == initial_frame_length - remainder.len()
+                        );
                     }
-                    Err(Malformed) => break,
+                    Err(MalformedResponse) => break,
                 }
             }
         }

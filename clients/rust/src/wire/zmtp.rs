@@ -18,14 +18,14 @@ const GREETING_BYTES: usize = 64;
 /// The position of the security mechanism in the greeting.
 const MECHANISM_RANGE: std::ops::Range<usize> = 12..32;
 
-const LONG_FLAG: u8 = 2;
+const LONG_FRAME_FLAG: u8 = 2;
 const COMMAND_FLAG: u8 = 4;
 const NOT_A_NODE_MESSAGE: &str = "the peer is not a danube-raft node";
 /// The maximum accepted frame size. Nodes never send frames this large.
 const FRAME_MAX_BYTES: u64 = 64 << 20;
 
 /// The client's socket properties: the socket type and an empty identity.
-const PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
+const SOCKET_PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
 
 /// The reason why a connection failed.
 #[derive(Clone, Debug)]
@@ -92,7 +92,7 @@ async fn write_frame(stream: &mut OwnedWriteHalf, flags: u8, body: &[u8]) -> std
     match u8::try_from(body.len()) {
         Ok(short_length) => header.push(short_length),
         Err(_) => {
-            header[0] |= LONG_FLAG;
+            header[0] |= LONG_FRAME_FLAG;
             header.extend_from_slice(&(body.len() as u64).to_be_bytes());
         }
     }
@@ -101,7 +101,7 @@ async fn write_frame(stream: &mut OwnedWriteHalf, flags: u8, body: &[u8]) -> std
 
 async fn read_frame(stream: &mut BufReader<OwnedReadHalf>) -> Result<(u8, Vec<u8>), Failure> {
     let flags = stream.read_u8().await?;
-    let length = if flags & LONG_FLAG == 0 {
+    let length = if flags & LONG_FRAME_FLAG == 0 {
         stream.read_u8().await?.into()
     } else {
         stream.read_u64().await?
@@ -125,11 +125,11 @@ fn greeting(mechanism: &[u8]) -> [u8; GREETING_BYTES] {
     greeting
 }
 
-/// Exchanges greetings and, with an access key, authenticates both sides. `source` names the key's origin in errors.
+/// Exchanges greetings and, with an access key, authenticates both sides. `key_source` appears in errors.
 pub(crate) async fn perform_handshake(
     stream: TcpStream,
     key: Option<&UserKey>,
-    source: &str,
+    key_source: &str,
 ) -> Result<(Writer, Reader), Failure> {
     let (read_half, mut write_half) = stream.into_split();
     let mut read_half = BufReader::with_capacity(1 << 16, read_half);
@@ -158,7 +158,7 @@ pub(crate) async fn perform_handshake(
         }
         (b"NULL", Some(_)) => {
             let message = format!(
-                "does not use access keys, but this client has one ({source}) and will not connect \
+                "does not use access keys, but this client has one ({key_source}) and will not connect \
                  unencrypted"
             );
             return Err(Failure::AuthFailed(message));
@@ -168,8 +168,13 @@ pub(crate) async fn perform_handshake(
     write_half.write_all(&greeting[MECHANISM_RANGE.start..]).await?;
 
     let Some(key) = key else {
-        write_frame(&mut write_half, COMMAND_FLAG, &[b"\x05READY", PROPERTIES].concat()).await?;
-        expect(&mut read_half, b"\x05READY", source).await?;
+        write_frame(
+            &mut write_half,
+            COMMAND_FLAG,
+            &[b"\x05READY", SOCKET_PROPERTIES].concat(),
+        )
+        .await?;
+        expect_command(&mut read_half, b"\x05READY", key_source).await?;
         return Ok((
             Writer {
                 stream: write_half,
@@ -183,21 +188,21 @@ pub(crate) async fn perform_handshake(
     };
     let mut handshake = Handshake::new(key);
     write_frame(&mut write_half, COMMAND_FLAG, &handshake.hello()).await?;
-    let welcome = match expect(&mut read_half, b"\x07WELCOME", source).await {
+    let welcome = match expect_command(&mut read_half, b"\x07WELCOME", key_source).await {
         // The node disconnected after its greeting, so it probably could not decrypt HELLO. A node that is shutting
         // down does the same, but not repeatedly.
         Err(Failure::Lost(_)) => {
             return Err(Failure::AuthFailed(format!(
-                "failed the handshake with the access key from {source}: check that this is a client port (default \
+                "failed the handshake with the access key from {key_source}: check that this is a client port (default \
                  7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or \
                  the cluster key was rotated; an admin can generate a new one with `danube-raft user key add`"
             )))
         }
         other => other?,
     };
-    let initiate = handshake.initiate(&welcome, PROPERTIES)?;
+    let initiate = handshake.initiate(&welcome, SOCKET_PROPERTIES)?;
     write_frame(&mut write_half, COMMAND_FLAG, &initiate).await?;
-    let (encryptor, decryptor) = handshake.ready(&expect(&mut read_half, b"\x05READY", source).await?)?;
+    let (encryptor, decryptor) = handshake.ready(&expect_command(&mut read_half, b"\x05READY", key_source).await?)?;
     Ok((
         Writer {
             stream: write_half,
@@ -211,13 +216,17 @@ pub(crate) async fn perform_handshake(
 }
 
 /// Reads the next frame, which must be the command `name`, and returns its body.
-async fn expect(stream: &mut BufReader<OwnedReadHalf>, name: &[u8], source: &str) -> Result<Vec<u8>, Failure> {
+async fn expect_command(
+    stream: &mut BufReader<OwnedReadHalf>,
+    name: &[u8],
+    key_source: &str,
+) -> Result<Vec<u8>, Failure> {
     let (_, command) = read_frame(stream).await?;
     match command.strip_prefix(name) {
         Some(body) => Ok(body.to_vec()),
         None if command == b"\x05ERROR\x03400" => Err(Failure::AuthFailed(format!(
-            "rejected the access key ({source}): it was removed or belongs to another cluster; an admin can generate \
-             a new one with `danube-raft user key add`"
+            "rejected the access key ({key_source}): it was removed or belongs to another cluster; an admin can \
+             generate a new one with `danube-raft user key add`"
         ))),
         None => Err(Failure::Lost(NOT_A_NODE_MESSAGE.to_owned())),
     }
@@ -243,7 +252,7 @@ pub(crate) mod tests {
         stream.write_all(&greeting(b"NULL")).await.unwrap();
         read_half.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
         write_frame(&mut stream, COMMAND_FLAG, b"\x05READY").await.unwrap();
-        expect(&mut read_half, b"\x05READY", "").await.unwrap();
+        expect_command(&mut read_half, b"\x05READY", "").await.unwrap();
         let (encryptor, decryptor) = (None, None);
         (
             Writer { stream, encryptor },
@@ -311,7 +320,10 @@ pub(crate) mod tests {
         let mut sent = Vec::new();
         with_timeout(stream.read_to_end(&mut sent)).await.unwrap();
         assert_eq!(sent[..3], [0, 255, 7]);
-        assert_eq!(sent[257..267], [LONG_FLAG | COMMAND_FLAG, 0, 0, 0, 0, 0, 0, 1, 0, 7]);
+        assert_eq!(
+            sent[257..267],
+            [LONG_FRAME_FLAG | COMMAND_FLAG, 0, 0, 0, 0, 0, 0, 1, 0, 7]
+        );
         assert_eq!(sent.len(), 2 + 255 + 9 + 256);
     }
 

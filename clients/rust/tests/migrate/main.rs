@@ -203,7 +203,7 @@ async fn contents(store: &Client) -> BTreeMap<String, Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn random_histories_and_interruptions_match_the_model() {
+async fn migration_matches_the_model_for_random_writes_and_interruptions() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     for seed in 0..std::env::var("MIGRATE_SEEDS").map_or(8, |count| count.parse().unwrap()) {
@@ -245,7 +245,7 @@ async fn random_histories_and_interruptions_match_the_model() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn write_that_the_learner_missed_is_copied_after_a_retry() {
+async fn migration_retries_to_copy_a_write_that_its_learner_missed() {
     let cluster = Cluster::start(1);
     let mut migration = Migration::small(&cluster);
     migration.brokers.group().hidden_writes = 1;
@@ -269,7 +269,7 @@ async fn write_that_the_learner_missed_is_copied_after_a_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copy_is_not_imported_after_the_fence_has_lapsed() {
+async fn metadata_copy_is_not_imported_after_the_write_fence_lapses() {
     let cluster = Cluster::start(1);
     let mut migration = Migration::small(&cluster);
     let mut run = migration.run_to_prompt().await;
@@ -331,7 +331,7 @@ async fn import_resumes_from_the_file_after_the_destination_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn file_of_another_danube_cluster_is_rejected() {
+async fn export_file_of_another_danube_cluster_is_rejected() {
     let cluster = Cluster::start(1);
     let mut rehearsal = Migration::small(&cluster);
     let run = rehearsal.run_to_prompt().await;
@@ -352,7 +352,7 @@ async fn file_of_another_danube_cluster_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restarted_broker_makes_a_final_copy_stale() {
+async fn broker_restart_marks_the_exported_metadata_as_stale() {
     let mut cluster = Cluster::start(1);
     let mut migration = Migration::small(&cluster);
     let mut run = migration.run_to_prompt().await;
@@ -373,7 +373,7 @@ async fn restarted_broker_makes_a_final_copy_stale() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_brokers_are_fenced_at_most_three_times() {
+async fn migration_gives_up_after_three_fence_attempts_on_busy_brokers() {
     let cluster = Cluster::start(1);
     let migration = Migration::small(&cluster);
     migration.brokers.group().hidden_writes = 4;
@@ -383,7 +383,7 @@ async fn busy_brokers_are_fenced_at_most_three_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unusable_destination_fails_before_the_prompt() {
+async fn unusable_destination_fails_before_the_prompt_to_stop_brokers() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let mut migration = Migration::small(&cluster);
@@ -432,7 +432,7 @@ async fn unusable_destination_fails_before_the_prompt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unusable_brokers_fail_before_the_prompt() {
+async fn unusable_source_cluster_fails_before_the_prompt_to_stop_brokers() {
     let cluster = Cluster::start(1);
     let mut migration = Migration::small(&cluster);
     let follower = format!("http://{}", migration.brokers.addresses[0]);
@@ -499,7 +499,7 @@ fn generate_certificate(directory: &Path) -> Option<(Certificate, Identity)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_token_and_access_key_are_used_and_checked() {
+async fn migration_uses_tls_and_checks_the_token_and_access_key() {
     let directory = TempDir::new().unwrap();
     let path = |name| directory.path().join(name).display().to_string();
     let Some(tls) = generate_certificate(directory.path()) else {

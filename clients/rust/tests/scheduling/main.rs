@@ -75,7 +75,7 @@ async fn unpolled_put_does_not_block_later_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_clock_does_not_expire_requests_or_leases() {
+async fn paused_tokio_clock_does_not_expire_requests_or_leases() {
     let cluster = Cluster::start(1);
     let store = connect(&cluster).await;
     let (lease, mirror) = (

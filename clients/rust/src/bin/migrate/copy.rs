@@ -31,7 +31,7 @@ impl MetadataCopy {
     pub fn new(records: BTreeMap<String, Record>, counters: BTreeMap<String, u64>) -> MetadataCopy {
         let values = records
             .into_iter()
-            .filter(|(key, record)| record.ttl_ms.is_none() && !is_cursor(key))
+            .filter(|(key, record)| record.ttl_ms.is_none() && !is_subscription_cursor(key))
             .map(|(key, record)| (key, record.value.to_string()));
         MetadataCopy {
             values: values.collect(),
@@ -54,33 +54,33 @@ impl MetadataCopy {
 
     /// Fails if [`MetadataCopy::save`] could not create the file.
     pub fn check_writable(path: &Path) -> Result<()> {
-        let result = create_temporary(path).and_then(|(_, temporary)| fs::remove_file(temporary));
+        let result = create_temporary_file(path).and_then(|(_, temporary_path)| fs::remove_file(temporary_path));
         result.with_context(|| format!("failed to write {}", path.display()))
     }
 
     /// Replaces the file atomically and durably. Only its owner can read it, because it holds Danube's permissions.
     pub fn save(&self, path: &Path) -> Result<()> {
-        let write = || -> std::io::Result<()> {
+        let write_atomically = || -> std::io::Result<()> {
             let path = std::path::absolute(path)?;
-            let (mut file, temporary) = create_temporary(&path)?;
+            let (mut file, temporary_path) = create_temporary_file(&path)?;
             file.write_all(&serde_json::to_vec_pretty(self)?)?;
             file.sync_all()?;
-            fs::rename(temporary, &path)?;
+            fs::rename(temporary_path, &path)?;
             File::open(path.parent().unwrap_or(&path))?.sync_all()
         };
-        write().with_context(|| format!("failed to write {}", path.display()))
+        write_atomically().with_context(|| format!("failed to write {}", path.display()))
     }
 }
 
-fn create_temporary(path: &Path) -> std::io::Result<(File, PathBuf)> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".partial");
+fn create_temporary_file(path: &Path) -> std::io::Result<(File, PathBuf)> {
+    let mut temporary_path = path.as_os_str().to_owned();
+    temporary_path.push(".partial");
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
-    Ok((options.open(&temporary)?, temporary.into()))
+    Ok((options.open(&temporary_path)?, temporary_path.into()))
 }
 
-fn is_cursor(key: &str) -> bool {
+fn is_subscription_cursor(key: &str) -> bool {
     let segments: Vec<&str> = key.split('/').collect();
     matches!(segments[..], ["", "topics", _, _, "subscriptions", _, .., "cursor"])
 }

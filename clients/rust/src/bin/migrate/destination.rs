@@ -18,12 +18,12 @@ const COUNTER_PREFIX: &str = "/counters/";
 const MAX_BATCH_KEYS: usize = 100;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The nodes' limit for one allocation.
-const MAX_ALLOCATED_IDS: u64 = 1_000_000;
+const MAX_IDS_PER_ALLOCATION: u64 = 1_000_000;
 /// An import takes one round, or one for each allocation of its largest counter.
-const MAX_ROUNDS: usize = 100;
+const MAX_IMPORT_ROUNDS: usize = 100;
 
 /// A write, and the condition under which it is still needed.
-type Write = (Condition, Step);
+type ConditionalWrite = (Condition, Step);
 
 pub struct Destination {
     /// Its reads must be linearizable.
@@ -33,14 +33,14 @@ pub struct Destination {
 impl Destination {
     /// Checks that the nodes respond, hold no Danube metadata, and permit writes to it.
     pub async fn check_empty(&self) -> Result<()> {
-        self.plan(&MetadataCopy::default()).await?;
+        self.plan_batches(&MetadataCopy::default()).await?;
         let steps = DANUBE_PREFIXES.map(|prefix| Step::put(&format!("{prefix}key"), ""));
         self.dry_run(steps).await
     }
 
     /// Checks that the nodes would accept every write of the import, without changing anything.
     pub async fn check_import(&self, copy: &MetadataCopy) -> Result<()> {
-        for batch in self.plan(copy).await? {
+        for batch in self.plan_batches(copy).await? {
             self.dry_run(batch.into_iter().map(|(_, step)| step)).await?;
         }
         Ok(())
@@ -48,8 +48,8 @@ impl Destination {
 
     /// Writes what the destination lacks, until reading it back shows no difference from the copy.
     pub async fn import(&self, copy: &MetadataCopy) -> Result<()> {
-        for _ in 0..MAX_ROUNDS {
-            let batches = self.plan(copy).await?;
+        for _ in 0..MAX_IMPORT_ROUNDS {
+            let batches = self.plan_batches(copy).await?;
             if batches.is_empty() {
                 return Ok(());
             }
@@ -60,81 +60,88 @@ impl Destination {
                 outcome.context("failed to write to danube-raft")?;
             }
         }
-        bail!("danube-raft still differs from the copy after {MAX_ROUNDS} rounds of writes")
+        bail!("danube-raft still differs from the copy after {MAX_IMPORT_ROUNDS} rounds of writes")
     }
 
     /// The nodes check the permissions and limits of steps even if the conditions, as here, cannot hold.
     async fn dry_run(&self, steps: impl IntoIterator<Item = Step>) -> Result<()> {
-        let contradiction = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
+        let impossible_conditions = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
         let outcome = self
             .client
-            .transact(&Transaction::when(contradiction).then(steps))
+            .transact(&Transaction::when(impossible_conditions).then(steps))
             .await;
         outcome.context("danube-raft does not accept the metadata")?;
         Ok(())
     }
 
     /// Returns the next writes, in batches. Fails if the destination holds Danube metadata that is not in the copy.
-    async fn plan(&self, copy: &MetadataCopy) -> Result<Vec<Vec<Write>>> {
-        let mut existing = self.read(copy).await.context("failed to read from danube-raft")?;
-        let (mut batches, mut batch_bytes): (Vec<Vec<Write>>, usize) = (Vec::new(), 0);
+    async fn plan_batches(&self, copy: &MetadataCopy) -> Result<Vec<Vec<ConditionalWrite>>> {
+        let mut existing_values = self
+            .read_existing(copy)
+            .await
+            .context("failed to read from danube-raft")?;
+        let (mut batches, mut batch_bytes): (Vec<Vec<ConditionalWrite>>, usize) = (Vec::new(), 0);
         for (key, value) in &copy.values {
-            match existing.remove(key) {
-                Some(actual) if actual == value.as_bytes() => continue,
-                Some(_) => bail!(foreign_metadata(key)),
+            match existing_values.remove(key) {
+                Some(existing_value) if existing_value == value.as_bytes() => continue,
+                Some(_) => bail!(foreign_metadata_message(key)),
                 None => {}
             }
             let write = (Condition::absent(key), Step::put(key, value.clone()));
-            let bytes = 2 * key.len() + value.len();
-            batch_bytes += bytes;
+            let write_bytes = 2 * key.len() + value.len();
+            batch_bytes += write_bytes;
             match batches.last_mut() {
                 Some(batch) if batch.len() < MAX_BATCH_KEYS && batch_bytes <= MAX_BATCH_BYTES => batch.push(write),
                 _ => {
                     batches.push(vec![write]);
-                    batch_bytes = bytes;
+                    batch_bytes = write_bytes;
                 }
             }
         }
         for (name, &last_id) in &copy.counters {
             let key = format!("{COUNTER_PREFIX}{name}");
-            let (condition, allocated) = match existing.remove(&key) {
-                Some(actual) => (Condition::value(&key, &*actual), serde_json::from_slice(&actual).ok()),
+            let (condition, last_allocated_id) = match existing_values.remove(&key) {
+                Some(existing_value) => (
+                    Condition::value(&key, &*existing_value),
+                    serde_json::from_slice(&existing_value).ok(),
+                ),
                 None => (Condition::absent(&key), Some(0)),
             };
-            let missing = allocated.and_then(|allocated| last_id.checked_sub(allocated));
-            let missing = missing.with_context(|| foreign_metadata(&key))?;
-            if missing > 0 {
-                let step = Step::allocate_ids(name, missing.min(MAX_ALLOCATED_IDS));
+            let missing_id_count =
+                last_allocated_id.and_then(|last_allocated_id| last_id.checked_sub(last_allocated_id));
+            let missing_id_count = missing_id_count.with_context(|| foreign_metadata_message(&key))?;
+            if missing_id_count > 0 {
+                let step = Step::allocate_ids(name, missing_id_count.min(MAX_IDS_PER_ALLOCATION));
                 batches.push(vec![(condition, step)]);
             }
         }
-        match existing.keys().next() {
-            Some(key) => bail!(foreign_metadata(key)),
+        match existing_values.keys().next() {
+            Some(key) => bail!(foreign_metadata_message(key)),
             None => Ok(batches),
         }
     }
 
     /// Reads the keys and the counters under Danube's prefixes and under the top-level prefixes of the copy.
-    async fn read(&self, copy: &MetadataCopy) -> Result<BTreeMap<String, Vec<u8>>> {
-        let names = copy.values.keys().chain(copy.counters.keys());
-        let prefixes: BTreeSet<&str> = names.map(|name| top_prefix(name)).chain(DANUBE_PREFIXES).collect();
-        let mut existing = BTreeMap::new();
+    async fn read_existing(&self, copy: &MetadataCopy) -> Result<BTreeMap<String, Vec<u8>>> {
+        let keys = copy.values.keys().chain(copy.counters.keys());
+        let prefixes: BTreeSet<&str> = keys.map(|name| top_level_prefix(name)).chain(DANUBE_PREFIXES).collect();
+        let mut existing_values = BTreeMap::new();
         for prefix in prefixes {
             for prefix in [prefix, &format!("{COUNTER_PREFIX}{prefix}")] {
                 let records = self.client.range(prefix).await?.records;
-                existing.extend(records.into_iter().map(|record| (record.key, record.value)));
+                existing_values.extend(records.into_iter().map(|record| (record.key, record.value)));
             }
         }
-        Ok(existing)
+        Ok(existing_values)
     }
 }
 
 /// Returns `/a/` for `/a/b/c`.
-fn top_prefix(key: &str) -> &str {
-    let slash = key.match_indices('/').find(|(offset, _)| *offset > 0);
-    slash.map_or(key, |(offset, _)| &key[..=offset])
+fn top_level_prefix(key: &str) -> &str {
+    let second_slash = key.match_indices('/').find(|(offset, _)| *offset > 0);
+    second_slash.map_or(key, |(offset, _)| &key[..=offset])
 }
 
-fn foreign_metadata(key: &str) -> String {
+fn foreign_metadata_message(key: &str) -> String {
     format!("danube-raft already holds other Danube metadata, such as {key}: migrate to a new danube-raft cluster")
 }

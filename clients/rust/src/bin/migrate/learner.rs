@@ -22,7 +22,7 @@ use crate::transport::{status_error, Credentials};
 use crate::wire::InstallSnapshot;
 
 /// The learner's ID is this number plus its port, so the membership shows which ports earlier runs have used.
-const FIRST_ID: u64 = 7_750_000_000;
+const LEARNER_ID_BASE: u64 = 7_750_000_000;
 /// A snapshot is one message, in which each byte takes up to four characters.
 const MAX_MESSAGE_BYTES: usize = 2 << 30;
 
@@ -34,20 +34,25 @@ pub struct Learner {
 }
 
 impl Learner {
-    /// Listens at `listen`, and requests that the leader among `brokers` add the learner.
-    pub async fn join(brokers: &[String], listen: &str, credentials: &Credentials, limit: Duration) -> Result<Learner> {
-        let (mut leader, status) = find_leader(brokers, credentials, limit).await?;
+    /// Listens at `listen_address`, and requests that the leader among `brokers` add the learner.
+    pub async fn join(
+        brokers: &[String],
+        listen_address: &str,
+        credentials: &Credentials,
+        time_limit: Duration,
+    ) -> Result<Learner> {
+        let (mut leader, status) = find_leader(brokers, credentials, time_limit).await?;
         // openraft lets a single voter elect itself at any time, so no fence would hold.
         ensure!(
             status.voters.len() > 1,
             "cannot fence a cluster that has only one voter: start a second broker with --join, and add it with \
              `danube-admin cluster add-node` and `promote-node`"
         );
-        let (host, _) = listen.rsplit_once(':').context("--listen must be HOST:PORT")?;
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("failed to listen at {listen}"))?;
+        let (host, _) = listen_address.rsplit_once(':').context("--listen must be HOST:PORT")?;
+        let listener = TcpListener::bind(listen_address).await;
+        let listener = listener.with_context(|| format!("failed to listen at {listen_address}"))?;
         let port = listener.local_addr()?.port();
-        let (id, address) = (FIRST_ID + u64::from(port), format!("{host}:{port}"));
+        let (id, address) = (LEARNER_ID_BASE + u64::from(port), format!("{host}:{port}"));
         // Danube cannot remove a learner, and openraft panics if a learner has lost entries that it acknowledged.
         ensure!(
             !status.learners.contains(&id),
@@ -56,7 +61,7 @@ impl Learner {
 
         let (replica_sender, replica) = watch::channel(Replica::default());
         let (error_sender, decode_errors) = mpsc::channel(1);
-        let service = RaftTransportServer::new(RaftPort {
+        let service = RaftTransportServer::new(RaftService {
             replica: replica_sender,
             decode_errors: error_sender,
         });
@@ -74,7 +79,9 @@ impl Learner {
             replica,
             decode_errors,
         };
-        let response = learner.wait(limit, leader.add_node(request)).await?;
+        let response = learner
+            .wait_for_replication(time_limit, leader.add_node(request))
+            .await?;
         let response = response.map_err(status_error).context("failed to join the brokers")?;
         let response = response.into_inner();
         ensure!(response.success, "failed to join the brokers: {}", response.message);
@@ -82,7 +89,7 @@ impl Learner {
     }
 
     /// Waits until `read` returns a value for the replica.
-    pub async fn wait_for<T>(&mut self, limit: Duration, read: impl Fn(&Replica) -> Option<T>) -> Result<T> {
+    pub async fn wait_for<T>(&mut self, time_limit: Duration, read: impl Fn(&Replica) -> Option<T>) -> Result<T> {
         let mut replica = self.replica.clone();
         let poll_replica = async move {
             loop {
@@ -92,13 +99,13 @@ impl Learner {
                 replica.changed().await.context("the learner's Raft port has closed")?;
             }
         };
-        self.wait(limit, poll_replica).await?
+        self.wait_for_replication(time_limit, poll_replica).await?
     }
 
     /// Waits for an operation that depends on replication, and explains why replication fails.
-    async fn wait<T>(&mut self, limit: Duration, operation: impl Future<Output = T>) -> Result<T> {
+    async fn wait_for_replication<T>(&mut self, time_limit: Duration, operation: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
-            result = timeout(limit, operation) => result.ok().with_context(|| format!(
+            result = timeout(time_limit, operation) => result.ok().with_context(|| format!(
                 "timed out waiting for the leading broker's log: check that the brokers can connect to {}, and that \
                  the --tls options match their configuration",
                 self.address
@@ -113,17 +120,17 @@ impl Learner {
 async fn find_leader(
     brokers: &[String],
     credentials: &Credentials,
-    limit: Duration,
+    time_limit: Duration,
 ) -> Result<(ClusterAdminClient<Channel>, ClusterStatusResponse)> {
     let mut failures = Vec::new();
     for url in brokers {
         let query = async {
-            let mut admin = ClusterAdminClient::new(credentials.channel(url)?);
-            let status = admin.cluster_status(credentials.authorize(admin_proto::Empty {}));
-            let status = timeout(limit, status).await.context("no response")?;
+            let mut admin_client = ClusterAdminClient::new(credentials.channel(url)?);
+            let status = admin_client.cluster_status(credentials.authorize(admin_proto::Empty {}));
+            let status = timeout(time_limit, status).await.context("no response")?;
             let status = status.map_err(status_error)?.into_inner();
             ensure!(status.leader_id == status.self_node_id, "not the leader");
-            Ok((admin, status))
+            Ok((admin_client, status))
         };
         match query.await {
             Ok(leader) => return Ok(leader),
@@ -133,12 +140,12 @@ async fn find_leader(
     bail!("found no leader in --brokers: {}", failures.join("; "))
 }
 
-struct RaftPort {
+struct RaftService {
     replica: watch::Sender<Replica>,
     decode_errors: mpsc::Sender<serde_json::Error>,
 }
 
-impl RaftPort {
+impl RaftService {
     fn decode<T: DeserializeOwned>(&self, data: &[u8]) -> Result<T, Status> {
         serde_json::from_slice(data).map_err(|error| {
             let status = Status::invalid_argument(error.to_string());
@@ -149,7 +156,7 @@ impl RaftPort {
     }
 
     /// Updates the replica, and encodes the result of `update` as the response.
-    fn respond(&self, update: impl FnOnce(&mut Replica) -> serde_json::Value) -> Response<RaftReply> {
+    fn update_and_respond(&self, update: impl FnOnce(&mut Replica) -> serde_json::Value) -> Response<RaftReply> {
         let mut reply = RaftReply::default();
         self.replica
             .send_modify(|replica| reply.data = update(replica).to_string().into_bytes());
@@ -158,17 +165,17 @@ impl RaftPort {
 }
 
 #[tonic::async_trait]
-impl RaftTransport for RaftPort {
+impl RaftTransport for RaftService {
     async fn append_entries(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
         let request = self.decode(&request.get_ref().data)?;
-        Ok(self.respond(|replica| json!(replica.append(request))))
+        Ok(self.update_and_respond(|replica| json!(replica.append(request))))
     }
 
     async fn install_snapshot(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
         let request: InstallSnapshot = self.decode(&request.get_ref().data)?;
         let snapshot = self.decode(&request.data)?;
-        Ok(self.respond(|replica| {
-            replica.install(request.vote, snapshot);
+        Ok(self.update_and_respond(|replica| {
+            replica.install_snapshot(request.vote, snapshot);
             json!({"vote": replica.vote})
         }))
     }

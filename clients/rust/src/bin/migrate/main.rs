@@ -30,7 +30,7 @@ use crate::replica::Replica;
 use crate::transport::{is_port_open, CredentialOptions, Credentials};
 
 /// The address of a stopped container may drop connection attempts instead of rejecting them.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Migrate the metadata of a running Danube cluster from its embedded store to danube-raft.
 ///
@@ -46,7 +46,7 @@ struct Options {
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true, value_parser = parse_url)]
     brokers: Vec<String>,
     /// An address of this host that the brokers can connect to. Port 0 selects a free port
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     listen: String,
     /// The danube-raft nodes, as HOST:PORT separated by commas
     #[arg(long, value_parser = parse_endpoints)]
@@ -74,7 +74,7 @@ fn parse_url(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-fn parse_listen(text: &str) -> Result<String> {
+fn parse_listen_address(text: &str) -> Result<String> {
     let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     ensure!(matches!(port, Some(Ok(_))), "expected HOST:PORT");
     let is_wildcard = text
@@ -101,8 +101,8 @@ async fn main() -> ExitCode {
 }
 
 async fn migrate(options: &Options) -> Result<()> {
-    let limit = Duration::from_secs(options.timeout);
-    let mut client = Client::builder(&options.endpoints).timeout(limit);
+    let time_limit = Duration::from_secs(options.timeout);
+    let mut client = Client::builder(&options.endpoints).timeout(time_limit);
     if let Some(path) = &options.key_file {
         client = client.key_file(path);
     }
@@ -114,14 +114,14 @@ async fn migrate(options: &Options) -> Result<()> {
             check_resumable(&copy, options).await?;
             copy
         }
-        None => export(options, &destination, limit).await?,
+        None => export_metadata(options, &destination, time_limit).await?,
     };
     let file = options.file.display();
     let import_result = destination.import(&copy).await;
     import_result
         .with_context(|| format!("failed to import {file} (keep the file, and run the command again to resume)"))?;
     // A service manager may have restarted a broker during the import.
-    check_stopped(&copy, options).await?;
+    check_brokers_stopped(&copy, options).await?;
     println!(
         "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
          patched brokers, or consumers may receive old messages instead of new ones: see \
@@ -133,36 +133,36 @@ async fn migrate(options: &Options) -> Result<()> {
 }
 
 /// Copies the metadata to the file, and returns the copy when the brokers have stopped.
-async fn export(options: &Options, destination: &Destination, limit: Duration) -> Result<MetadataCopy> {
+async fn export_metadata(options: &Options, destination: &Destination, time_limit: Duration) -> Result<MetadataCopy> {
     let credentials = Credentials::load(&options.credentials)?;
     MetadataCopy::check_writable(&options.file)?;
     println!("Checking the danube-raft nodes at {}.", options.endpoints);
     destination.check_empty().await?;
-    let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, limit).await?;
+    let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, time_limit).await?;
     println!("Joined the brokers as learner {}. Do not stop them yet.", learner.id);
     // This check precedes the fence, because brokers that resume after a long fence delete stored messages.
     let read_state = |replica: &Replica| replica.is_caught_up.then(|| replica.state());
-    let (records, counters) = learner.wait_for(limit, read_state).await?;
+    let (records, counters) = learner.wait_for(time_limit, read_state).await?;
     destination.check_import(&MetadataCopy::new(records, counters)).await?;
 
-    let (fence, mut copy) = Fence::raise(&mut learner, &credentials, limit).await?;
+    let (fence, mut copy) = Fence::raise(&mut learner, &credentials, time_limit).await?;
     let fence_task = tokio::spawn(fence.hold());
     copy.admin_urls.extend(options.brokers.iter().cloned());
-    save(&copy, &options.file).await?;
+    save_copy(&copy, &options.file).await?;
     let file = options.file.display();
     if !fence_task.is_finished() {
         println!("The metadata is read-only, and saved in {file}. Stop all brokers now.");
         println!("Do not interrupt this tool: brokers that resume after a pause can delete their stored messages.");
     }
     if let Err(error) = fence_task.await? {
-        bail!("{error:#}, so {}", stale_copy(&options.file));
+        bail!("{error:#}, so {}", stale_copy_message(&options.file));
     }
     copy.is_final = true;
-    save(&copy, &options.file).await?;
+    save_copy(&copy, &options.file).await?;
     Ok(copy)
 }
 
-async fn save(copy: &MetadataCopy, path: &Path) -> Result<()> {
+async fn save_copy(copy: &MetadataCopy, path: &Path) -> Result<()> {
     let (copy, path) = (copy.clone(), path.to_owned());
     spawn_blocking(move || copy.save(&path)).await?
 }
@@ -176,31 +176,31 @@ async fn check_resumable(copy: &MetadataCopy, options: &Options) -> Result<()> {
         options.file.display(),
         Vec::from_iter(copy.admin_urls.clone()).join(",")
     );
-    check_stopped(copy, options).await?;
-    ensure!(copy.is_final || options.allow_stale, stale_copy(&options.file));
+    check_brokers_stopped(copy, options).await?;
+    ensure!(copy.is_final || options.allow_stale, stale_copy_message(&options.file));
     Ok(())
 }
 
 /// Fails if a broker runs the embedded store, and records in the file that the copy is not final.
-async fn check_stopped(copy: &MetadataCopy, options: &Options) -> Result<()> {
-    let limit = PROBE_TIMEOUT.min(Duration::from_secs(options.timeout));
+async fn check_brokers_stopped(copy: &MetadataCopy, options: &Options) -> Result<()> {
+    let time_limit = PORT_PROBE_TIMEOUT.min(Duration::from_secs(options.timeout));
     let probe = async |(id, address): (&u64, &String)| {
-        let is_open = is_port_open(address, limit).await;
+        let is_open = is_port_open(address, time_limit).await;
         is_open.then(|| format!("the Raft port of broker {id} accepts connections at {address}"))
     };
-    let probes = join_all(copy.brokers.iter().map(probe)).await;
-    let Some(cause) = probes.into_iter().flatten().next() else {
+    let probe_results = join_all(copy.brokers.iter().map(probe)).await;
+    let Some(cause) = probe_results.into_iter().flatten().next() else {
         return Ok(());
     };
     if copy.is_final {
         let mut copy = copy.clone();
         copy.is_final = false;
-        save(&copy, &options.file).await?;
+        save_copy(&copy, &options.file).await?;
     }
-    bail!("{cause}, so {}", stale_copy(&options.file))
+    bail!("{cause}, so {}", stale_copy_message(&options.file))
 }
 
-fn stale_copy(path: &Path) -> String {
+fn stale_copy_message(path: &Path) -> String {
     format!(
         "the copy in {} may lack the brokers' last changes. If all brokers still run, move the file away and run the \
          command again. Otherwise keep the file, stop all brokers, and add --allow-stale to import the copy anyway",

@@ -30,27 +30,27 @@ impl Replica {
         }
         for entry in request.entries {
             if !self.contains(entry.log_id) {
-                let end = self
+                let conflict_position = self
                     .entries
-                    .partition_point(|old| old.log_id.index < entry.log_id.index);
-                self.entries.truncate(end);
+                    .partition_point(|existing| existing.log_id.index < entry.log_id.index);
+                self.entries.truncate(conflict_position);
                 self.entries.push(entry);
             }
         }
-        let last = self.last_log_id();
+        let last_id = self.last_log_id();
         self.is_caught_up =
-            last >= request.leader_commit && last.is_some_and(|last| last.leader_id == self.vote.leader_id);
+            last_id >= request.leader_commit && last_id.is_some_and(|last_id| last_id.leader_id == self.vote.leader_id);
         AppendResponse::Success
     }
 
     /// Installs a snapshot, unless it is a late duplicate: the replica must never lose an entry that it acknowledged.
-    pub fn install(&mut self, vote: Vote, snapshot: Snapshot) {
+    pub fn install_snapshot(&mut self, vote: Vote, snapshot: Snapshot) {
         if vote < self.vote {
             return;
         }
         self.vote = vote;
         self.is_caught_up = false;
-        if snapshot.last_applied_log.is_some_and(|last| !self.contains(last)) {
+        if snapshot.last_applied_log.is_some_and(|last_id| !self.contains(last_id)) {
             self.snapshot = snapshot;
             self.entries.clear();
         }
@@ -60,21 +60,21 @@ impl Replica {
     fn contains(&self, id: LogId) -> bool {
         self.snapshot
             .last_applied_log
-            .is_some_and(|last| id.index <= last.index)
+            .is_some_and(|last_id| id.index <= last_id.index)
             || self.entries.binary_search_by_key(&id, |entry| entry.log_id).is_ok()
     }
 
     pub fn last_log_id(&self) -> Option<LogId> {
-        let last = self.entries.last().map(|entry| entry.log_id);
-        last.or(self.snapshot.last_applied_log)
+        let last_id = self.entries.last().map(|entry| entry.log_id);
+        last_id.or(self.snapshot.last_applied_log)
     }
 
     pub fn membership(&self) -> &Membership {
-        let newest = self.entries.iter().rev().find_map(|entry| match &entry.payload {
+        let newest_membership = self.entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(membership),
             _ => None,
         });
-        newest.unwrap_or(&self.snapshot.last_membership.membership)
+        newest_membership.unwrap_or(&self.snapshot.last_membership.membership)
     }
 
     /// Returns the records and the counters after the last entry.
@@ -82,14 +82,14 @@ impl Replica {
         let (mut records, mut counters) = (self.snapshot.kv.clone(), self.snapshot.counters.clone());
         for entry in &self.entries {
             if let Payload::Normal(command) = &entry.payload {
-                apply(command.clone(), &mut records, &mut counters);
+                apply_command(command.clone(), &mut records, &mut counters);
             }
         }
         (records, counters)
     }
 }
 
-fn apply(command: Command, records: &mut BTreeMap<String, Record>, counters: &mut BTreeMap<String, u64>) {
+fn apply_command(command: Command, records: &mut BTreeMap<String, Record>, counters: &mut BTreeMap<String, u64>) {
     match command {
         Command::Put { key, value } => {
             records.insert(key, Record::new(value, None));

@@ -34,16 +34,16 @@ pub struct Credentials {
 
 impl Credentials {
     pub fn load(options: &CredentialOptions) -> Result<Credentials> {
-        let read = |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
+        let read_file = |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
         let tls = match (&options.tls_ca, &options.tls_cert, &options.tls_key) {
             (Some(ca), Some(certificate), Some(key)) => Some((
-                Certificate::from_pem(read(ca)?),
-                Identity::from_pem(read(certificate)?, read(key)?),
+                Certificate::from_pem(read_file(ca)?),
+                Identity::from_pem(read_file(certificate)?, read_file(key)?),
             )),
             _ => None,
         };
-        let header = |token: &String| format!("Bearer {}", token.trim()).parse();
-        let authorization = options.token.as_ref().map(header).transpose();
+        let bearer_header = |token: &String| format!("Bearer {}", token.trim()).parse();
+        let authorization = options.token.as_ref().map(bearer_header).transpose();
         Ok(Credentials {
             tls,
             authorization: authorization.context("the token contains invalid characters")?,
@@ -96,9 +96,9 @@ pub async fn wait_for_disconnect(address: &str) {
 }
 
 /// Whether the peer accepts a connection and keeps it open. A proxy in front of a stopped broker accepts and closes it.
-pub async fn is_port_open(address: &str, limit: Duration) -> bool {
-    match timeout(limit, TcpStream::connect(address)).await {
-        Ok(Ok(connection)) => timeout(limit, wait_for_close(connection)).await.is_err(),
+pub async fn is_port_open(address: &str, time_limit: Duration) -> bool {
+    match timeout(time_limit, TcpStream::connect(address)).await {
+        Ok(Ok(connection)) => timeout(time_limit, wait_for_close(connection)).await.is_err(),
         _ => false,
     }
 }
