@@ -305,8 +305,8 @@ class CrashLoop(Fatal):
 
 def _classes_by_code(root: type[DanubeRaftError]) -> dict[int, type[DanubeRaftError]]:
     classes = {root.code: root}
-    for child in root.__subclasses__():
-        classes.update(_classes_by_code(child))
+    for subclass in root.__subclasses__():
+        classes.update(_classes_by_code(subclass))
     return classes
 
 

@@ -21,7 +21,7 @@ from danube_raft.wire.codec import WireArray, read_as
 from danube_raft.wire.key_operations import PutOpResult
 from danube_raft.wire.records import WireEvent, WireRecord
 
-W = TypeVar("W")
+WatchT = TypeVar("WatchT")
 
 PUT: Final = "put"
 DELETE: Final = "delete"
@@ -128,14 +128,14 @@ class VersionedValue(NamedTuple):
     """The number of writes to the key since it was created."""
 
 
-class Listing(NamedTuple, Generic[W]):
+class Listing(NamedTuple, Generic[WatchT]):
     """The result of `list_and_watch`."""
 
     records: list[Record]
     """The records as of `revision`, in key order."""
     revision: int
     """The revision of the listing."""
-    watch: W
+    watch: WatchT
     """A watch of all changes after `revision`."""
 
 
@@ -223,8 +223,8 @@ class QueuePosition(NamedTuple):
 
 def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
     """Select the queue entries from the records under a lock's name, in queue order. The first entry is the holder."""
-    suffix_offset = len(name) + 1
-    entries = [record for record in records if isinstance(record.key, str) and record.key[suffix_offset:].isdigit()]
+    lease_id_offset = len(name) + 1
+    entries = [record for record in records if isinstance(record.key, str) and record.key[lease_id_offset:].isdigit()]
     return sorted(entries, key=lambda record: (record.create_revision, record.key))
 
 

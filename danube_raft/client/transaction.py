@@ -57,7 +57,7 @@ class UnencodedValue(NamedTuple):
     value: Any
 
 
-def _encode_later(value: Any) -> bytes:
+def _defer_encoding(value: Any) -> bytes:
     """Return a placeholder for the bytes of a value, which `Step.to_wire` replaces."""
     return cast("bytes", UnencodedValue(value))
 
@@ -284,7 +284,9 @@ class Key(_Comparable):
             keep_lease: Keep the key's current lease. The key must exist.
         """
         return _build_step(
-            PutStep(key=self.name, value=_encode_later(value), prev=prev, lease=lease_id(lease), keep_lease=keep_lease),
+            PutStep(
+                key=self.name, value=_defer_encoding(value), prev=prev, lease=lease_id(lease), keep_lease=keep_lease
+            ),
             PutResult.of,
         )
 
@@ -469,7 +471,7 @@ class Txn(NamedTuple):
         """Decode the result of the wire operation. For internal use."""
         result = TxnOp.read_result(values)
         succeeded, results = result.succeeded, result.step_results
-        branch = self.steps if succeeded else self.else_steps
+        branch_steps = self.steps if succeeded else self.else_steps
         if results is None:
             raise Uncertain(
                 f"the transaction was applied, and its conditions {'held' if succeeded else 'did not hold'}, but its "
@@ -477,8 +479,8 @@ class Txn(NamedTuple):
             )
         return Outcome(
             succeeded,
-            branch,
-            [step.read(step_result, codec) for step, step_result in zip(branch, results, strict=True)],
+            branch_steps,
+            [step.read(step_result, codec) for step, step_result in zip(branch_steps, results, strict=True)],
         )
 
 
@@ -514,8 +516,8 @@ class Outcome:
         """Return the result of a step, given the step or its position. Raises KeyError if the step did not run."""
         if isinstance(step, int):
             return self.results[step]
-        for candidate, result in zip(self._steps, self.results, strict=True):
-            if candidate is step or (isinstance(candidate, Nested) and candidate.txn is step):
+        for candidate_step, result in zip(self._steps, self.results, strict=True):
+            if candidate_step is step or (isinstance(candidate_step, Nested) and candidate_step.txn is step):
                 return result
         name = TXN if isinstance(step, Txn) else step.name
         raise KeyError(f"the {name} step did not run: it belongs to the other branch")
@@ -536,10 +538,10 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
         *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
             conditions, the `then` branch always runs.
     """
-    flattened: list[Condition] = []
+    flat_conditions: list[Condition] = []
     for condition in conditions:
-        flattened += (condition,) if isinstance(condition, Condition) else condition
-    return Txn(tuple(flattened))
+        flat_conditions += (condition,) if isinstance(condition, Condition) else condition
+    return Txn(tuple(flat_conditions))
 
 
 def _as_steps(steps: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:

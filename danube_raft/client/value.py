@@ -22,9 +22,9 @@ def _parse_number(text: str) -> float | int:
 
 
 # These are not attributes of the codec, because records refer to it and they cannot be copied or pickled.
-_encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
-_decode = json.JSONDecoder().decode
-_decode_normalized = json.JSONDecoder(parse_float=_parse_number).decode
+_encode_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
+_decode_json = json.JSONDecoder().decode
+_decode_json_normalizing_numbers = json.JSONDecoder(parse_float=_parse_number).decode
 
 
 class Codec(Protocol):
@@ -55,7 +55,7 @@ class JsonCodec:
     def encode(self, value: Any) -> bytes:
         """Encode a value as JSON. Raises InvalidArgument if JSON cannot represent it."""
         try:
-            return _encode(value).encode()
+            return _encode_json(value).encode()
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(
                 f"cannot encode the value as JSON: {error}. Convert it first, or use a custom codec: "
@@ -65,7 +65,7 @@ class JsonCodec:
     def decode(self, data: bytes) -> Any:
         """Decode JSON. Raises InvalidArgument for other bytes, such as a value written with another codec."""
         try:
-            return _decode(data.decode())
+            return _decode_json(data.decode())
         except (ValueError, RecursionError):
             raise InvalidArgument(f"the value {data[:40]!r} is not JSON; read it with raw=True") from None
 
@@ -115,4 +115,4 @@ def are_equal(codec: Codec, left: bytes, right: bytes) -> bool:
 
 def _canonicalize(data: bytes) -> str:
     """Return the canonical form of a JSON value. Raises ValueError for invalid JSON, including NaN."""
-    return _encode(_decode_normalized(data.decode()))
+    return _encode_json(_decode_json_normalizing_numbers(data.decode()))

@@ -122,7 +122,7 @@ def test_mismatched_access_key_fails_fast(case, open_store):
         assert not node.requests
 
 
-def test_store_skips_endpoints_that_reject_its_key(secure_node, open_store, broker_key_file):
+def test_store_skips_endpoints_that_reject_its_access_key(secure_node, open_store, broker_key_file):
     """A lagging node may lack a new access key, and a node may have the wrong cluster key."""
     with (
         FakeNode(secrets=[OLD_SECRET]) as lagging_node,
@@ -157,7 +157,7 @@ def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_
         recovery.join()
 
 
-def test_store_retries_port_at_connection_limit(open_store):
+def test_store_retries_node_that_is_at_its_connection_limit(open_store):
     """A port at its limit closes connections in the same way as a port of another cluster."""
     with (
         FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)], full=True) as node,
@@ -228,7 +228,7 @@ def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path
             writer.result(10)
 
 
-def test_rejected_store_reloads_key_file(secure_node, open_store, broker_key_file):
+def test_store_reloads_key_file_after_authentication_failure(secure_node, open_store, broker_key_file):
     """A rotation needs no restart of the application.
 
     The store keeps its user, or a write could be applied twice. Without its key file, it sends nothing unencrypted.
@@ -257,7 +257,7 @@ def test_rejected_store_reloads_key_file(secure_node, open_store, broker_key_fil
             store.get("/a")
 
 
-def test_write_in_flight_is_uncertain_after_key_removal(secure_node, open_store, broker_key_file):
+def test_write_in_flight_is_uncertain_after_access_key_removal(secure_node, open_store, broker_key_file):
     def revoke_key_and_restart(request):
         secure_node.authorized_keys.clear()
         secure_node._close_port()
@@ -295,7 +295,7 @@ def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypat
         load_keys(key_lines[0], tmp_path / "a.key")
 
 
-def test_key_variables_accept_quotes_and_tilde(tmp_path, monkeypatch):
+def test_access_key_environment_variables_accept_quotes_and_tilde(tmp_path, monkeypatch):
     """Shells keep the `~` in `--key-file=~/my.key`, and `docker --env-file` keeps quotes.
 
     A file whose name contains these characters takes precedence.

@@ -27,7 +27,7 @@ def has_no_writes_in_flight(store):
 
 
 def test_bulk_results_keep_input_order_and_share_frames(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 700)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 700)
     reports = []
     assert store.put_many(generate_pairs(2_000), on_result=lambda *args: reports.append(args)) == 2_000
     assert [item for item, _ in reports] == list(generate_pairs(2_000))
@@ -55,8 +55,8 @@ def test_bulk_calls_reject_string_as_iterable(store, node):
 
 
 def test_put_many_reads_only_one_batch_ahead(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 50)
-    monkeypatch.setattr(pipeline, "BATCH_BYTES", 10_000)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 50)
+    monkeypatch.setattr(pipeline, "BATCH_BYTES_MAX", 10_000)
     for value, expected_read_ahead in ((1, 50), ("x" * 1_000, 10)):
         reported_items, read_ahead_counts = [], []
 
@@ -71,19 +71,19 @@ def test_put_many_reads_only_one_batch_ahead(store, node, monkeypatch):
 
 def test_get_many_yields_large_results_before_batch_ends(node, monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 5_000)
-    monkeypatch.setattr(pipeline, "BATCH_BYTES", 100_000)
-    monkeypatch.setattr(pipeline, "WINDOW_BYTES", 50_000)
+    monkeypatch.setattr(pipeline, "BATCH_BYTES_MAX", 100_000)
+    monkeypatch.setattr(pipeline, "WINDOW_BYTES_MAX", 50_000)
     with MetadataStore(node.endpoint, raw=True) as store:
         store.put("/a", bytes(10_000))
         records = store.get_many(["/a"] * 500)
         next(records)
-        assert len(node.requests_for("get")) <= pipeline.WINDOW_MIN + 15
+        assert len(node.requests_for("get")) <= pipeline.WINDOW_REQUESTS_MIN + 15
         assert sum(1 for _ in records) == 499
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_bulk_window_is_limited_by_bytes(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "WINDOW_BYTES", 5_000)
+    monkeypatch.setattr(pipeline, "WINDOW_BYTES_MAX", 5_000)
     store.put_many((f"/k/{number}", "x" * 1_000) for number in range(100))
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 4
 
@@ -91,8 +91,8 @@ def test_bulk_window_is_limited_by_bytes(store, node, monkeypatch):
 @pytest.mark.usefixtures("long_attempt_timeout")
 @pytest.mark.parametrize("slow_ms", [0, 10_000])
 def test_bulk_window_grows_only_while_responses_are_fast(open_store, node, monkeypatch, slow_ms):
-    monkeypatch.setattr(pipeline, "WINDOW_MIN", 4)
-    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS", 32)
+    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MIN", 4)
+    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MAX", 32)
     monkeypatch.setattr(pipeline, "SLOW_RESPONSE_MS", slow_ms)
     with open_store(node.endpoint, timeout_ms=60_000) as store:
         store.put_many(generate_pairs(200))
@@ -156,14 +156,14 @@ def test_get_many_raises_at_position_of_failed_read(node):
             next(records)
 
 
-def test_put_many_writes_items_before_input_exception(store, node):
+def test_put_many_writes_items_yielded_before_iterator_raises(store, node):
     with pytest.raises(ZeroDivisionError):
         store.put_many((f"/k/{number}", 1 / (3 - number)) for number in range(9))
     assert sorted(node.records) == ["/k/0", "/k/1", "/k/2"]
 
 
 def test_outage_stops_put_many_despite_on_error(open_store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 2)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 2)
     node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
     with open_store(node.endpoint) as store:
         with pytest.raises(errors.Incomplete, match="after 2 items: no"):
@@ -192,7 +192,7 @@ def test_puts_in_flight_fail_over_with_their_serials(open_store, node, other_nod
     node.open_port()
 
 
-def test_bulk_window_waits_for_serials_behind_slow_put(open_store, node, monkeypatch):
+def test_slow_put_stalls_bulk_write_when_serial_window_is_full(open_store, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     with open_store(node.endpoint) as store:
         node.script += [PROBE, DROP]
@@ -228,7 +228,7 @@ def test_txn_many_reports_each_outcome_and_compares_json(open_store, danube_node
 
 
 async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 3)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 3)
     async with AsyncMetadataStore(node.endpoint) as store:
         await store.put_many(generate_pairs(10))
         copies = ((f"/copy{record.key}", record.value) async for record in store.get_many(dict(generate_pairs(10))))
@@ -244,9 +244,9 @@ async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch
 @pytest.mark.parametrize("interruption", ["cancel", "close"])
 async def test_interrupted_put_many_releases_serials(node, interruption):
     async with AsyncMetadataStore(node.endpoint) as store:
-        node.script += [PROBE, *[HOLD] * pipeline.WINDOW_MIN]
+        node.script += [PROBE, *[HOLD] * pipeline.WINDOW_REQUESTS_MIN]
         task = asyncio.create_task(store.put_many(generate_pairs(1_000)))
-        await asyncio.to_thread(node.until, lambda: len(node.requests_for("put")) >= pipeline.WINDOW_MIN)
+        await asyncio.to_thread(node.until, lambda: len(node.requests_for("put")) >= pipeline.WINDOW_REQUESTS_MIN)
         if interruption == "cancel":
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -257,7 +257,7 @@ async def test_interrupted_put_many_releases_serials(node, interruption):
                 await task
         assert has_no_writes_in_flight(store)
         assert not store._pool.channel.multiplexer.pending_calls
-    assert len(node.records) == pipeline.WINDOW_MIN
+    assert len(node.records) == pipeline.WINDOW_REQUESTS_MIN
 
 
 def test_bulk_retry_does_not_overwrite_later_put(store, node):
@@ -278,13 +278,15 @@ def test_quorum_loss_stops_put_many_within_one_window(open_store, node):
     with open_store(node.endpoint, timeout_ms=800) as store:
         node.script += [reject_without_leader] * 20_000
         with pytest.raises(errors.Incomplete) as caught:
-            store.put_many(generate_pairs(5 * pipeline.WINDOW_MIN), on_error=lambda item, _: failures.append(item))
-    assert caught.value.attempted == pipeline.WINDOW_MIN
-    assert failures == list(generate_pairs(pipeline.WINDOW_MIN))
+            store.put_many(
+                generate_pairs(5 * pipeline.WINDOW_REQUESTS_MIN), on_error=lambda item, _: failures.append(item)
+            )
+    assert caught.value.attempted == pipeline.WINDOW_REQUESTS_MIN
+    assert failures == list(generate_pairs(pipeline.WINDOW_REQUESTS_MIN))
 
 
-def test_on_error_continues_after_timeout_if_cluster_is_up(open_store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "WINDOW_MIN", 1)
+def test_bulk_write_with_on_error_survives_timeout_if_cluster_is_up(open_store, node, monkeypatch):
+    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MIN", 1)
 
     def drop_first_key(request):
         return node._step(DROP if "/k/0" in request else OK, None, request)

@@ -42,7 +42,7 @@ def input_tasks():
     return [task for task in asyncio.all_tasks() if task.get_name() == "danube-raft-bulk-input"]
 
 
-async def test_put_many_writes_the_items_of_an_idle_queue(node):
+async def test_put_many_flushes_partial_batch_when_input_queue_is_idle(node):
     queue, written_items, incomplete_reports = make_queue(ITEMS), asyncio.Queue(), []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         call = store.put_many(
@@ -60,9 +60,9 @@ async def test_put_many_writes_the_items_of_an_idle_queue(node):
     assert not input_tasks()
 
 
-async def test_put_many_sends_while_the_input_is_never_idle(node, monkeypatch):
-    monkeypatch.setattr(reader, "LINGER_MS", 20)
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 100_000)
+async def test_put_many_flushes_partial_batch_under_continuous_input(node, monkeypatch):
+    monkeypatch.setattr(reader, "BATCH_LINGER_MS", 20)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 100_000)
     written_items = []
 
     async def generate():
@@ -89,8 +89,8 @@ async def test_cancelled_put_many_reports_puts_in_flight_as_uncertain(node):
     assert incomplete.unsent == ITEMS[64:]
 
 
-async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node, monkeypatch):
-    monkeypatch.setattr(reader, "GRACE_MS", 10)
+async def test_failed_put_many_stops_consuming_its_input_queue(node, monkeypatch):
+    monkeypatch.setattr(reader, "INPUT_CANCEL_GRACE_MS", 10)
     queue = make_queue([("", 1)])
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with pytest.raises(errors.Incomplete):
@@ -101,9 +101,9 @@ async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node, monk
 
 
 @pytest.mark.parametrize("is_waiting", [False, True], ids=["at its yield", "while it waits"])
-async def test_generator_resumes_after_the_call_has_failed(node, monkeypatch, is_waiting):
+async def test_input_generator_is_resumable_after_put_many_fails(node, monkeypatch, is_waiting):
     """Without `is_waiting`, a repeated key fills the batch, which suspends the generator."""
-    monkeypatch.setattr(reader, "GRACE_MS", TIMEOUT_MS)
+    monkeypatch.setattr(reader, "INPUT_CANCEL_GRACE_MS", TIMEOUT_MS)
     has_failed = asyncio.Event()
 
     async def generate():
@@ -149,7 +149,7 @@ async def test_item_yielded_during_repeated_cancellation_is_reported(node):
     assert (incomplete_reports[0].unsent, close_calls) == ([ITEMS[0]], [True])
 
 
-async def test_generator_keeps_its_task_and_context(node):
+async def test_input_generator_runs_in_one_task_with_callers_context(node):
     variable, tasks = contextvars.ContextVar("variable"), []
 
     async def generate():
@@ -171,7 +171,7 @@ async def test_generator_keeps_its_task_and_context(node):
 
 
 @pytest.mark.parametrize("second_key", ["/b", "/a"], ids=["while it waits", "at its yield"])
-async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key):
+async def test_timeout_inside_input_generator_does_not_cancel_bulk_call(node, second_key):
     """A repeated key fills the batch, so the generator is suspended at its `yield` when the timeout expires."""
     timeouts = []
 
@@ -191,8 +191,8 @@ async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key
         assert await store.put_many(collect(), on_result=expire) == 3
 
 
-async def test_failed_cleanup_of_the_input_is_logged(node, monkeypatch):
-    monkeypatch.setattr(reader, "GRACE_MS", 10)
+async def test_exception_in_input_generator_cleanup_is_logged(node, monkeypatch):
+    monkeypatch.setattr(reader, "INPUT_CANCEL_GRACE_MS", 10)
     logged_errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged_errors.append(context["exception"]))
 
@@ -209,7 +209,7 @@ async def test_failed_cleanup_of_the_input_is_logged(node, monkeypatch):
     assert [str(error) for error in logged_errors] == ["cleanup"]
 
 
-async def test_get_many_yields_while_the_queue_is_idle_and_closes(node):
+async def test_get_many_yields_results_and_closes_while_input_is_idle(node):
     queue = asyncio.Queue()
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         await store.put_many(ITEMS)
@@ -306,7 +306,7 @@ async def read_async(store: AsyncMetadataStore) -> None:
 """
 
 
-def test_closing_a_public_generator_passes_mypy(tmp_path):
+def test_closing_generators_of_public_api_passes_mypy(tmp_path):
     script = tmp_path / "program.py"
     script.write_text(TYPED_SCRIPT)
     command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", script]

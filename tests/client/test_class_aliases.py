@@ -29,7 +29,7 @@ ERROR = errors.RaftStateLost("the log is empty")
 
 
 @pytest.mark.parametrize(("module_name", "alias", "name"), ALIASES)
-def test_alias_is_same_object_as_class(module_name, alias, name):
+def test_legacy_class_name_is_alias_of_renamed_class(module_name, alias, name):
     module = importlib.import_module(module_name)
     assert getattr(module, alias) is getattr(module, name)
     assert getattr(module, alias).__name__ == name
@@ -42,7 +42,7 @@ def test_star_import_provides_aliases_without_warnings():
     assert (process.returncode, process.stderr) == (0, "")
 
 
-def test_results_are_instances_of_aliases(danube_store):
+def test_results_are_instances_of_legacy_class_aliases(danube_store):
     from danube_raft import Place, Swapped, Versioned, Written
 
     assert isinstance(danube_store.put("/a", 1), Written)
@@ -51,18 +51,18 @@ def test_results_are_instances_of_aliases(danube_store):
     assert isinstance(danube_store.try_lock("/lock", danube_store.lease_grant(60_000)), Place)
 
 
-def test_alias_catches_error_from_wire_code():
+def test_legacy_error_alias_catches_error_decoded_from_wire():
     with pytest.raises(errors.PromisesLost) as caught:
         raise errors.from_wire(160, "the log is empty")
     assert (type(caught.value), caught.value.code, caught.value.exit_code) == (errors.RaftStateLost, 160, 1)
 
 
-def test_textual_code_is_released_class_name():
+def test_error_code_name_of_renamed_class_is_its_legacy_name():
     renamed = {cls.__name__: errors.code_name(cls) for cls in errors.BY_CODE.values()}
     assert {name: code for name, code in renamed.items() if name != code} == {"RaftStateLost": "PromisesLost"}
 
 
-def test_restart_cause_keeps_textual_code():
+def test_restart_cause_label_keeps_legacy_error_name():
     """The cause is a label of `danube_raft_last_restart_info`."""
     child = SimpleNamespace(process=SimpleNamespace(returncode=1), error=ERROR)
     assert Child.failure_cause(child) == "PromisesLost"
@@ -76,11 +76,11 @@ def run_cli(node, monkeypatch, operation, *arguments):
     return caught.value.code
 
 
-def test_command_error_keeps_textual_code_and_exit_code(node, monkeypatch, capsys):
+def test_cli_error_keeps_legacy_error_name_and_exit_code(node, monkeypatch, capsys):
     assert run_cli(node, monkeypatch, "get", "get", "/a") == 1
     assert "PromisesLost: the log is empty" in capsys.readouterr().err
 
 
-def test_node_status_json_keeps_textual_code(node, monkeypatch, capsys):
+def test_node_status_json_keeps_legacy_error_name(node, monkeypatch, capsys):
     run_cli(node, monkeypatch, "status", "node", "status", "--output", "json")
     assert "PromisesLost: the log is empty" in json.dumps(json.loads(capsys.readouterr().out))

@@ -73,7 +73,7 @@ def test_discovered_endpoint_of_other_cluster_is_not_used(node, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-def test_mirror_of_stale_store_lists_with_session_consistency(node):
+def test_mirror_lists_with_session_reads_if_store_default_is_stale(node):
     with (
         MetadataStore(node.endpoint, consistency="stale") as store,
         store.mirror("/"),
@@ -97,7 +97,7 @@ def test_discovery_keeps_configured_and_replaces_removed_endpoints():
     assert endpoints.next_available(2, 0.0) == 2, "the new endpoint is not marked down"
 
 
-def test_unresponsive_endpoint_loses_preference():
+def test_unresponsive_endpoint_is_no_longer_preferred():
     endpoints = Endpoints.parse("a:1,b:1")
     endpoints.deprioritize(1)
     assert endpoints.preferred_index == 0

@@ -77,7 +77,7 @@ def test_store_reconnects_to_restarted_node(node, open_store):
         assert store.put("/a", 3).version == 3
 
 
-def test_waiting_for_dead_cluster_does_not_spin(open_store, monkeypatch):
+def test_waiting_for_dead_cluster_does_not_busy_loop(open_store, monkeypatch):
     """A poller without sockets returns immediately, regardless of its timeout."""
     call_count = 0
     original_next_attempt = call.Call.next_attempt
@@ -104,13 +104,13 @@ def test_idle_threads_keep_one_connection_each(node, other_node):
 
 def test_alternating_threads_reuse_connections(node, other_node, monkeypatch):
     """Lone writes go to the leader, and concurrent writes go to the preferred endpoint."""
-    monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MS", math.inf)
+    monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MAX_MS", math.inf)
     with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)
         store._endpoints.leader_index = 1
 
         def put_beside_another_request(claim, number):
-            store._pool._admit(claim, 0)
+            store._pool._admit_request(claim, 0)
             store.put("/a", number)
             store._pool._finish_request(claim)
 

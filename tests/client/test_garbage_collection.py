@@ -138,7 +138,7 @@ def wait_for_exit(threads):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_dropped_client_stops_its_background_thread(danube_node, frozen_gc):
+def test_unreferenced_client_stops_its_background_thread(danube_node, frozen_gc):
     descriptors, existing_threads = count_descriptors(), background_threads()
     store = MetadataStore(danube_node.endpoint)
     with store.lock("/locks/a"), store.mirror("/a", on_change=len):
@@ -152,12 +152,12 @@ def test_dropped_client_stops_its_background_thread(danube_node, frozen_gc):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_open_lock_and_mirror_outlive_their_dropped_client(danube_node, danube_store, frozen_gc):
+def test_open_lock_and_mirror_outlive_their_unreferenced_client(danube_node, danube_store, frozen_gc):
     events, existing_threads = [], background_threads()
 
     def open_and_drop(create):
         resource = create(MetadataStore(danube_node.endpoint)).open()
-        return resource._background
+        return resource._background_thread
 
     backgrounds = [
         open_and_drop(lambda store: store.lock("/locks/a", ttl_ms=6_000)),

@@ -38,7 +38,7 @@ def node_port(node):
 @pytest.mark.parametrize(
     "addresses", [["127.0.0.1"], [DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["127.0.0.1", "::1"]]
 )
-def test_host_name_resolves_to_address_with_node(node, open_store, fake_dns, addresses):
+def test_host_name_resolves_to_address_where_node_listens(node, open_store, fake_dns, addresses):
     """A Kubernetes headless service has several addresses, and a dual-stack host may serve only one protocol."""
     fake_dns.addresses["db"] = addresses
     with open_store(f"db:{node_port(node)}") as store:
@@ -112,7 +112,7 @@ def test_slow_dns_allows_discovery_and_connection_reuse(node, open_store, fake_d
         assert len(fake_dns.lookups) == baseline
 
 
-def test_late_resolution_is_not_a_handshake_failure(fake_dns):
+def test_late_dns_result_is_not_mistaken_for_handshake_failure(fake_dns):
     with open_context() as context:
         link = Link(context, "127.0.0.1.:1", Keyring(key_file=""))
         assert link.monitor.poll(LIMIT_MS)
@@ -120,7 +120,7 @@ def test_late_resolution_is_not_a_handshake_failure(fake_dns):
         link.close()
 
 
-def test_links_closed_during_resolution_leak_no_descriptors(fake_dns):
+def test_connections_closed_during_dns_lookup_leak_no_descriptors(fake_dns):
     """A watch retries several times a second while DNS is slow."""
     fake_dns.blocked["slow"] = dns_reply = threading.Event()
     context, process = open_context(), psutil.Process()
@@ -139,7 +139,7 @@ def test_link_local_address_keeps_its_interface(fake_dns):
     assert resolve("neighbour.local:7750") == "[fe80::1%1]:7750"
 
 
-def test_resolution_completes_after_socket_limit_clears(fake_dns):
+def test_dns_resolution_completes_once_sockets_are_available_again(fake_dns):
     """Otherwise an asyncio store would wait for this endpoint forever."""
     fake_dns.addresses["db"] = ["127.0.0.1", DEAD_HOST]
     with open_context() as context:
@@ -153,7 +153,7 @@ def test_resolution_completes_after_socket_limit_clears(fake_dns):
         link.close()
 
 
-def test_resolution_fails_without_descriptor_for_selector(fake_dns, monkeypatch):
+def test_dns_resolution_fails_when_file_descriptors_are_exhausted(fake_dns, monkeypatch):
     fake_dns.addresses["db"] = ["127.0.0.1", DEAD_HOST]
     monkeypatch.setattr(selectors, "DefaultSelector", Mock(side_effect=OSError(errno.EMFILE, "too many")))
     assert resolve("db:1") == ""

@@ -13,7 +13,7 @@ from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.aio import leadership as async_leadership
 from danube_raft.client.core import leader_view
 from danube_raft.client.core.call import Call
-from danube_raft.client.core.leader_view import LONG_POLL_MS, VALIDITY_MS, LeaderView
+from danube_raft.client.core.leader_view import LONG_POLL_MS, STATE_VALIDITY_MS, LeaderView
 from danube_raft.client.core.link import OwnerProcess
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.sync import leadership
@@ -27,7 +27,7 @@ def set_poll_timing(monkeypatch, poll_ms, validity_ms):
     """Set how long a poll waits at the node, and how long its reply is valid."""
     monkeypatch.setattr(leader_view, "LONG_POLL_MS", poll_ms)
     for module in (leader_view, async_leadership, leadership):
-        monkeypatch.setattr(module, "VALIDITY_MS", validity_ms)
+        monkeypatch.setattr(module, "STATE_VALIDITY_MS", validity_ms)
 
 
 def test_leader_view_expires_after_three_seconds(monkeypatch):
@@ -35,16 +35,16 @@ def test_leader_view_expires_after_three_seconds(monkeypatch):
     now = 100.0
     monkeypatch.setattr(leader_view, "now_ms", lambda: now)
     view = LeaderView("a:1", OwnerProcess())
-    poll = Call(ClientSession(), *view._build_poll(), now, VALIDITY_MS, single_attempt=True)
+    poll = Call(ClientSession(), *view._build_poll_request(), now, STATE_VALIDITY_MS, single_attempt=True)
     assert poll.next_attempt(now) is not None
     poll.on_sent(now)
     poll.receive((wire.VERSION, poll._current_request_id, 0, 9, NODE_ID, 7, 4, NODE_ID, 7, "leader"), now)
-    view._apply_poll(poll)
-    now += VALIDITY_MS - 1
+    view._apply_poll_result(poll)
+    now += STATE_VALIDITY_MS - 1
     assert view.state == Leadership(True, NODE_ID, NODE_ID, 7)
     now += 1
     assert view.state == Leadership(False, None, NODE_ID, 7)
-    assert LONG_POLL_MS < VALIDITY_MS == 3_000
+    assert LONG_POLL_MS < STATE_VALIDITY_MS == 3_000
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def test_close_interrupts_long_poll(node, handle):
     assert time.monotonic() - started_at < LIMIT_MS / 1000
 
 
-def test_close_ends_wait_for_unreachable_node(threads):
+def test_closing_handle_interrupts_wait_for_unreachable_node(threads):
     with LeadershipHandle("127.0.0.1:1") as handle:
         waiter = threads.submit(handle.wait)
         assert handle.wait(300) is None
@@ -143,7 +143,7 @@ def test_close_ends_wait_for_unreachable_node(threads):
 
 
 @pytest.mark.usefixtures("disabled_timeouts")
-def test_handle_follows_node_restart(node, handle):
+def test_leadership_handle_reconnects_after_node_restart(node, handle):
     wait_for_state(handle, is_leader=True)
     node.close_port()
     assert wait_for_state(handle, is_leader=False) == Leadership(False, None, NODE_ID, 1)
@@ -162,8 +162,8 @@ def test_leader_is_unknown_while_node_is_unresponsive(node, handle, monkeypatch)
     wait_for_state(handle, is_leader=True)
 
 
-def test_idle_handle_keeps_state_across_polls(node, handle, monkeypatch):
-    set_poll_timing(monkeypatch, 20, VALIDITY_MS)
+def test_idle_leadership_handle_keeps_state_across_long_polls(node, handle, monkeypatch):
+    set_poll_timing(monkeypatch, 20, STATE_VALIDITY_MS)
     state = wait_for_state(handle, is_leader=True)
     node.set_leader(NODE_ID, 2)
     state = wait_for_state(handle, term=2)
@@ -171,7 +171,7 @@ def test_idle_handle_keeps_state_across_polls(node, handle, monkeypatch):
     assert handle.state == state
 
 
-def test_rejected_poll_is_retried(node, store):
+def test_rejected_leadership_poll_is_retried(node, store):
     node.script += [reject_with(errors.Overloaded("full")), reject_with(errors.ProtocolVersion("unknown operation"))]
     with store.leadership() as handle:
         wait_for_state(handle, is_leader=True)
@@ -208,7 +208,7 @@ def test_closing_store_closes_its_handles(node, open_store):
 def test_standalone_handle_works_and_stops_its_thread(node):
     with LeadershipHandle(node.endpoint) as handle:
         wait_for_state(handle, is_leader=True)
-        thread = handle._poller._thread
+        thread = handle._polling_thread._thread
     assert not thread.is_alive()
     with pytest.raises(errors.InvalidArgument):
         LeadershipHandle("nonsense")
@@ -223,11 +223,11 @@ def test_leader_is_unknown_in_forked_child(handle, monkeypatch):
     assert handle.is_leader
 
 
-def test_polling_bug_is_reported_and_ends_waits(store, monkeypatch, caplog):
+def test_exception_in_leadership_poll_is_reported_and_wakes_waiters(store, monkeypatch, caplog):
     """Otherwise the bug would go unnoticed, and all waits would hang."""
     thread_errors = []
     monkeypatch.setattr(threading, "excepthook", lambda failure: thread_errors.append(failure.exc_type))
-    monkeypatch.setattr(LeaderView, "_apply_poll", lambda _self, poll: 1 / 0)
+    monkeypatch.setattr(LeaderView, "_apply_poll_result", lambda _self, poll: 1 / 0)
     with store.leadership() as handle:
         assert handle.wait(LIMIT_MS, UNKNOWN_LEADERSHIP) is None
     assert thread_errors == [ZeroDivisionError] or "because of a bug" in caplog.text

@@ -141,7 +141,7 @@ def test_election_reports_current_leader(danube_store):
     assert election.leader() is None
 
 
-def test_waiting_lock_has_no_fence_and_fails_check(danube_store, threads):
+def test_unacquired_lock_raises_from_fence_and_check_methods(danube_store, threads):
     """A fence with token 0 would hold for a missing key, so a fenced transaction would succeed."""
     notifications = []
     waiter = danube_store.lock("/locks/a")
@@ -200,7 +200,7 @@ async def test_cancelled_lock_waiter_leaves_queue(danube_node):
         assert await store.keys("/locks/a/") == [held_lock.key]
 
 
-async def test_closing_lock_cancels_owners_block(danube_node):
+async def test_closing_lock_cancels_holders_with_block(danube_node):
     async def hold(lock):
         async with lock:
             await asyncio.Event().wait()
@@ -215,7 +215,7 @@ async def test_closing_lock_cancels_owners_block(danube_node):
             await owner
 
 
-async def test_lock_waits_do_not_use_read_permits(danube_node, monkeypatch):
+async def test_waiting_lock_requests_do_not_count_toward_read_limit(danube_node, monkeypatch):
     """Otherwise an application that waits for a thousand locks could not renew the locks that it holds."""
     monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
     async with AsyncMetadataStore(danube_node.endpoint) as store, store.lock("/locks/a"):
@@ -237,7 +237,7 @@ def test_closing_store_rejects_lock_waiters(danube_store, danube_node, threads):
         assert danube_store.keys("/locks/a/") == [held_lock.key]
 
 
-def test_sys_exit_in_listener_keeps_other_locks(danube_store):
+def test_sys_exit_in_listener_does_not_release_other_locks(danube_store):
     """SystemExit must not stop the background thread, which renews all locks."""
     was_notified = threading.Event()
 
@@ -271,7 +271,7 @@ def test_store_and_lock_close_in_atexit_handler(danube_node):
     assert (process.stderr, process.returncode) == ("", 0)
 
 
-async def test_block_propagates_exception_and_cancellation(danube_node):
+async def test_lease_and_lock_blocks_propagate_exception_and_cancellation(danube_node):
     async def hold(store):
         async with store.lock("/locks/a"):
             await asyncio.Event().wait()
@@ -333,7 +333,7 @@ def test_paused_lock_owner_is_fenced_off(danube_store, danube_node):
 
 async def test_lock_waiter_requeues_after_losing_lease(danube_node, monkeypatch):
     """The queue entry is deleted with the lease, so the waiter queues again with a new lease."""
-    monkeypatch.setattr(async_lease, "LOCK_POLL_MS", 100)
+    monkeypatch.setattr(async_lease, "LOCK_LONG_POLL_MS", 100)
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         held_lock = await store.lock("/locks/a").open()
         notifications = []
@@ -473,7 +473,7 @@ async def test_resource_closed_while_opening_stays_closed(danube_node):
 
 
 @pytest.mark.parametrize("highest_id", [2**63 - 1, 2**63, 2**64 - 1])
-def test_lease_list_includes_highest_id(danube_node, danube_store, highest_id):
+def test_lease_list_includes_lease_with_maximum_id(danube_node, danube_store, highest_id):
     danube_store.lease_grant(60_000, lease=highest_id)
 
     async def list_leases():

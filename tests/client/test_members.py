@@ -12,7 +12,7 @@ from danube_raft.wire.entry import MemberChangeRecord
 @pytest.fixture(autouse=True)
 def fast_change_polling(monkeypatch):
     """Poll a membership change without a noticeable delay."""
-    monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
+    monkeypatch.setattr(operation, "MEMBER_CHANGE_POLL_INTERVAL_MS", 1)
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
@@ -42,7 +42,7 @@ def test_member_changes_accept_address_or_node_id(store, node):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-def test_transfer_keeps_target_chosen_by_leader(store, node):
+def test_leadership_transfer_retry_keeps_target_chosen_by_leader(store, node):
     """The new leader gets the next request. Without a target, it would choose one and transfer leadership again."""
     node.member_change_waits.append(("host3:7650 to win its election", None, None))
     store.transfer_leadership()
@@ -81,7 +81,7 @@ def test_member_history_decodes_changes(store):
 
 
 @pytest.mark.parametrize("error", [errors.Rejected, errors.MembersChanging, errors.InvalidArgument])
-def test_rejection_after_the_change_started_is_uncertain(store, node, error):
+def test_member_change_rejected_after_it_started_is_uncertain(store, node, error):
     """For example, the new member was added, and the leader rejects the removal of the member that it replaces."""
     node.member_change_waits.append(("catching up", 7, 700))
     node.script.extend([OK, error("2 of 2 voters must be reachable")])
@@ -89,7 +89,7 @@ def test_rejection_after_the_change_started_is_uncertain(store, node, error):
         store.add_member("h:1", replace="h:2")
 
 
-def test_rejection_after_a_lost_attempt_is_uncertain(store, node):
+def test_member_change_rejected_after_lost_attempt_is_uncertain(store, node):
     node.script.extend([errors.Uncertain("no response"), errors.MembersChanging("in progress")])
     with pytest.raises(errors.Uncertain, match=r"outcome .* is unknown.*: in progress"):
         store.remove_member("h:1")
@@ -103,7 +103,7 @@ def test_rejection_after_a_lost_attempt_is_uncertain(store, node):
         ([OK, errors.Uncertain("no response"), OK], errors.Uncertain),
     ],
 )
-def test_rejection_before_any_invitation_stays_a_rejection(store, node, monkeypatch, script, error):
+def test_add_member_rejected_before_node_is_invited_is_not_uncertain(store, node, monkeypatch, script, error):
     pending_progress = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
     monkeypatch.setattr(type(node), "_change_members", lambda *_: (pending_progress,))
     node.script.extend([*script, errors.MemberExists("another cluster")])

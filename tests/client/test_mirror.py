@@ -70,7 +70,7 @@ def test_mirror_wait_reaches_writes_inside_and_outside_prefix(danube_store, topi
 def test_wait_for_future_revision_does_not_delay_other_waits(danube_store, topics, monkeypatch, threads):
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", LIMIT_MS)
     far_waiter = threads.submit(topics.wait, 9_999)
-    until(lambda: topics._inner._revision_waiters, "the waiter for the future revision")
+    until(lambda: topics._async_resource._revision_waiters, "the waiter for the future revision")
     topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=2_000)
     topics.close()
     with pytest.raises(errors.Rejected, match="closed"):
@@ -126,7 +126,7 @@ class OneThreadLock:
         return True
 
 
-def test_read_during_update_sees_whole_revision(monkeypatch):
+def test_mirror_read_during_update_sees_complete_revision(monkeypatch):
     """Another thread may read after any line of an update, so a trace function reads after each line."""
     contents = MirrorContents("", 1 << 20)
     monkeypatch.setattr(contents, "lock", OneThreadLock())
@@ -299,8 +299,8 @@ async def test_mirror_cancelled_with_store_reports_closed_store(danube_node):
     mirror = await store.mirror("/").open()
     await store.revision()  # lets the mirror's task start
     store._pool.owner.closed = True
-    mirror._task.cancel()
-    await asyncio.wait([mirror._task])
+    mirror._watch_task.cancel()
+    await asyncio.wait([mirror._watch_task])
     with pytest.raises(errors.Rejected, match="the store is closed"):
         mirror.copy()
     await store.aclose()

@@ -68,7 +68,7 @@ async def test_lost_lease_error_names_blocked_event_loop(danube_node):
 def test_lost_lease_error_names_missing_renewals(danube_node):
     with MetadataStore(danube_node.endpoint) as store:
         lease = store.lease(ttl_ms=TTL_MS).open()
-        lease._inner._store._timeout_ms = 100
+        lease._async_resource._store._timeout_ms = 100
         danube_node.stop()
         until(lambda: lease.state is State.LOST, "the loss")
         with pytest.raises(errors.LeaseNotFound, match="no node confirmed a renewal") as caught:
@@ -76,7 +76,7 @@ def test_lost_lease_error_names_missing_renewals(danube_node):
     assert isinstance(caught.value.__cause__, errors.DanubeRaftError)
 
 
-def test_lost_lease_names_a_denied_renewal(danube_store, monkeypatch):
+def test_lost_lease_error_names_denied_renewal(danube_store, monkeypatch):
     async def deny(_lease):
         raise errors.PermissionDenied("no write permission on the keys of the lease")
 
@@ -98,7 +98,7 @@ def raise_bug(*_):
     raise ZeroDivisionError("the bug")
 
 
-def test_bug_in_mirror_task_is_raised_by_reads(danube_store, monkeypatch, caplog):
+def test_unexpected_error_in_mirror_task_is_raised_by_reads(danube_store, monkeypatch, caplog):
     """The error names the bug, not a cancellation of the task."""
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/") as mirror:
@@ -119,7 +119,7 @@ def test_bug_in_mirror_task_is_raised_by_reads(danube_store, monkeypatch, caplog
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_bug_in_lease_renewal_is_cause_of_loss(danube_store, monkeypatch):
+def test_unexpected_renewal_error_is_cause_of_lost_lease_error(danube_store, monkeypatch):
     monkeypatch.setattr(AsyncLease, "_renew", raise_bug)
     with (
         pytest.raises(errors.LeaseNotFound, match="the bug") as caught,
@@ -129,7 +129,7 @@ def test_bug_in_lease_renewal_is_cause_of_loss(danube_store, monkeypatch):
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
-def test_late_listener_receives_current_state(danube_store):
+def test_listener_added_after_lease_loss_receives_lost_state(danube_store):
     """A lease can be lost before its listener is added."""
     states = []
     lease = danube_store.lease(ttl_ms=2_000).open()
@@ -159,7 +159,7 @@ def test_listener_gets_suspended_without_reachable_node():
 def test_lock_timeout_without_node_reports_unknown_state(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=1_000) as store:
         lock = store.lock("/l", wait_ms=300)
-        lock._inner._send = raise_no_connection
+        lock._async_resource._send = raise_no_connection
         with pytest.raises(errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"):
             lock.open()
 

@@ -48,7 +48,7 @@ def test_new_store_does_not_read_from_partitioned_node(node, other_node, open_st
     assert not node.requests_for("get")
 
 
-def test_leaderless_store_reads_from_newest_node(node, other_node, open_store):
+def test_store_reads_from_most_up_to_date_node_if_there_is_no_leader(node, other_node, open_store):
     node.leader = other_node.leader = 0
     other_node._put("/new", b"1", prev=False)
     with open_store([node.endpoint, other_node.endpoint]) as store:
@@ -56,7 +56,7 @@ def test_leaderless_store_reads_from_newest_node(node, other_node, open_store):
     assert not node.requests_for("get")
 
 
-def test_first_read_requires_newest_polled_revision(node, other_node, open_store):
+def test_first_read_requires_newest_revision_of_any_endpoint(node, other_node, open_store):
     """The first node was frozen and has not detected its lag, so it must catch up before it responds."""
     other_node._put("/new", b"1", prev=False)
     with open_store([node.endpoint, other_node.endpoint]) as store:
@@ -64,7 +64,7 @@ def test_first_read_requires_newest_polled_revision(node, other_node, open_store
     assert [get[wire.MIN_REVISION] for get in node.requests_for("get")] == [(CLUSTER_ID, other_node.revision)]
 
 
-def test_active_store_leaves_partitioned_node(node, other_node, open_store, monkeypatch):
+def test_member_discovery_moves_reads_off_partitioned_node(node, other_node, open_store, monkeypatch):
     with open_store([node.endpoint, other_node.endpoint]) as store:
         store.get("/new")
         store.get("/new")

@@ -191,7 +191,7 @@ async def test_modified_arguments_do_not_change_what_is_stored(danube_node, clie
         await close(store)
 
 
-def test_reused_transaction_takes_its_values_at_each_run(open_store, danube_node):
+def test_reused_transaction_encodes_current_values_on_each_run(open_store, danube_node):
     row = {"n": 0}
     txn = when().then(Key("/a").put(row))
     with open_store(danube_node.endpoint, TIMEOUT_MS) as store:
@@ -203,7 +203,7 @@ def test_reused_transaction_takes_its_values_at_each_run(open_store, danube_node
         assert store.get("/a").value == {"n": 0}
 
 
-def test_raw_buffer_is_copied_when_it_is_yielded(open_store, node):
+def test_put_many_copies_reused_raw_buffer_when_it_is_yielded(open_store, node):
     buffer = bytearray(1)
 
     def pairs():
@@ -221,7 +221,7 @@ class IdentityCodec:
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 @pytest.mark.parametrize("buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"])
-def test_mutable_key_or_codec_result_is_never_sent(open_store, node, buffer):
+def test_mutable_buffer_as_key_or_encoded_value_is_rejected(open_store, node, buffer):
     """A request keeps its arguments for retries, so it accepts only immutable ones."""
     with open_store(node.endpoint, codec=IdentityCodec()) as store:
         for key, value in ((buffer, b"1"), ("/a", buffer)):

@@ -73,7 +73,7 @@ RECORD = Record("/a", b'{"n":1}', create_revision=5, mod_revision=7, version=2, 
     ],
     ids=["Record", "Event", "Leadership", "MemberChangeRecord"],
 )
-def test_released_pickle_loads(data, expected):
+def test_pickle_from_earlier_release_loads(data, expected):
     loaded = pickle.loads(data)
     assert type(loaded) is type(expected)
     assert loaded == expected

@@ -24,7 +24,7 @@ def endpoints():
         yield ",".join(f"127.0.0.1:{port.getsockname()[1]}" for port in ports)
 
 
-def test_threads_time_out_together_on_silent_endpoints(endpoints):
+def test_threads_time_out_concurrently_on_unresponsive_endpoints(endpoints):
     def read(_):
         with pytest.raises(NoConnection) as raised:
             store.get("/k")
@@ -36,7 +36,7 @@ def test_threads_time_out_together_on_silent_endpoints(endpoints):
     assert time.monotonic() - started_at < LIMIT_S
 
 
-async def test_tasks_time_out_together_on_silent_endpoints(endpoints):
+async def test_tasks_time_out_concurrently_on_unresponsive_endpoints(endpoints):
     started_at = time.monotonic()
     async with AsyncMetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store:
         results = await asyncio.gather(*(store.get("/k") for _ in range(REQUEST_COUNT)), return_exceptions=True)

@@ -9,7 +9,7 @@ from danube_raft.wire.passwords import verify_password
 from danube_raft.wire.user_operations import UserCreateOp, UserPasswordOp
 
 
-def test_single_path_is_not_split_into_characters():
+def test_single_permission_path_is_not_split_into_characters():
     """`("/", "a")` would grant permission on every key."""
     request = operation.user_set("u", "/a", ["/b", "/c"], admin=False)
     assert request.args == ("u", ("/a",), ("/b", "/c"), False)

@@ -20,7 +20,7 @@ from danube_raft.wire import codec
 LIMIT_S = 20
 
 
-def test_polled_watch_returns_available_events(node, open_store):
+def test_watch_with_zero_timeout_returns_available_events(node, open_store):
     """A timeout of 0 still receives the frames that have arrived."""
     with open_store(node.endpoint) as store, store.watch("/", from_revision=2) as watch:
         assert watch.changes(timeout_ms=0) == []
@@ -51,7 +51,7 @@ async def test_polling_watch_yields_to_other_tasks(danube_node):
         assert changes[0].revision == (await write).revision
 
 
-def test_polled_mirror_reaches_revision(danube_store):
+def test_mirror_wait_with_zero_timeout_eventually_reaches_revision(danube_store):
     with danube_store.mirror("/m/") as mirror:
         result = danube_store.put("/elsewhere", 1)
 
@@ -79,7 +79,7 @@ def test_lock_with_zero_wait_acquires_or_times_out(danube_store):
         pass
 
 
-def test_polled_leadership_handle_reports_change(node, open_store):
+def test_leadership_wait_with_zero_timeout_reports_change(node, open_store):
     with open_store(node.endpoint) as store, store.leadership() as leadership:
         known_state = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
         assert leadership.wait(0, known_state) is None
@@ -106,7 +106,7 @@ class LeaderlessLink:
         """Do nothing, because the stub has no sockets."""
 
 
-def test_rejected_watch_does_not_spin(monkeypatch):
+def test_rejected_watch_does_not_busy_loop(monkeypatch):
     """The clock is frozen, so a busy loop until the connect timeout would never end."""
     monkeypatch.setattr(watch_connection, "now_ms", lambda: 5_000.0)
     protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 5_000.0)
@@ -130,7 +130,7 @@ class SlowLink:
         """Do nothing, because the stub has no sockets."""
 
 
-def test_abandoned_polls_reuse_pending_connection():
+def test_abandoned_watch_reads_reuse_pending_connection():
     """Otherwise a mirror would stall while an application writes often and waits for each write."""
     links = []
 

@@ -295,7 +295,7 @@ class Watcher:
         if stream.ready_revisions or stream.error is not None or not stream.connected:
             return True
         self._record_progress(stream)
-        self._schedule_wakeup(stream.next_timer())
+        self._schedule_wakeup(stream.next_timer_at())
         return False
 
     def _drain(self, stream, connection):

@@ -8,7 +8,7 @@ from typing import Any
 from danube_raft.client.aio.channel import run_in_thread, sleep_ms
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.core import operation
-from danube_raft.client.core.call import uncertain_change_error
+from danube_raft.client.core.call import uncertain_member_change_error
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -17,7 +17,7 @@ from danube_raft.client.core.operation import (
     Progress,
     SnapshotInfo,
     build_request,
-    without_result,
+    build_request_without_result,
 )
 from danube_raft.client.record import LockInfo
 from danube_raft.client.value import JSON
@@ -244,11 +244,11 @@ class AsyncAdministration(AsyncStoreBase):
             may_have_started |= response["node_id"] != 0
             if progress is not None:
                 progress(response)
-            await sleep_ms(min(operation.CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
+            await sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
-                raise operation.change_timeout_error(response, timeout_ms)
-            op = operation.follow_up_op(op, response)
+                raise operation.member_change_timeout_error(response, timeout_ms)
+            op = operation.next_member_change_op(op, response)
             request = operation.change_members(op)
             try:
                 call = await self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
@@ -258,7 +258,7 @@ class AsyncAdministration(AsyncStoreBase):
             except Rejected as error:
                 if not may_have_started:
                     raise
-                raise uncertain_change_error(error) from None
+                raise uncertain_member_change_error(error) from None
             else:
                 assert call.result is not None
                 response = request.decode(call.result)
@@ -320,7 +320,7 @@ class AsyncAdministration(AsyncStoreBase):
         Raises:
             InvalidArgument: The user or the role does not exist.
         """
-        await self._send(without_result(UserGrantRoleOp(name=name, role=role)))
+        await self._send(build_request_without_result(UserGrantRoleOp(name=name, role=role)))
 
     async def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role from the user `name`.
@@ -328,7 +328,7 @@ class AsyncAdministration(AsyncStoreBase):
         Raises:
             InvalidArgument: The user does not have the role.
         """
-        await self._send(without_result(UserRevokeRoleOp(name=name, role=role)))
+        await self._send(build_request_without_result(UserRevokeRoleOp(name=name, role=role)))
 
     async def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
         """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
@@ -384,7 +384,7 @@ class AsyncAdministration(AsyncStoreBase):
         Raises:
             InvalidArgument: The role already exists.
         """
-        await self._send(without_result(RoleAddOp(role=role)))
+        await self._send(build_request_without_result(RoleAddOp(role=role)))
 
     async def remove_role(self, role: str) -> None:
         """Remove a role, and revoke it from all users.
@@ -392,7 +392,7 @@ class AsyncAdministration(AsyncStoreBase):
         Raises:
             InvalidArgument: The role does not exist.
         """
-        await self._send(without_result(RoleRemoveOp(role=role)))
+        await self._send(build_request_without_result(RoleRemoveOp(role=role)))
 
     async def grant_permission(
         self,
@@ -416,7 +416,9 @@ class AsyncAdministration(AsyncStoreBase):
             InvalidArgument: The role does not exist, or the range is empty.
         """
         key, range_end = operation.permission_range(key, end, prefix)
-        await self._send(without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
+        await self._send(
+            build_request_without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access))
+        )
 
     async def revoke_permission(
         self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
@@ -427,7 +429,7 @@ class AsyncAdministration(AsyncStoreBase):
             InvalidArgument: The role has no permission for exactly these keys.
         """
         key, range_end = operation.permission_range(key, end, prefix)
-        await self._send(without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
+        await self._send(build_request_without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
 
     # ---------------------------------------------------------------- copies of user records
 
@@ -461,14 +463,14 @@ class AsyncAdministration(AsyncStoreBase):
                 from other hosts.
             Timeout: A member has not confirmed the level. The message names the member.
         """
-        await self._send(without_result(AuthEnableOp()))
+        await self._send(build_request_without_result(AuthEnableOp()))
 
     async def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
         A cluster with a cluster key still requires credentials from clients on other hosts.
         """
-        await self._send(without_result(AuthDisableOp()))
+        await self._send(build_request_without_result(AuthDisableOp()))
 
     async def auth_status(self) -> dict[str, Any]:
         """Return the authentication status of the etcd port. Requires a quorum.

@@ -29,7 +29,7 @@ from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
-EARLY_FLUSH_REQUESTS = 128
+EARLY_FLUSH_QUEUE_LENGTH = 128
 """This many queued requests are sent before the event-loop iteration ends, so that the node can start on them."""
 
 
@@ -75,7 +75,7 @@ class _LinkDriver:
         self._multiplexer = multiplexer
         self._on_polled = on_polled
         self._on_lost = on_lost
-        self._is_scheduled = self._closed = False
+        self._is_poll_scheduled = self._closed = False
         self._descriptors = link.descriptors()
         for descriptor in self._descriptors:
             loop.add_reader(descriptor, self.poll)
@@ -89,8 +89,8 @@ class _LinkDriver:
 
     def schedule_poll(self) -> None:
         """Schedule `poll` to run after the tasks that are ready."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
+        if not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
             self._loop.call_soon(self.poll)
 
     def flush(self) -> None:
@@ -98,12 +98,12 @@ class _LinkDriver:
 
         A poll must be scheduled, because sending may consume an event of the descriptor.
         """
-        assert self._is_scheduled
+        assert self._is_poll_scheduled
         self._multiplexer.flush(self._link)
 
     def poll(self) -> None:
         """Send and receive."""
-        self._is_scheduled = False
+        self._is_poll_scheduled = False
         if self._closed:
             return
         link, multiplexer = self._link, self._multiplexer
@@ -126,64 +126,66 @@ class AsyncChannel:
         """The event loop of the client, or None before its first use."""
         self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
-        self._drivers: dict[str, _LinkDriver] = {}
+        self._link_drivers: dict[str, _LinkDriver] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf
-        self._termination: asyncio.Future[None] | None = None
+        self._timer_due_at = math.inf
+        self._context_termination: asyncio.Future[None] | None = None
 
     def connect(self, endpoint: str) -> Link:
         """Open a link, which the caller must close."""
         return Link(self.context, endpoint, self.keyring)
 
-    def start(self, pending: PendingCall) -> None:
+    def start(self, pending_call: PendingCall) -> None:
         """Queue the first attempt of a call."""
-        self.multiplexer.start(pending, now_ms())
-        if pending.queue is None:
+        self.multiplexer.start(pending_call, now_ms())
+        if pending_call.queue is None:
             self.set_timer()
-        elif len(pending.queue) == EARLY_FLUSH_REQUESTS:
-            self._drivers[pending.endpoint].flush()
+        elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
+            self._link_drivers[pending_call.endpoint].flush()
 
     def _ensure_link(self, endpoint: str) -> None:
-        driver = self._drivers.get(endpoint)
+        driver = self._link_drivers.get(endpoint)
         if driver is None:
             assert self.loop is not None
             driver = _LinkDriver(
                 self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost
             )
-            self._drivers[endpoint] = driver
+            self._link_drivers[endpoint] = driver
         driver.schedule_poll()
 
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
         wake_at = self.multiplexer.wake_at
-        if wake_at < self._timer_at:
+        if wake_at < self._timer_due_at:
             assert self.loop is not None
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_at = wake_at
-            self._timer = self.loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._expire)
+            self._timer_due_at = wake_at
+            self._timer = self.loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._on_timer)
 
-    def _expire(self) -> None:
+    def _on_timer(self) -> None:
         now = now_ms()
-        for driver in list(self._drivers.values()):
+        for driver in list(self._link_drivers.values()):
             driver.poll()
         self.multiplexer.expire(now)
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_at = None, math.inf
+        self._timer, self._timer_due_at = None, math.inf
         self.set_timer()
 
     def _on_link_lost(self, link: Link) -> None:
         assert self.loop is not None
-        diagnose = link.prepare_diagnosis()
-        self._drivers.pop(link.endpoint).close()
+        diagnose_handshake = link.prepare_diagnosis()
+        self._link_drivers.pop(link.endpoint).close()
         parked_calls = self.multiplexer.park(link.endpoint)
-        if diagnose is None or not parked_calls:
+        if diagnose_handshake is None or not parked_calls:
             self.multiplexer.resume(parked_calls)
         else:
-            self.loop.run_in_executor(None, diagnose).add_done_callback(partial(self._on_diagnosed, parked_calls))
+            self.loop.run_in_executor(None, diagnose_handshake).add_done_callback(
+                partial(self._on_handshake_diagnosed, parked_calls)
+            )
 
-    def _on_diagnosed(self, parked_calls: list[PendingCall], diagnosis: asyncio.Future[str]) -> None:
+    def _on_handshake_diagnosed(self, parked_calls: list[PendingCall], diagnosis: asyncio.Future[str]) -> None:
         auth_failure = ""
         try:
             auth_failure = diagnosis.result()
@@ -196,12 +198,12 @@ class AsyncChannel:
         self.multiplexer.abort("the store is closed")
         if self._timer is not None:
             self._timer.cancel()
-        while self._drivers:
-            _, driver = self._drivers.popitem()
+        while self._link_drivers:
+            _, driver = self._link_drivers.popitem()
             driver.close()
-        if self._termination is None:
-            self._termination = self._terminate_context()
-        return self._termination
+        if self._context_termination is None:
+            self._context_termination = self._terminate_context()
+        return self._context_termination
 
     def _terminate_context(self) -> asyncio.Future[None]:
         assert self.loop is not None
@@ -217,7 +219,7 @@ class AsyncChannel:
 
     def abandon(self) -> bool:
         """Close the channel without waiting, from any thread. Returns False if it was closed already."""
-        if self._termination is not None:
+        if self._context_termination is not None:
             return False
         if self.loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop is closed

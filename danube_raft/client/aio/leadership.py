@@ -15,7 +15,7 @@ from typing import Self
 from weakref import finalize, ref
 
 from danube_raft.client.aio.pool import AsyncPool
-from danube_raft.client.core.leader_view import RETRY_DELAY_MS, VALIDITY_MS, Leadership, LeaderView
+from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
 from danube_raft.errors import DanubeRaftError
 
 
@@ -31,8 +31,8 @@ class AsyncLeadershipHandle(LeaderView):
         self._pool = pool
         self._state_changed = asyncio.Condition()
         loop = pool.check_usable()
-        self._task = loop.create_task(_run_poll_task(ref(self)), name="danube-raft-leadership")
-        finalize(self, _cancel_task, loop, self._task).atexit = False
+        self._poll_task = loop.create_task(_run_poll_task(ref(self)), name="danube-raft-leadership")
+        finalize(self, _cancel_task, loop, self._poll_task).atexit = False
         pool.register(self)
 
     async def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
@@ -67,11 +67,11 @@ class AsyncLeadershipHandle(LeaderView):
             return
         self._pool.check_loop()
         self._closed = True
-        self._task.cancel()
+        self._poll_task.cancel()
         self._pool.unregister(self)
         async with self._state_changed:
             self._state_changed.notify_all()
-        await asyncio.wait([self._task])
+        await asyncio.wait([self._poll_task])
 
     async def __aenter__(self) -> Self:
         return self
@@ -102,16 +102,16 @@ async def _run_poll_task(handle_ref: ref[AsyncLeadershipHandle]) -> None:
 
 async def _poll_forever(handle_ref: ref[AsyncLeadershipHandle]) -> None:
     while (handle := handle_ref()) is not None:
-        pool, request = handle._pool, handle._build_poll()
+        pool, request = handle._pool, handle._build_poll_request()
         del handle
-        poll = None
+        poll_call = None
         with contextlib.suppress(DanubeRaftError):
-            poll = await pool.run(*request, VALIDITY_MS, single_attempt=True)
+            poll_call = await pool.run(*request, STATE_VALIDITY_MS, single_attempt=True)
         if (handle := handle_ref()) is None:
             return
-        handle._apply_poll(poll)
+        handle._apply_poll_result(poll_call)
         async with handle._state_changed:
             handle._state_changed.notify_all()
         del handle
-        if poll is None:
+        if poll_call is None:
             await asyncio.sleep(RETRY_DELAY_MS / 1000)

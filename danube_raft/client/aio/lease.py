@@ -24,7 +24,12 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from danube_raft.client.aio.managed import RETRY_MAX_MS, RETRY_MIN_MS, TRANSIENT_ERRORS, AsyncManagedResource
+from danube_raft.client.aio.managed import (
+    RETRY_BACKOFF_MAX_MS,
+    RETRY_BACKOFF_MIN_MS,
+    TRANSIENT_ERRORS,
+    AsyncManagedResource,
+)
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import get_callback_timer
@@ -57,14 +62,14 @@ RENEWALS_PER_TTL = 5
 SUSPENDED_TTL_FRACTION = 2 / 5
 LOST_TTL_FRACTION = 2 / 3
 """Fractions of the TTL without a renewal after which a lease is SUSPENDED or LOST."""
-REVOKE_RETRY_MS = 500
+REVOKE_RETRY_DELAY_MS = 500
 """The pause before a failed revocation is retried."""
-CLOSE_MIN_MS = 500
+CLOSE_TIMEOUT_MIN_MS = 500
 """How long `aclose` waits for the revocation of a lease whose TTL has passed.
 
 The store may be closed right afterwards.
 """
-LOCK_POLL_MS = 20_000
+LOCK_LONG_POLL_MS = 20_000
 """How long a single lock request waits before the next request is sent."""
 
 
@@ -93,7 +98,7 @@ class AsyncLease(AsyncManagedResource):
         self._id = 0
         self._cluster_id = 0
         """The cluster that granted the lease. In another cluster, the same ID may identify another client's lease."""
-        self._exists = False
+        self._may_exist_in_cluster = False
         """Whether the nodes may still have the lease."""
         self._closed = False
         self._renewed_at = -math.inf
@@ -102,12 +107,12 @@ class AsyncLease(AsyncManagedResource):
         """Why the lease is LOST. Empty while it is not."""
         self._last_error: Exception | None = None
         """The error that caused the loss, if any."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
         """The background tasks of the lease."""
         self._revoke_task: asyncio.Task[None] | None = None
         """Revokes the lease after it was lost."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf
+        self._state_timer: asyncio.TimerHandle | None = None
+        self._state_timer_due_at = math.inf
         """When the timer is due."""
         self._timer_lag_ms = 0.0
         """The timer's largest delay since the last renewal, which measures how long the event loop was blocked."""
@@ -172,20 +177,20 @@ class AsyncLease(AsyncManagedResource):
         self._stop_renewing()
         if self._revoke_task is not None:
             self._revoke_task.cancel()
-            self._tasks.append(self._revoke_task)
+            self._background_tasks.append(self._revoke_task)
             self._revoke_task = None
         try:
-            if self._exists:
+            if self._may_exist_in_cluster:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(max(self.left_ms, CLOSE_MIN_MS) / 1_000):
-                        self._exists = not await self._revoke(self._id, self._cluster_id)
+                    async with asyncio.timeout(max(self.left_ms, CLOSE_TIMEOUT_MIN_MS) / 1_000):
+                        self._may_exist_in_cluster = not await self._revoke(self._id, self._cluster_id)
         finally:
             if self._revoke_task is None:
                 self._revoke_after(0)
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        if self._background_tasks:
+            await asyncio.wait(self._background_tasks)
             # Release the tasks in this thread. Their finalizers would discard an interrupt of a synchronous caller.
-            self._tasks = [task for task in self._tasks if not task.done()]
+            self._background_tasks = [task for task in self._background_tasks if not task.done()]
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -218,32 +223,34 @@ class AsyncLease(AsyncManagedResource):
         call = await self._store._call(request)  # noqa: SLF001
         assert call.result is not None
         self._id, self._cluster_id = request.decode(call.result), call.cluster_id
-        self._exists, self._revoke_task = True, None
+        self._may_exist_in_cluster, self._revoke_task = True, None
         self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
-        self._timer_lag_ms, self._timer_at = 0.0, math.inf
+        self._timer_lag_ms, self._state_timer_due_at = 0.0, math.inf
         if self._closed:
             await self.aclose()
             raise Rejected(f"{self._name} was closed while it was opening")
         self._loop = asyncio.get_running_loop()
-        self._tasks = [asyncio.create_task(self._run_guarded(self._keep_alive), name="danube-raft-lease")]
+        self._background_tasks = [
+            asyncio.create_task(self._run_background_task(self._keep_alive), name="danube-raft-lease")
+        ]
         self._update_state()
 
     def _stop_renewing(self) -> None:
         """Stop renewing the lease, and cancel its block."""
-        if self._timer is not None:
-            self._timer.cancel()
-        for task in self._tasks:
+        if self._state_timer is not None:
+            self._state_timer.cancel()
+        for task in self._background_tasks:
             task.cancel()
         if self._cancel_scope is not None and not self._cancel_scope.expired():
             self._cancel_scope.reschedule(0)
 
-    async def _run_guarded(self, function: Callable[[], Awaitable[None]]) -> None:
+    async def _run_background_task(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a background task of the lease. An unexpected exception marks the lease as lost."""
         try:
             await function()
         except Exception as error:  # noqa: BLE001 -- reported to the application
             self._last_error = error
-            self._mark_lost(self._report_bug(error).message)
+            self._mark_lost(self._report_unexpected_error(error).message)
 
     async def _keep_alive(self) -> None:
         delay_ms = self._ttl_ms / RENEWALS_PER_TTL
@@ -258,12 +265,12 @@ class AsyncLease(AsyncManagedResource):
                     self._mark_expired()
                     return
                 # Retry quickly, because little time remains.
-                delay_ms = min(RETRY_MIN_MS, self._ttl_ms / RENEWALS_PER_TTL)
+                delay_ms = min(RETRY_BACKOFF_MIN_MS, self._ttl_ms / RENEWALS_PER_TTL)
                 continue
             if self.state is State.LOST:
                 self._update_state()
                 return
-            self._last_error, self._timer_lag_ms, self._timer_at = None, 0.0, math.inf
+            self._last_error, self._timer_lag_ms, self._state_timer_due_at = None, 0.0, math.inf
             self._renewed_at = started_at
             self._update_state()
             delay_ms = max(0.0, started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms())
@@ -292,15 +299,15 @@ class AsyncLease(AsyncManagedResource):
     def _revoke_after(self, delay_ms: int) -> None:
         """Start a task that revokes the current lease after a delay, and retries until a node responds."""
         pool, lease = self._store._pool, (self._id, self._cluster_id)  # noqa: SLF001 -- internal to the client
-        if not self._exists or pool.owner.closed:
+        if not self._may_exist_in_cluster or pool.owner.closed:
             return
 
         async def revoke() -> None:
             await asyncio.sleep(delay_ms / 1_000)
             while not await self._revoke(*lease):  # noqa: ASYNC110 -- no event announces that the nodes are back
-                await asyncio.sleep(REVOKE_RETRY_MS / 1_000)
+                await asyncio.sleep(REVOKE_RETRY_DELAY_MS / 1_000)
             if lease == (self._id, self._cluster_id):
-                self._exists = False
+                self._may_exist_in_cluster = False
 
         self._revoke_task = asyncio.create_task(revoke(), name="danube-raft-revoke")
         pool.revoke_tasks[self._revoke_task] = None
@@ -308,18 +315,18 @@ class AsyncLease(AsyncManagedResource):
 
     def _update_state(self) -> None:
         """Report any state change, and set a timer for the next transition."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer_lag_ms = max(self._timer_lag_ms, now_ms() - self._timer_at)
+        if self._state_timer is not None:
+            self._state_timer.cancel()
+            self._timer_lag_ms = max(self._timer_lag_ms, now_ms() - self._state_timer_due_at)
         state = self.state
         if state is State.LOST:
             self._mark_lost(self._explain_missed_renewals())
             return
         self._notify_listeners(state)
         ttl_fraction = SUSPENDED_TTL_FRACTION if state is State.CONNECTED else LOST_TTL_FRACTION
-        self._timer_at = self._renewed_at + ttl_fraction * self._ttl_ms
-        remaining_ms = self._timer_at - now_ms()
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, remaining_ms) / 1_000, self._update_state)
+        self._state_timer_due_at = self._renewed_at + ttl_fraction * self._ttl_ms
+        remaining_ms = self._state_timer_due_at - now_ms()
+        self._state_timer = asyncio.get_running_loop().call_later(max(0.0, remaining_ms) / 1_000, self._update_state)
 
     def _explain_missed_renewals(self) -> str:
         if self._is_forked:
@@ -327,17 +334,17 @@ class AsyncLease(AsyncManagedResource):
         reason = f"it was not renewed for {LOST_TTL_FRACTION * self._ttl_ms / 1_000:.3g} s"
         if isinstance(self._last_error, PermissionDenied | Unauthenticated):
             return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
-        callback, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
+        callback_name, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
         if duration_ms >= self._ttl_ms / RENEWALS_PER_TTL:
             return (
-                f"{reason}, because {callback} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block "
+                f"{reason}, because {callback_name} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block "
                 "lease renewals"
             )
-        lag_ms = max(self._timer_lag_ms, now_ms() - self._timer_at)
-        if lag_ms >= self._ttl_ms / RENEWALS_PER_TTL:
+        event_loop_lag_ms = max(self._timer_lag_ms, now_ms() - self._state_timer_due_at)
+        if event_loop_lag_ms >= self._ttl_ms / RENEWALS_PER_TTL:
             return (
-                f"{reason}, because the event loop stalled for {lag_ms / 1_000:.3g} s: a task blocked it, or the "
-                "process was paused"
+                f"{reason}, because the event loop stalled for {event_loop_lag_ms / 1_000:.3g} s: a task blocked it, "
+                "or the process was paused"
             )
         return f"{reason}, because no node confirmed a renewal"
 
@@ -348,14 +355,14 @@ class AsyncLease(AsyncManagedResource):
         self._loss_reason = reason
         self._stop_renewing()
         self._notify_listeners(State.LOST)
-        self._revoke_after(self._grace_ms())
+        self._revoke_after(self._revoke_delay_ms())
 
     def _mark_expired(self) -> None:
         """Record that the nodes no longer have the lease."""
-        self._exists = False
+        self._may_exist_in_cluster = False
         self._mark_lost("it expired or was revoked")
 
-    def _grace_ms(self) -> int:
+    def _revoke_delay_ms(self) -> int:
         """The time that the application has to stop its work after losing the lease."""
         return self.left_ms
 
@@ -379,7 +386,7 @@ class AsyncLock(AsyncLease):
         self._name = name
         self._wait_ms = wait_ms
         self._encoded_value = encode_lock_value(store._codec, value)  # noqa: SLF001 -- internal to the client
-        self._acquire_scope: asyncio.Timeout | None = None
+        self._acquire_cancel_scope: asyncio.Timeout | None = None
         """Interrupts the wait for the lock when the lock is closed."""
 
     @property
@@ -425,28 +432,30 @@ class AsyncLock(AsyncLease):
         """
         deadline = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
         await super().open()
-        waiting_locks = self._store._pool.waiting_locks  # noqa: SLF001 -- closing the client closes its waiting locks
-        waiting_locks.add(self.aclose)
-        async with AsyncExitStack() as stack:
-            stack.push_async_callback(self.aclose)
+        lock_closers = self._store._pool.waiting_lock_closers  # noqa: SLF001 -- the client closes waiting locks
+        lock_closers.add(self.aclose)
+        async with AsyncExitStack() as exit_stack:
+            exit_stack.push_async_callback(self.aclose)
             try:
-                async with asyncio.timeout(None) as self._acquire_scope:
+                async with asyncio.timeout(None) as self._acquire_cancel_scope:
                     await self._acquire(deadline)
             except TimeoutError:
                 raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
             finally:
-                waiting_locks.discard(self.aclose)
-                self._acquire_scope = None
-            stack.pop_all()
+                lock_closers.discard(self.aclose)
+                self._acquire_cancel_scope = None
+            exit_stack.pop_all()
         self._update_state()
-        self._tasks.append(asyncio.create_task(self._run_guarded(self._watch_key), name="danube-raft-lock"))
+        self._background_tasks.append(
+            asyncio.create_task(self._run_background_task(self._watch_key), name="danube-raft-lock")
+        )
         return self
 
     async def aclose(self) -> None:
         """Release the lock. If a task is still waiting to acquire this lock object, it gets `Rejected`."""
-        if self._can_close() and self._acquire_scope is not None:
+        if self._can_close() and self._acquire_cancel_scope is not None:
             with suppress(RuntimeError):  # the wait is over
-                self._acquire_scope.reschedule(0)
+                self._acquire_cancel_scope.reschedule(0)
         await super().aclose()
 
     def _check_held(self) -> None:
@@ -458,8 +467,8 @@ class AsyncLock(AsyncLease):
         if self._token:
             super()._notify_listeners(state)
 
-    def _grace_ms(self) -> int:
-        return super()._grace_ms() if self._token else 0
+    def _revoke_delay_ms(self) -> int:
+        return super()._revoke_delay_ms() if self._token else 0
 
     async def _acquire(self, deadline: float) -> None:
         while not await self._wait_in_queue(deadline):
@@ -472,27 +481,27 @@ class AsyncLock(AsyncLease):
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
             self._mark_lost(self._explain_missed_renewals())
-            await asyncio.sleep(RETRY_MIN_MS / 1_000)
+            await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
             with suppress(*TRANSIENT_ERRORS):
                 await self._grant()
 
     async def _wait_in_queue(self, deadline: float) -> bool:
         """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""
-        delay_ms = RETRY_MIN_MS
+        delay_ms = RETRY_BACKOFF_MIN_MS
         while self.state is not State.LOST:
-            wait_ms = int(max(0, min(LOCK_POLL_MS, deadline - now_ms())))
+            wait_ms = int(max(0, min(LOCK_LONG_POLL_MS, deadline - now_ms())))
             try:
-                position = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
+                queue_position = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
             except LeaseNotFound:
                 self._mark_expired()
             except TRANSIENT_ERRORS as error:
                 self._last_error = error
                 await asyncio.sleep(delay_ms / 1_000)
-                delay_ms = min(2 * delay_ms, RETRY_MAX_MS)
+                delay_ms = min(2 * delay_ms, RETRY_BACKOFF_MAX_MS)
             else:
                 self._last_error = None
-                if position and not self._loss_reason:
-                    self._token = position.token
+                if queue_position and not self._loss_reason:
+                    self._token = queue_position.token
                     return True
             if now_ms() >= deadline:
                 break
@@ -510,7 +519,7 @@ class AsyncLock(AsyncLease):
                     if (self.key, self._token) not in existing_keys or await self._wait_for_key_change(watch):
                         self._mark_lost("its key was deleted or modified")
                         return
-            await asyncio.sleep(RETRY_MAX_MS / 1_000)
+            await asyncio.sleep(RETRY_BACKOFF_MAX_MS / 1_000)
 
     async def _wait_for_key_change(self, watch: AsyncWatch) -> bool:
         """Wait for a change of the lock's key, ignoring longer keys. Returns False if the watch is closed."""

@@ -31,8 +31,8 @@ from danube_raft.errors import (
 
 TRANSIENT_ERRORS = (*RETRYABLE_ERRORS, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
 """Errors after which a retry may succeed, on the same node or on another."""
-RETRY_MIN_MS = 100
-RETRY_MAX_MS = 2_000
+RETRY_BACKOFF_MIN_MS = 100
+RETRY_BACKOFF_MAX_MS = 2_000
 """Bounds of the exponential backoff after a failed attempt."""
 
 
@@ -105,7 +105,7 @@ class AsyncManagedResource(ABC):
             for listener in self._listeners:
                 call_soon(listener, state)
 
-    def _report_bug(self, error: Exception) -> Rejected:
+    def _report_unexpected_error(self, error: Exception) -> Rejected:
         """Log an unexpected exception of the background task, and return the error to raise to the application."""
         asyncio.get_running_loop().call_exception_handler(
             {"message": f"{type(self).__name__} stopped because of a bug", "exception": error}

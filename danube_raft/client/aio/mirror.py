@@ -17,7 +17,12 @@ from contextlib import AsyncExitStack, suppress
 from typing import Self, TypeAlias
 
 from danube_raft.client.aio.channel import resolve_future
-from danube_raft.client.aio.managed import RETRY_MAX_MS, RETRY_MIN_MS, TRANSIENT_ERRORS, AsyncManagedResource
+from danube_raft.client.aio.managed import (
+    RETRY_BACKOFF_MAX_MS,
+    RETRY_BACKOFF_MIN_MS,
+    TRANSIENT_ERRORS,
+    AsyncManagedResource,
+)
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import call_soon, get_callback_timer
@@ -53,20 +58,20 @@ class AsyncConnection(AsyncManagedResource):
     def __init__(self, store: AsyncStoreBase) -> None:
         super().__init__(store)
         self._watch: AsyncWatch | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self._is_stopped = False
         self._last_connected_at = -math.inf
         """When the watch was last seen connected."""
         self._revision_waiters: dict[asyncio.Future[None], int] = {}
         """The revision that each caller waits for. If the caller has left, as with a timeout of 0, its entry still
         applies to the next wait for events."""
-        self._poll_scope: asyncio.Timeout | None = None
+        self._poll_cancel_scope: asyncio.Timeout | None = None
         """Interrupts the current wait for events, so that the next wait can target an earlier revision."""
 
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        if self._is_stopped or self._task is None or self._is_forked:
+        if self._is_stopped or self._watch_task is None or self._is_forked:
             return State.LOST
         is_connected = self._watch is not None and self._watch.connected
         return (
@@ -77,7 +82,7 @@ class AsyncConnection(AsyncManagedResource):
 
     async def open(self) -> Self:
         """Open the connection or mirror without an `async with` block, and return it. Call `aclose` after use."""
-        if self._task is not None or self._is_stopped:
+        if self._watch_task is not None or self._is_stopped:
             raise Rejected("the mirror or connection was opened or closed before: create a new one")
         self._set_watch(await self._open_first_watch())
         if self._is_stopped:
@@ -85,7 +90,7 @@ class AsyncConnection(AsyncManagedResource):
                 await self._watch.aclose()
             raise Rejected("the mirror or connection was closed while it was opening")
         self._loop = asyncio.get_running_loop()
-        self._task = self._loop.create_task(self._run(), name="danube-raft-mirror")
+        self._watch_task = self._loop.create_task(self._run(), name="danube-raft-mirror")
         self._notify_listeners(self.state)
         return self
 
@@ -96,9 +101,9 @@ class AsyncConnection(AsyncManagedResource):
         # Listeners are not notified of an explicit close.
         self._notified_state = State.LOST
         self._stop(Rejected("the mirror or connection is closed"))
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            await asyncio.wait([self._watch_task])
 
     # ---------------------------------------------------------------- what a mirror overrides
 
@@ -134,7 +139,7 @@ class AsyncConnection(AsyncManagedResource):
         except DanubeRaftError as error:
             self._stop(error)
         except Exception as error:  # noqa: BLE001 -- reported to the application
-            self._stop(self._report_bug(error))
+            self._stop(self._report_unexpected_error(error))
         finally:
             # Shutting down an event loop cancels all its tasks.
             is_closed = self._store._pool.owner.closed  # noqa: SLF001 -- internal to the client
@@ -142,13 +147,13 @@ class AsyncConnection(AsyncManagedResource):
 
     async def _reopen_watch(self) -> AsyncWatch:
         """Open the next watch, retrying until a node is available."""
-        backoff_ms = RETRY_MIN_MS
+        backoff_ms = RETRY_BACKOFF_MIN_MS
         while True:
             with suppress(*TRANSIENT_ERRORS):
                 return await self._open_watch()
             self._notify_listeners(self.state)
             await asyncio.sleep(backoff_ms / 1_000)
-            backoff_ms = min(2 * backoff_ms, RETRY_MAX_MS)
+            backoff_ms = min(2 * backoff_ms, RETRY_BACKOFF_MAX_MS)
 
     async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""
@@ -156,13 +161,13 @@ class AsyncConnection(AsyncManagedResource):
         while not watch.closed:
             events: list[Event] = []
             with suppress(TimeoutError):
-                async with asyncio.timeout(None) as self._poll_scope:
+                async with asyncio.timeout(None) as self._poll_cancel_scope:
                     awaited_revision = min(self._revision_waiters.values(), default=None)
                     self._revision_waiters = {
                         future: self._revision_waiters[future] for future in self._revision_waiters if not future.done()
                     }
                     events = await watch.changes(STATE_CHECK_INTERVAL_MS, awaited_revision)
-            self._poll_scope = None
+            self._poll_cancel_scope = None
             await self._apply_events(events, watch.revision)
             for waiter, revision in list(self._revision_waiters.items()):
                 if revision <= watch.revision:
@@ -176,10 +181,10 @@ class AsyncConnection(AsyncManagedResource):
                 await asyncio.sleep(0)
             if now_ms() >= next_discovery_at:
                 next_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
-                await self._trigger_discovery()
+                await self._trigger_member_discovery()
         raise Rejected("the store is closed")
 
-    async def _trigger_discovery(self) -> None:
+    async def _trigger_member_discovery(self) -> None:
         """Send an empty read, which triggers member discovery in an otherwise idle client."""
         with suppress(TimeoutError, *TRANSIENT_ERRORS):
             async with asyncio.timeout(STATE_CHECK_INTERVAL_MS / 1_000):
@@ -191,9 +196,9 @@ class AsyncConnection(AsyncManagedResource):
         waiter = loop.create_future()
         self._revision_waiters[waiter] = revision
         # If the task is not waiting for events, its next wait includes this revision.
-        if self._poll_scope is not None:
+        if self._poll_cancel_scope is not None:
             with suppress(RuntimeError):  # the timeout has already expired
-                self._poll_scope.reschedule(loop.time())
+                self._poll_cancel_scope.reschedule(loop.time())
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
                 await waiter
@@ -248,10 +253,10 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     async def _open_watch(self) -> AsyncWatch:
         contents = self._contents
         records, revision, watch = await self._store.list_and_watch(contents.prefix, max_bytes=contents.max_bytes)
-        async with AsyncExitStack() as stack:
-            stack.push_async_exit(watch)
+        async with AsyncExitStack() as exit_stack:
+            exit_stack.push_async_exit(watch)
             self._notify_on_change(await contents.replace(records, revision))
-            stack.pop_all()
+            exit_stack.pop_all()
         return watch
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
@@ -260,7 +265,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     def _notify_on_change(self, changes: list[Event]) -> None:
         if self._on_change is None:
             return
-        if self._task is None:
+        if self._watch_task is None:
             # If the first call fails, `open` raises its error. Later errors are logged by the event loop.
             get_callback_timer().run(self._on_change, changes)
         elif changes:

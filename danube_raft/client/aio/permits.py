@@ -14,15 +14,15 @@ class AsyncPermits:
     """A weighted semaphore."""
 
     def __init__(self, count: int) -> None:
-        self._available = count
+        self._available_count = count
         self._waiters: OrderedDict[asyncio.Future[bool], int] = OrderedDict()
         """The number of permits that each waiter needs."""
 
     def try_acquire(self, count: int = 1) -> bool:
         """Take permits if they are free and no task is waiting."""
-        if self._available < count or self._waiters:
+        if self._available_count < count or self._waiters:
             return False
-        self._available -= count
+        self._available_count -= count
         return True
 
     async def acquire(self, timeout_ms: float, count: int = 1) -> bool:
@@ -45,13 +45,13 @@ class AsyncPermits:
 
     def release(self, count: int = 1) -> None:
         """Return permits."""
-        self._available += count
+        self._available_count += count
         while self._waiters:
             waiter, needed_count = next(iter(self._waiters.items()))
             if not waiter.done():
-                if needed_count > self._available:
+                if needed_count > self._available_count:
                     return
-                self._available -= needed_count
+                self._available_count -= needed_count
                 waiter.set_result(True)
             del self._waiters[waiter]
 

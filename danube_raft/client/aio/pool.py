@@ -2,9 +2,9 @@
 
 The client belongs to the event loop that first used it, as its timers and futures do.
 
-At most WRITES_MAX writes, LOCKS_MAX lock requests and OTHER_REQUESTS_MAX other requests are in flight. Further requests
-wait for a permit until their deadline, as does a write that is too far ahead of the oldest write in flight (see
-`ClientSession`).
+At most WRITE_PERMITS_MAX writes, LOCK_REQUESTS_MAX lock requests and OTHER_REQUESTS_MAX other requests are in flight.
+Further requests wait for a permit until their deadline, as does a write that is too far ahead of the oldest write in
+flight (see `ClientSession`).
 
 The client, its watches and its handles refer to the pool, and the event loop refers only to the pool's channel. The
 pool is therefore garbage-collected as soon as the application cannot send another request, and then closes the channel.
@@ -22,7 +22,7 @@ from weakref import WeakSet
 
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
-from danube_raft.client.core.call import SERIAL_WINDOW_FULL, Call
+from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
@@ -36,15 +36,15 @@ from danube_raft.wire import limits
 from danube_raft.wire.client import needs_serial
 from danube_raft.wire.codec import WireArray
 
-WRITES_MAX = 1_024
+WRITE_PERMITS_MAX = 1_024
 """Permits for writes in flight."""
-PERMIT_BYTES = 4_096
+BYTES_PER_WRITE_PERMIT = 4_096
 PERMITS_PER_WRITE_MAX = 4
-"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_PER_WRITE_MAX in all. Otherwise a thousand large
-writes would wait in the node until their attempts time out and are retried."""
+"""A write takes one more permit for each BYTES_PER_WRITE_PERMIT, up to PERMITS_PER_WRITE_MAX in all. Otherwise a
+thousand large writes would wait in the node until their attempts time out and are retried."""
 OTHER_REQUESTS_MAX = 1_024
 """Reads and other requests in flight at the same time."""
-LOCKS_MAX = 16_384
+LOCK_REQUESTS_MAX = 16_384
 """Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
@@ -73,17 +73,17 @@ class AsyncPool:
         """Held while a thread binds the client to its event loop."""
         self._open_handles: WeakSet[AsyncCloseable] = WeakSet()
         """The client's open watches and handles. An unreferenced watch is closed when it is garbage-collected."""
-        self.waiting_locks: set[Callable[[], Awaitable[None]]] = set()
+        self.waiting_lock_closers: set[Callable[[], Awaitable[None]]] = set()
         """The `aclose` methods of locks that the store still waits for."""
         self.revoke_tasks: dict[asyncio.Task[None], None] = {}
         """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
-        self._active_count = 0
+        self._in_flight_count = 0
         """The number of requests and pipelines in flight."""
-        self._idle: asyncio.Future[None] | None = None
-        self._write_permits = AsyncPermits(WRITES_MAX)
+        self._idle_future: asyncio.Future[None] | None = None
+        self._write_permits = AsyncPermits(WRITE_PERMITS_MAX)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIALS)
-        self._lock_permits = AsyncPermits(LOCKS_MAX)
-        self._other_permits = AsyncPermits(OTHER_REQUESTS_MAX)
+        self._lock_request_permits = AsyncPermits(LOCK_REQUESTS_MAX)
+        self._other_request_permits = AsyncPermits(OTHER_REQUESTS_MAX)
 
     async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
         """Run `discover` while no other task does. Returns False if the wait for another task times out."""
@@ -136,12 +136,15 @@ class AsyncPool:
         started_at = now_ms()
         loop = self.check_usable()
         is_write = needs_serial(op)
-        semaphore, weight = self._other_permits, 1
+        semaphore, permit_count = self._other_request_permits, 1
         if is_write:
-            semaphore, weight = self._write_permits, min(1 + estimate_size(args) // PERMIT_BYTES, PERMITS_PER_WRITE_MAX)
+            semaphore, permit_count = (
+                self._write_permits,
+                min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, PERMITS_PER_WRITE_MAX),
+            )
         elif op == "lock":
-            semaphore = self._lock_permits
-        if not semaphore.try_acquire(weight) and not await semaphore.acquire(timeout_ms, weight):
+            semaphore = self._lock_request_permits
+        if not semaphore.try_acquire(permit_count) and not await semaphore.acquire(timeout_ms, permit_count):
             raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
         serials_to_release = 0
         try:
@@ -149,11 +152,11 @@ class AsyncPool:
                 if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
                     started_at + timeout_ms - now_ms()
                 ):
-                    raise Overloaded(SERIAL_WINDOW_FULL)
+                    raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
                 serials_to_release = 1
             if self.owner.closed:
                 self.check_usable()
-            is_idle = not self._active_count and not self._open_handles
+            is_idle = not self._in_flight_count and not self._open_handles
             call = Call(
                 self.session,
                 endpoints,
@@ -167,33 +170,33 @@ class AsyncPool:
                 is_idle,
             )
             completion: asyncio.Future[None] = loop.create_future()
-            pending = PendingCall(call, partial(_resolve_on_done, completion))
-            self._active_count += 1
+            pending_call = PendingCall(call, partial(_resolve_on_done, completion))
+            self._in_flight_count += 1
             try:
-                self.channel.start(pending)
+                self.channel.start(pending_call)
                 await completion
             finally:
-                self.channel.multiplexer.cancel(pending)
+                self.channel.multiplexer.cancel(pending_call)
                 serials_to_release = call.close()
-                self._decrement_active()
+                self._decrement_in_flight()
         finally:
             if serials_to_release:
                 self.serial_permits.release(serials_to_release)
-            semaphore.release(weight)
-        if pending.error is not None:
-            get_callback_timer().annotate_error(pending.error, started_at)
-            raise pending.error
+            semaphore.release(permit_count)
+        if pending_call.error is not None:
+            get_callback_timer().annotate_error(pending_call.error, started_at)
+            raise pending_call.error
         return call
 
     async def run_pipeline(self, pipeline: Pipeline[AsyncPermits]) -> None:
         """Drive a pipeline until it has results to report."""
         loop, multiplexer = self.check_usable(), self.channel.multiplexer
-        self._active_count += 1
+        self._in_flight_count += 1
         try:
             while pipeline.is_running:
                 pipeline.advance(multiplexer)
-                if pipeline.is_starved:
-                    pipeline.resume_after_wait(multiplexer, await pipeline.permits.acquire(pipeline.timeout_ms))
+                if pipeline.is_waiting_for_permit:
+                    pipeline.resume_after_permit_wait(multiplexer, await pipeline.permits.acquire(pipeline.timeout_ms))
                 self.channel.set_timer()
                 if pipeline.must_wait:
                     completion: asyncio.Future[None] = loop.create_future()
@@ -203,12 +206,12 @@ class AsyncPool:
                     await sleep_ms(0)
         finally:
             pipeline.cancel(multiplexer)
-            self._decrement_active()
+            self._decrement_in_flight()
 
-    def _decrement_active(self) -> None:
-        self._active_count -= 1
-        if self._idle is not None and not self._active_count:
-            resolve_future(self._idle)
+    def _decrement_in_flight(self) -> None:
+        self._in_flight_count -= 1
+        if self._idle_future is not None and not self._in_flight_count:
+            resolve_future(self._idle_future)
 
     def register(self, handle: AsyncCloseable) -> None:
         """Record a watch or handle, so that the store closes it."""
@@ -228,23 +231,23 @@ class AsyncPool:
         loop = self.check_loop()
         try:
             # Leaving a lock's queue needs a request, so do it before new requests are rejected.
-            await asyncio.gather(*[aclose() for aclose in self.waiting_locks])
+            await asyncio.gather(*[aclose() for aclose in self.waiting_lock_closers])
         finally:
             self.owner.closed = True
-        for aclose in [*[handle.aclose for handle in self._open_handles], *self.waiting_locks]:
+        for aclose in [*[handle.aclose for handle in self._open_handles], *self.waiting_lock_closers]:
             await aclose()
         try:
             for task in self.revoke_tasks:
                 task.cancel()
             if self.revoke_tasks:
                 await asyncio.wait(self.revoke_tasks)
-            while self._active_count:
-                if self._idle is None or self._idle.done():
-                    self._idle = loop.create_future()
-                await asyncio.shield(self._idle)
+            while self._in_flight_count:
+                if self._idle_future is None or self._idle_future.done():
+                    self._idle_future = loop.create_future()
+                await asyncio.shield(self._idle_future)
         finally:
-            termination = self.channel.close()
-        await asyncio.shield(termination)
+            context_termination = self.channel.close()
+        await asyncio.shield(context_termination)
 
     def __del__(self) -> None:
         # `__init__` may have failed before it created the channel.

@@ -27,13 +27,13 @@ from danube_raft.client.core.backlog import Backlog
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
 from danube_raft.client.core.pipeline import Job
 
-IDLE_MS = 5
-LINGER_MS = 100
-"""A partial batch is sent when the input has yielded nothing for IDLE_MS, or LINGER_MS after its first item."""
-GRACE_MS = 2_000
+INPUT_IDLE_TIMEOUT_MS = 5
+BATCH_LINGER_MS = 100
+"""A partial batch is sent when the input has been idle for the timeout, or BATCH_LINGER_MS after its first item."""
+INPUT_CANCEL_GRACE_MS = 2_000
 """How long a failed call waits for a pending `__anext__` before it cancels it."""
 
-_TASKS: set[asyncio.Task[None]] = set()
+_READER_TASKS: set[asyncio.Task[None]] = set()
 """Keeps the task of an abandoned `get_many` alive until the event loop closes that generator."""
 
 
@@ -44,7 +44,7 @@ class AsyncInputReader:
         self._backlog = backlog
         self._items = items if isinstance(items, AsyncIterable) else chain(items)
         self._task: asyncio.Task[None] | None = None
-        self._demand = asyncio.Event()
+        self._items_needed_event = asyncio.Event()
         """Set while the call waits for a batch that is not full."""
         self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Completed at the first item of a batch, when the batch is full, and when the input ends."""
@@ -57,16 +57,16 @@ class AsyncInputReader:
         # The traceback of a failed job may keep this reader alive, so release the iterable.
         self._is_closing, self._items = True, chain()
         interrupt: BaseException | None = None
-        grace_s = GRACE_MS / 1000 if cause is None or isinstance(cause, Exception) else 0
-        self._demand.set()
+        cancel_grace_s = INPUT_CANCEL_GRACE_MS / 1000 if cause is None or isinstance(cause, Exception) else 0
+        self._items_needed_event.set()
         while self._task is not None and not self._task.done():
-            if not grace_s:
+            if not cancel_grace_s:
                 self._task.cancel()
             try:
-                await asyncio.wait([self._task], timeout=grace_s or None)
+                await asyncio.wait([self._task], timeout=cancel_grace_s or None)
             except asyncio.CancelledError as error:
                 interrupt = error
-            grace_s = 0
+            cancel_grace_s = 0
         if isinstance(self._backlog.input_error, KeyboardInterrupt | SystemExit):
             interrupt = self._backlog.input_error
         if interrupt is not None:
@@ -88,28 +88,28 @@ class AsyncInputReader:
         backlog = self._backlog
         if self._task is None:
             self._task = asyncio.create_task(self._run(items), name="danube-raft-bulk-input")
-            _TASKS.add(self._task)
+            _READER_TASKS.add(self._task)
             self._task.add_done_callback(self._on_task_done)
-        self._demand.set()
+        self._items_needed_event.set()
         try:
             while backlog.needs_items and not backlog.items:
-                await self._sleep(None)
-            send_at, length = now_ms() + LINGER_MS, 0
-            while backlog.needs_items and length < len(backlog.items) and now_ms() < send_at:
-                length = len(backlog.items)
-                await self._sleep(IDLE_MS)
+                await self._wait_for_wakeup(None)
+            send_at, last_item_count = now_ms() + BATCH_LINGER_MS, 0
+            while backlog.needs_items and last_item_count < len(backlog.items) and now_ms() < send_at:
+                last_item_count = len(backlog.items)
+                await self._wait_for_wakeup(INPUT_IDLE_TIMEOUT_MS)
         finally:
-            self._demand.clear()
+            self._items_needed_event.clear()
 
-    async def _sleep(self, limit_ms: float | None) -> None:
+    async def _wait_for_wakeup(self, timeout_ms: float | None) -> None:
         loop = asyncio.get_running_loop()
         self._wakeup = loop.create_future()
-        if limit_ms is not None:
-            loop.call_later(limit_ms / 1000, resolve_future, self._wakeup)
+        if timeout_ms is not None:
+            loop.call_later(timeout_ms / 1000, resolve_future, self._wakeup)
         await self._wakeup
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        _TASKS.discard(task)
+        _READER_TASKS.discard(task)
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if self._is_closing and isinstance(error, Exception):
             message = "the input of a bulk call raised an exception after the call had stopped"
@@ -127,13 +127,13 @@ class AsyncInputReader:
             self._backlog.end_input(error)
 
     async def _read_items(self, items: AsyncIterator[Any]) -> None:
-        backlog, demand = self._backlog, self._demand
+        backlog, items_needed_event = self._backlog, self._items_needed_event
         for item_count in count(1):
             try:
                 if not item_count % ITEMS_PER_YIELD:
                     await sleep_ms(0)
-                while not demand.is_set():
-                    await demand.wait()
+                while not items_needed_event.is_set():
+                    await items_needed_event.wait()
             except asyncio.CancelledError as error:
                 if self._is_closing or not inspect.isasyncgen(items) or items.ag_frame is None:
                     raise
@@ -147,7 +147,7 @@ class AsyncInputReader:
             if self._is_closing:
                 return
             if backlog.add_job(item):
-                demand.clear()
+                items_needed_event.clear()
                 resolve_future(self._wakeup)
             elif len(backlog.items) == 1:
                 resolve_future(self._wakeup)

@@ -325,7 +325,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
         """
-        return await self._run_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
+        return await self._run_request_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
 
     async def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
@@ -343,7 +343,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             An outcome that is true if all conditions held, with the result of each step of the branch that ran.
         """
-        return await self._run_sequence(comparison.transact(self._codec, what))
+        return await self._run_request_sequence(comparison.transact(self._codec, what))
 
     async def compact(self, revision: int) -> int:
         """Discard the history before `revision`, and return the resulting compaction revision.
@@ -352,10 +352,10 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         """
         return await self._send(build_request(CompactOp(revision=revision), lambda result: result.revision))
 
-    async def _run_sequence(self, sequence: RequestSequence[T]) -> T:
+    async def _run_request_sequence(self, request_sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
-        next_request: Callable[[], Request[Any]] = partial(next, sequence)
+        next_request: Callable[[], Request[Any]] = partial(next, request_sequence)
         cluster_id = 0
         while True:
             try:
@@ -369,11 +369,11 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             try:
                 call = await self._call(request, SESSION, None, remaining_ms, cluster_id)
             except Compacted as error:
-                next_request = partial(sequence.throw, error)
+                next_request = partial(request_sequence.throw, error)
                 continue
             assert call.result is not None
             cluster_id = call.cluster_id
-            next_request = partial(sequence.send, (request.decode(call.result), call.revision))
+            next_request = partial(request_sequence.send, (request.decode(call.result), call.revision))
 
     # ---------------------------------------------------------------- leases and locks
 
@@ -445,8 +445,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             The queue position, which is true if the lease holds the lock.
         """
-        data = operation.encode_lock_value(self._codec, value)
-        return await self._send(operation.lock(name, lease_id(lease), wait_ms, data))
+        encoded_value = operation.encode_lock_value(self._codec, value)
+        return await self._send(operation.lock(name, lease_id(lease), wait_ms, encoded_value))
 
     # ---------------------------------------------------------------- objects maintained in the background
 

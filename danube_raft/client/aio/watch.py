@@ -64,7 +64,7 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._run_steps(WatchConnection.next_event, None)
+        event = await self._run_connection_steps(WatchConnection.next_event, None)
         if event is None:
             raise StopAsyncIteration
         return event
@@ -79,7 +79,7 @@ class AsyncWatch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        return await self._run_steps(lambda connection: connection.changes(timeout_ms, up_to), [])
+        return await self._run_connection_steps(lambda connection: connection.changes(timeout_ms, up_to), [])
 
     @property
     def revision(self) -> int:
@@ -110,25 +110,25 @@ class AsyncWatch:
         self._pool.unregister(self)
         # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
-            self._release()
+            self._release_connection()
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
     # ---------------------------------------------------------------- internals
 
-    async def _run_steps(self, steps: Callable[[WatchConnection], Steps[T]], if_closed: T) -> T:
-        """Run steps of the connection to completion, and return their result, or `if_closed` for a closed watch."""
+    async def _run_connection_steps(self, make_steps: Callable[[WatchConnection], Steps[T]], result_if_closed: T) -> T:
+        """Run the connection's steps and return their result, or `result_if_closed` for a closed watch."""
         self._pool.check_loop()
         async with self._lock:
             try:
                 connection = await self._ensure_connection()
-                return if_closed if connection is None else await self._waiter.run(steps(connection))
+                return result_if_closed if connection is None else await self._waiter.run(make_steps(connection))
             finally:
                 if self._closed:
-                    self._release()
+                    self._release_connection()
 
-    def _release(self) -> None:
+    def _release_connection(self) -> None:
         if self._connection is not None:
             self._connection.release()
 
@@ -137,13 +137,13 @@ class AsyncWatch:
         if self._connection is None and not self._closed:
             self._pool.check_usable()
             self._connection = await self._open_connection(self._pool.connect, self._from_revision)
-            finalize(self, _release, self._pool.owner, self._connection).atexit = False
+            finalize(self, _release_connection, self._pool.owner, self._connection).atexit = False
             # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed
         return None if self._closed else self._connection
 
 
-def _release(owner: OwnerProcess, connection: WatchConnection) -> None:
+def _release_connection(owner: OwnerProcess, connection: WatchConnection) -> None:
     """Close the sockets of a garbage-collected watch, unless they belong to the parent process."""
     if not owner.is_forked:
         connection.release()
@@ -158,13 +158,13 @@ class _LoopWaiter:
 
     def __init__(self) -> None:
         self._is_woken = False
-        self._future: asyncio.Future[None] | None = None
+        self._wakeup_future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
         """Interrupt the current wait and all later waits."""
         self._is_woken = True
-        if self._future is not None:
-            resolve_future(self._future)
+        if self._wakeup_future is not None:
+            resolve_future(self._wakeup_future)
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the steps to completion, and return their result or raise their error."""
@@ -182,28 +182,28 @@ class _LoopWaiter:
         finally:
             steps.close()
 
-    async def _wait(self, wait: Wait) -> None:
-        if wait is YIELD_TO_LOOP:
+    async def _wait(self, wait_step: Wait) -> None:
+        if wait_step is YIELD_TO_LOOP:
             await yield_control()
             return
         loop = asyncio.get_running_loop()
         while not self._is_woken:
-            if wait.link is not None and wait.link.is_ready(wait.flags):
+            if wait_step.link is not None and wait_step.link.is_ready(wait_step.flags):
                 return
-            remaining_s = (wait.deadline - now_ms()) / 1000
+            remaining_s = (wait_step.deadline - now_ms()) / 1000
             if remaining_s <= 0:
                 # Yield, because the application may poll `changes` in a loop with a timeout of 0.
                 await asyncio.sleep(0)
                 return
-            future = self._future = loop.create_future()
+            future = self._wakeup_future = loop.create_future()
             timer = loop.call_later(remaining_s, resolve_future, future)
-            descriptors = () if wait.link is None else wait.link.descriptors()
+            descriptors = () if wait_step.link is None else wait_step.link.descriptors()
             for descriptor in descriptors:
                 loop.add_reader(descriptor, resolve_future, future)
             try:
                 await future
             finally:
-                self._future = None
+                self._wakeup_future = None
                 timer.cancel()
                 for descriptor in descriptors:
                     loop.remove_reader(descriptor)

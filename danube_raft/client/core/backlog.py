@@ -40,13 +40,13 @@ class Backlog:
         self.is_input_exhausted = False
         """Whether the input is exhausted or has raised `input_error`."""
         self.input_error: BaseException | None = None
-        self._prepare = prepare
+        self._prepare_job = prepare
         self._jobs: deque[Job] = deque()
         """The job of each item. The last item has none if an exception interrupted its encoding."""
         self._full_batches: deque[list[Job]] = deque()
         self._open_batch: list[Job] = []
-        self._open_keys: set[bytes] = set()
-        self._open_bytes = 0
+        self._open_batch_keys: set[bytes] = set()
+        self._open_batch_bytes = 0
 
     @property
     def needs_items(self) -> bool:
@@ -69,15 +69,15 @@ class Backlog:
 
     def add_job(self, item: Any) -> bool:
         """Encode the item that was just appended to `items`. Returns whether a batch is full."""
-        job = Job(item, self._prepare)
+        job = Job(item, self._prepare_job)
         self._jobs.append(job)
         if job.key is not None:
-            if job.key in self._open_keys:
+            if job.key in self._open_batch_keys:
                 self._close_batch()
-            self._open_keys.add(job.key)
+            self._open_batch_keys.add(job.key)
         self._open_batch.append(job)
-        self._open_bytes += job.size
-        if len(self._open_batch) >= pipeline.BATCH_ITEMS or self._open_bytes >= pipeline.BATCH_BYTES:
+        self._open_batch_bytes += job.size
+        if len(self._open_batch) >= pipeline.BATCH_ITEMS_MAX or self._open_batch_bytes >= pipeline.BATCH_BYTES_MAX:
             self._close_batch()
         return bool(self._full_batches)
 
@@ -105,27 +105,27 @@ class Backlog:
 
     def build_incomplete(self, cause: BaseException) -> Incomplete:
         """Return the outcome of every unreported item, after `cause` has stopped the call."""
-        failures, results, unsent = dict(self.failures), [], []
+        failures, results, unsent_items = dict(self.failures), [], []
         for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported_count):
             if job is None or not job.has_started:
-                unsent.append(item)
+                unsent_items.append(item)
             elif job.has_succeeded:
                 results.append((index, item, job.result))
             else:
                 failures[index] = (item, job.error or Uncertain(INTERRUPTED_MESSAGE))
-        attempted = self.reported_count + len(self.items) - len(unsent)
-        message = f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}"
+        attempted_count = self.reported_count + len(self.items) - len(unsent_items)
+        message = f"the bulk write stopped after {attempted_count} item{'s' * (attempted_count != 1)}"
         if failures:
             message += f", of which {len(failures)} failed (the first at index {min(failures)})"
         error = Incomplete(f"{message}: {cause.message if isinstance(cause, DanubeRaftError) else repr(cause)}")
-        error.attempted, error.results, error.unsent = attempted, results, unsent
+        error.attempted, error.results, error.unsent = attempted_count, results, unsent_items
         error.failures = [(index, *failure) for index, failure in failures.items()]
         error.__cause__ = cause
         return error
 
     def _close_batch(self) -> None:
         # In this order, an interrupt can leave a batch unsent, but cannot cause it to be sent twice.
-        batch, self._open_batch, self._open_keys, self._open_bytes = self._open_batch, [], set(), 0
+        batch, self._open_batch, self._open_batch_keys, self._open_batch_bytes = self._open_batch, [], set(), 0
         self._full_batches.append(batch)
 
 
@@ -156,13 +156,13 @@ class IncompleteReporter:
     def __exit__(self, _exc_type: object, error: BaseException | None, _traceback: object) -> None:
         if error is None:
             return
-        incomplete = self._built_error if error is self._built_error else self._backlog.build_incomplete(error)
+        incomplete_error = self._built_error if error is self._built_error else self._backlog.build_incomplete(error)
         if self._on_incomplete is not None:
-            self._on_incomplete(incomplete)
-        elif error is not incomplete and (incomplete.failures or incomplete.unsent):
+            self._on_incomplete(incomplete_error)
+        elif error is not incomplete_error and (incomplete_error.failures or incomplete_error.unsent):
             # Some exceptions, such as frozen dataclasses, reject notes.
             with suppress(AttributeError):
                 error.add_note(
-                    f"the bulk write left items unwritten ({len(incomplete.unsent)} not sent, "
-                    f"{len(incomplete.failures)} failed or uncertain); pass on_incomplete to receive them"
+                    f"the bulk write left items unwritten ({len(incomplete_error.unsent)} not sent, "
+                    f"{len(incomplete_error.failures)} failed or uncertain); pass on_incomplete to receive them"
                 )

@@ -47,7 +47,7 @@ AUTH_FAILURES_MAX = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
 causes: the key file may contain two keys, or the node may have restarted during a handshake."""
 
-SERIAL_WINDOW_FULL = (
+SERIAL_WINDOW_FULL_MESSAGE = (
     "the write was not sent: too many writes have started since the oldest one still in flight; try again shortly"
 )
 """The error message for a write whose session has no free serial (see `ClientSession`)."""
@@ -71,7 +71,7 @@ _DETERMINISTIC_ERRORS = (
 # Rejections that depend on the command, not on the node. Any earlier attempt with the same serial was therefore either
 # never applied or rejected in the same way.
 
-DELETE_PROGRESS_MS = 2_000
+DELETE_PROGRESS_INTERVAL_MS = 2_000
 """After this time, a node that is still deleting a large prefix reports how many keys it has deleted. The deadline is
 extended while that number grows."""
 
@@ -99,31 +99,31 @@ class Call:
     __slots__ = (
         "_args",
         "_attempt_timeout_ms",
-        "_attempts",
+        "_auth_failed_endpoints",
         "_auth_failure",
-        "_auth_failure_indexes",
         "_backoff_ms",
         "_claim",
         "_consistency",
         "_current_request_id",
         "_deadline",
         "_deleted_count",
+        "_endpoint_by_request_id",
         "_endpoint_index",
         "_endpoints",
         "_has_side_effects",
         "_has_started",
         "_last_error",
-        "_leader_index",
+        "_last_progress_at",
+        "_leader_endpoint_index",
         "_lock_wait_deadline",
         "_node_specific_failovers",
         "_op",
-        "_progress_at",
         "_serial",
         "_session",
         "_single_attempt",
         "_started_at",
         "_timeout_ms",
-        "_unsettled_ids",
+        "_unsettled_request_ids",
         "cluster_id",
         "is_write",
         "node_id",
@@ -165,8 +165,8 @@ class Call:
         self._consistency = consistency
         self._claim = claim
         self._serial = session.begin_write(claim) if self.is_write else None
-        self._started_at = self._progress_at = now
-        lock_wait_ms = min(_parse_lock(args).wait_ms, limits.REQUEST_MS) if op == "lock" else 0
+        self._started_at = self._last_progress_at = now
+        lock_wait_ms = min(_parse_lock_args(args).wait_ms, limits.REQUEST_MS) if op == "lock" else 0
         self._timeout_ms = timeout_ms
         self._deadline = now + timeout_ms + lock_wait_ms
         self._deleted_count = 0
@@ -182,11 +182,13 @@ class Call:
         self._endpoint_index = (
             endpoints.preferred_index if op == "members" else endpoints.select_first(self.is_write, is_idle, now)
         )
-        self._leader_index = None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
+        self._leader_endpoint_index = (
+            None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
+        )
         """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
-        self._attempts: dict[int, int] = {}
+        self._endpoint_by_request_id: dict[int, int] = {}
         """The endpoint index of every attempt that was sent, by request ID."""
-        self._unsettled_ids: tuple[int, ...] = ()
+        self._unsettled_request_ids: tuple[int, ...] = ()
         """The request ids of the attempts that were sent and not rejected."""
         self._current_request_id = 0
         """Request ID of the current attempt, which may not have been sent yet. 0 during a backoff."""
@@ -194,7 +196,7 @@ class Call:
         self._backoff_ms = BACKOFF_MIN_MS
         self._node_specific_failovers = 0
         """The number of failovers caused by rejections that may be specific to one node."""
-        self._auth_failure_indexes: tuple[int, ...] = ()
+        self._auth_failed_endpoints: tuple[int, ...] = ()
         """The endpoint index of each rejection of the access key."""
         self._auth_failure = ""
         """The reason for the last rejection of the access key."""
@@ -206,7 +208,7 @@ class Call:
 
     def next_attempt(self, now: float) -> Attempt | None:
         """Return the attempt to send now, or None to wait until `wait_until`. Raises the error of a failed request."""
-        if self._current_request_id in self._attempts and now >= min(self.wait_until, self._deadline):
+        if self._current_request_id in self._endpoint_by_request_id and now >= min(self.wait_until, self._deadline):
             self._endpoints.deprioritize(self._endpoint_index)
         if now >= self._deadline:
             raise self._build_final_error()
@@ -215,11 +217,11 @@ class Call:
         if (self._single_attempt and self._has_started) or (self._claim is not None and not self._claim.is_active):
             raise self._build_final_error()
         if self.cluster_id:
-            self._check_cluster(self.cluster_id)
+            self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
             self._current_request_id = 0
             self._rotate_endpoint()
-        if self.is_write and self._attempts and now - self._progress_at > limits.WRITE_RETRY_MS:
+        if self.is_write and self._endpoint_by_request_id and now - self._last_progress_at > limits.WRITE_RETRY_MS:
             raise self._build_final_error()
         self._has_started = True
         endpoint_index = self._endpoints.next_available(self._endpoint_index, now)
@@ -238,8 +240,8 @@ class Call:
 
     def on_sent(self, now: float) -> None:
         """Record that the last `Attempt` was sent."""
-        self._attempts[self._current_request_id] = self._endpoint_index
-        self._unsettled_ids += (self._current_request_id,)
+        self._endpoint_by_request_id[self._current_request_id] = self._endpoint_index
+        self._unsettled_request_ids += (self._current_request_id,)
         self.wait_until = min(max(now, self._lock_wait_deadline) + self._attempt_timeout_ms, self._deadline)
 
     def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "") -> None:
@@ -261,36 +263,41 @@ class Call:
         Raises Unauthenticated if no other endpoint can be expected to accept it.
         """
         self._auth_failure = auth_failure
-        self._auth_failure_indexes += (self._endpoint_index,)
-        if self._auth_failure_indexes.count(self._endpoint_index) < AUTH_FAILURES_MAX:
+        self._auth_failed_endpoints += (self._endpoint_index,)
+        if self._auth_failed_endpoints.count(self._endpoint_index) < AUTH_FAILURES_MAX:
             return False
         # If the access key has worked before, keep trying, because an endpoint that is down may recover.
         endpoint_indexes = range(len(self._endpoints.addresses))
         if not self._endpoints.has_responded or all(
-            self._auth_failure_indexes.count(endpoint_index) >= AUTH_FAILURES_MAX for endpoint_index in endpoint_indexes
+            self._auth_failed_endpoints.count(endpoint_index) >= AUTH_FAILURES_MAX
+            for endpoint_index in endpoint_indexes
         ):
             raise self.classify_local_error(errors.Unauthenticated(auth_failure))
         return True
 
     def classify_local_error(self, error: errors.DanubeRaftError) -> errors.DanubeRaftError:
         """Return the error for a local failure: `error`, or Uncertain if a write has an unsettled attempt."""
-        return self._build_final_error() if self._has_side_effects and self._unsettled_ids else error
+        return self._build_final_error() if self._has_side_effects and self._unsettled_request_ids else error
 
     def receive(self, reply: wire.WireReply, now: float) -> None:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.R_REQUEST_ID]
-        if request_id not in self._attempts or self.result is not None:
+        if request_id not in self._endpoint_by_request_id or self.result is not None:
             return
-        self._endpoints.mark_up(self._attempts[request_id])
+        self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
         if reply[wire.R_STATUS] == wire.STATUS_OK:
-            self._check_cluster(reply[wire.R_CLUSTER_ID])
+            self._check_cluster_id(reply[wire.R_CLUSTER_ID])
             self.cluster_id = reply[wire.R_CLUSTER_ID]
             self.result = reply[wire.R_RESULT :]
             self.revision = reply[wire.R_REVISION]
             self.node_id = reply[wire.R_NODE_ID]
-            endpoint_index = self._attempts[request_id]
+            endpoint_index = self._endpoint_by_request_id[request_id]
             self._endpoints.record_success(
-                endpoint_index, endpoint_index == self._leader_index, self.is_write, now - self._started_at, now
+                endpoint_index,
+                endpoint_index == self._leader_endpoint_index,
+                self.is_write,
+                now - self._started_at,
+                now,
             )
             if self._op not in _CLUSTER_AGNOSTIC_OPS:
                 self._session.revisions.observe(self.cluster_id, self.revision)
@@ -300,10 +307,10 @@ class Call:
             self._session.observe(reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
         self._on_error_reply(request_id, decode_error(reply), now)
 
-    def _check_cluster(self, cluster_id: int) -> None:
+    def _check_cluster_id(self, cluster_id: int) -> None:
         """Raise an error if the client has switched from the given cluster to another."""
-        token = self._session.revisions.token
-        current_cluster_id = 0 if token is None else token.cluster_id
+        session_token = self._session.revisions.token
+        current_cluster_id = 0 if session_token is None else session_token.cluster_id
         if (
             cluster_id == current_cluster_id
             or not cluster_id
@@ -314,7 +321,7 @@ class Call:
         message = (
             f"{self._op} was for cluster {cluster_id}, but the client has switched to cluster {current_cluster_id}"
         )
-        if self._has_side_effects and self._unsettled_ids:
+        if self._has_side_effects and self._unsettled_request_ids:
             raise errors.Uncertain(f"{message}; it may have been applied in the old cluster")
         raise errors.ClusterIdMismatch(message)
 
@@ -325,20 +332,27 @@ class Call:
         args, lock_wait_ms = self._args, 0
         if self._op == "lock":
             lock_wait_ms = max(0, round(self._lock_wait_deadline - now))
-            args = _parse_lock(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
+            args = _parse_lock_args(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
         if self.is_write:
             remaining_ms = min(remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.REQUEST_MS)
         else:
             remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
         if self._op == "delete_prefix":
-            remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_MS)
-        token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
-        if token is not None:
-            self.cluster_id = token.cluster_id
+            remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_INTERVAL_MS)
+        session_token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
+        if session_token is not None:
+            self.cluster_id = session_token.cluster_id
         session_fields: tuple[int | None, ...] = (None, None, None)
         if self._serial is not None:
             session_fields = (self._session.client_id, self._serial, self._session.low_water)
-        header = (wire.VERSION, self._op, self._current_request_id, round(remaining_ms) or 1, self._consistency, token)
+        header = (
+            wire.VERSION,
+            self._op,
+            self._current_request_id,
+            round(remaining_ms) or 1,
+            self._consistency,
+            session_token,
+        )
         body = codec.pack((*header, *session_fields, *args))
         if len(body) > limits.REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
@@ -349,20 +363,26 @@ class Call:
 
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         if isinstance(error, errors.Rejected):
-            self._unsettled_ids = tuple([other_id for other_id in self._unsettled_ids if other_id != request_id])
+            self._unsettled_request_ids = tuple(
+                [other_id for other_id in self._unsettled_request_ids if other_id != request_id]
+            )
         elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._deleted_count:
             self._deleted_count = error.details
             # The delete was not complete before this reply, so every node still has its session.
-            self._progress_at = now
+            self._last_progress_at = now
             self._deadline = max(self._deadline, now + self._timeout_ms)
             self._backoff_ms = BACKOFF_MIN_MS
             # Wait for the next progress report instead of also sending the request to another node.
-            self._attempt_timeout_ms = DELETE_PROGRESS_MS + ATTEMPT_TIMEOUT_MS
-        if self.is_write and self._unsettled_ids and isinstance(error, _DETERMINISTIC_ERRORS):
-            self._unsettled_ids = ()
+            self._attempt_timeout_ms = DELETE_PROGRESS_INTERVAL_MS + ATTEMPT_TIMEOUT_MS
+        if self.is_write and self._unsettled_request_ids and isinstance(error, _DETERMINISTIC_ERRORS):
+            self._unsettled_request_ids = ()
         if request_id != self._current_request_id:
             return
-        if self._last_error is not None and self._is_awaiting_members() and isinstance(error, _LAGGING_NODE_ERRORS):
+        if (
+            self._last_error is not None
+            and self._is_awaiting_feature_level()
+            and isinstance(error, _LAGGING_NODE_ERRORS)
+        ):
             # This node is probably an awaited member, and its error would hide the cause.
             error = self._last_error
         self._last_error = error
@@ -373,33 +393,33 @@ class Call:
         if isinstance(error, errors.ClusterIdMismatch):
             self._endpoints.is_cluster_selected = False
             must_retry = self._has_side_effects
-        if self._is_node_specific(error) and self._node_specific_failovers + 1 < len(self._endpoints.addresses):
+        if self._is_node_specific_error(error) and self._node_specific_failovers + 1 < len(self._endpoints.addresses):
             self._node_specific_failovers += 1
             if self._endpoint_index == self._endpoints.leader_index:
                 self._endpoints.leader_index = None
             self._rotate_endpoint()
             self._schedule_retry(now, 0)
-        elif isinstance(error, RETRYABLE_ERRORS) or (must_retry and self._unsettled_ids):
+        elif isinstance(error, RETRYABLE_ERRORS) or (must_retry and self._unsettled_request_ids):
             # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
             self._endpoints.deprioritize(self._endpoint_index)
             self._rotate_endpoint()
             self._schedule_retry(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
             self._backoff_ms = min(2 * self._backoff_ms, BACKOFF_MAX_MS)
-        elif self._op == "change_members" and self._unsettled_ids:
-            raise uncertain_change_error(error)
+        elif self._op == "change_members" and self._unsettled_request_ids:
+            raise uncertain_member_change_error(error)
         else:
             raise error
 
     @property
     def has_lost_attempt(self) -> bool:
         """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
-        return len(self._unsettled_ids) > 1
+        return len(self._unsettled_request_ids) > 1
 
-    def _is_awaiting_members(self) -> bool:
+    def _is_awaiting_feature_level(self) -> bool:
         """Whether the last error says that `auth_enable` waits for members to confirm the feature level."""
         return self._last_error is not None and self._last_error.details == wire.UNCONFIRMED_LEVEL
 
-    def _is_node_specific(self, error: errors.DanubeRaftError) -> bool:
+    def _is_node_specific_error(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
         # A revision that this node has not applied yet may exist on other nodes.
         return isinstance(error, NODE_SPECIFIC_ERRORS) or (
@@ -414,41 +434,41 @@ class Call:
         self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
 
     def _build_final_error(self) -> errors.DanubeRaftError:
-        within_timeout = f"within {round(self._deadline - self._started_at)} ms"
+        timeout_phrase = f"within {round(self._deadline - self._started_at)} ms"
         endpoint_list = ", ".join(self._endpoints.addresses)
         if not self._has_started:
             return errors.Overloaded(
-                f"{self._op} was not sent {within_timeout}: this client has too many requests in flight"
+                f"{self._op} was not sent {timeout_phrase}: this client has too many requests in flight"
             )
-        if not self._attempts and self._auth_failure:
+        if not self._endpoint_by_request_id and self._auth_failure:
             return errors.Unauthenticated(self._auth_failure)
         # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
         hint = "" if self._endpoints.has_responded else "; check that the endpoints are client ports"
-        if not self._attempts:
+        if not self._endpoint_by_request_id:
             dns_failure = describe_dns_failures(self._endpoints.addresses)
             hint = f": {dns_failure}" if dns_failure else hint and f"{hint} of running nodes"
             return errors.NoConnection(
-                f"no connection to {endpoint_list} {within_timeout}; the request was not sent{hint}"
+                f"no connection to {endpoint_list} {timeout_phrase}; the request was not sent{hint}"
             )
-        if self._has_side_effects and self._unsettled_ids:
+        if self._has_side_effects and self._unsettled_request_ids:
             details = {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
             hint = hint and "; check that the cluster has a leader and that the endpoints are client ports"
-            if self._is_awaiting_members():
+            if self._is_awaiting_feature_level():
                 hint = f". The last response was: {self._last_error}"
             return errors.Uncertain(
-                f"no response to {self._op} from {endpoint_list} {within_timeout}; it may have been applied{hint}",
+                f"no response to {self._op} from {endpoint_list} {timeout_phrase}; it may have been applied{hint}",
                 details,
             )
         if self._last_error is not None:
             return self._last_error
-        return errors.Timeout(f"no response to {self._op} from {endpoint_list} {within_timeout}{hint}")
+        return errors.Timeout(f"no response to {self._op} from {endpoint_list} {timeout_phrase}{hint}")
 
 
-def _parse_lock(args: WireArray) -> LockOp:
+def _parse_lock_args(args: WireArray) -> LockOp:
     return cast("LockOp", LockOp.declaration.parse(args))
 
 
-def uncertain_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
+def uncertain_member_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
     """Return the error for a membership change that was rejected after an earlier request may have started it."""
     if isinstance(error, errors.MemberNotFound):
         # No request can change a member that does not exist.

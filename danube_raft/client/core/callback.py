@@ -20,9 +20,9 @@ from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Uncertain
 
 T = TypeVar("T")
 
-SLOW_MS = 50
+SLOW_CALLBACK_THRESHOLD_MS = 50
 """Calls shorter than this are not recorded."""
-SLOW_CALLS_MAX = 100
+SLOW_CALL_HISTORY_MAX = 100
 """Maximum number of slow calls to record."""
 
 
@@ -37,41 +37,41 @@ class CallbackTimer:
 
     def __init__(self) -> None:
         self._slow_calls: tuple[_Invocation, ...] = ()
-        self._running: tuple[_Invocation, ...] = ()
+        self._running_calls: tuple[_Invocation, ...] = ()
         """The call in progress, if any."""
 
     def run(self, callback: Callable[[Any], object], argument: Any) -> None:
         """Call a callback, in the event loop."""
         started_at = now_ms()
-        self._running = (_Invocation(callback, started_at, math.inf),)
+        self._running_calls = (_Invocation(callback, started_at, math.inf),)
         try:
             callback(argument)
         finally:
             ended_at = now_ms()
-            if ended_at - started_at >= SLOW_MS:
+            if ended_at - started_at >= SLOW_CALLBACK_THRESHOLD_MS:
                 self._slow_calls = (
-                    *self._slow_calls[1 - SLOW_CALLS_MAX :],
+                    *self._slow_calls[1 - SLOW_CALL_HISTORY_MAX :],
                     _Invocation(callback, started_at, ended_at),
                 )
-            self._running = ()
+            self._running_calls = ()
 
     def find_slowest(self, since: float) -> tuple[str, float]:
         """Return the name and total milliseconds of the slowest callback since a time, or 0 ms if none was slow."""
         now = now_ms()
         total_ms_by_name = {"": 0.0}
-        for call in (*self._slow_calls, *self._running):
+        for call in (*self._slow_calls, *self._running_calls):
             overlap_ms = min(call.ended_at, now) - max(call.started_at, since)
-            if overlap_ms >= SLOW_MS:
+            if overlap_ms >= SLOW_CALLBACK_THRESHOLD_MS:
                 name = _describe_callback(call.callback)
                 total_ms_by_name[name] = total_ms_by_name.get(name, 0.0) + overlap_ms
         return max(total_ms_by_name.items(), key=itemgetter(1))
 
     def annotate_error(self, error: DanubeRaftError, since: float) -> None:
         """If a slow callback delayed the response to a request, name it in the error."""
-        callback, duration_ms = self.find_slowest(since)
+        callback_name, duration_ms = self.find_slowest(since)
         if isinstance(error, (NoConnection, Timeout, Uncertain)) and duration_ms > (now_ms() - since) / 2:
             error.message += (
-                f"; {callback} ran for {duration_ms / 1_000:.3g} s during the wait and blocked the event loop"
+                f"; {callback_name} ran for {duration_ms / 1_000:.3g} s during the wait and blocked the event loop"
             )
             error.args = (error.message,)
 
@@ -94,5 +94,9 @@ def _describe_callback(callback: Callable[..., object]) -> str:
     while isinstance(callback, partial):
         callback = callback.func
     name = getattr(callback, "__qualname__", type(callback).__qualname__)
-    code = getattr(callback, "__code__", None) or getattr(type(callback).__call__, "__code__", None)
-    return name if code is None else f"{name} ({PurePath(code.co_filename).name}:{code.co_firstlineno})"
+    code_object = getattr(callback, "__code__", None) or getattr(type(callback).__call__, "__code__", None)
+    return (
+        name
+        if code_object is None
+        else f"{name} ({PurePath(code_object.co_filename).name}:{code_object.co_firstlineno})"
+    )

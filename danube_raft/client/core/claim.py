@@ -63,7 +63,7 @@ def new_atomic_section() -> AbstractContextManager[object]:
     return nullcontext() if _HAS_GIL else threading.RLock()
 
 
-def list_first(claims: Iterable[Claim], count: int) -> list[Claim]:
+def list_first_claims(claims: Iterable[Claim], count: int) -> list[Claim]:
     """Return the first keys of a dict that other threads modify. With the GIL, the other keys are not copied."""
     # `chain` creates the dict's iterator only inside `list`, where Python does not switch threads.
     return list(islice(chain(claims), count)) if _HAS_GIL else list(claims)[:count]

@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
-from danube_raft.client.core.claim import Claim, list_first, new_atomic_section, run_claimed
+from danube_raft.client.core.claim import Claim, list_first_claims, new_atomic_section, run_claimed
 from danube_raft.client.core.link import now_ms
 
 T = TypeVar("T")
 
-RECHECK_MS = 100
+RECHECK_INTERVAL_MS = 100
 """The recheck interval. Each thread in a `WaitQueue` adds 1 ms, which limits the queue to 1,000 rechecks per second."""
 
 
@@ -27,7 +27,7 @@ class WaitQueue:
     """The threads that wait for one resource, in arrival order. Each one wakes the next when it stops waiting."""
 
     def __init__(self) -> None:
-        self._wakers: dict[Claim, Iterator[threading.Lock]] = {}
+        self._wakeup_locks_by_claim: dict[Claim, Iterator[threading.Lock]] = {}
         """Each iterator yields the lock on which its thread sleeps, so that only one thread releases that lock."""
 
     def wait(self, claim: Claim, condition: Callable[[], bool], timeout_ms: float) -> bool:
@@ -37,26 +37,28 @@ class WaitQueue:
             while True:
                 wakeup_lock = threading.Lock()
                 wakeup_lock.acquire()
-                self._wakers[claim] = iter([wakeup_lock])
+                self._wakeup_locks_by_claim[claim] = iter([wakeup_lock])
                 if condition():
                     return True
                 remaining_ms = deadline - now_ms()
                 if remaining_ms <= 0:
                     return False
-                wakeup_lock.acquire(timeout=min(remaining_ms, RECHECK_MS + len(self._wakers)) / 1000)
+                wakeup_lock.acquire(
+                    timeout=min(remaining_ms, RECHECK_INTERVAL_MS + len(self._wakeup_locks_by_claim)) / 1000
+                )
         finally:
-            self._wakers.pop(claim, None)
+            self._wakeup_locks_by_claim.pop(claim, None)
             self.wake_first()
 
     def wake_first(self) -> None:
         """Make the first waiting thread recheck its condition."""
-        while self._wakers and (first := list_first(self._wakers, 1)):
-            claim = first[0]
+        while self._wakeup_locks_by_claim and (first_claims := list_first_claims(self._wakeup_locks_by_claim, 1)):
+            claim = first_claims[0]
             if claim.is_active:
-                for wakeup_lock in self._wakers.get(claim, ()):
+                for wakeup_lock in self._wakeup_locks_by_claim.get(claim, ()):
                     wakeup_lock.release()
                 return
-            self._wakers.pop(claim, None)
+            self._wakeup_locks_by_claim.pop(claim, None)
 
 
 class ClaimLock:
@@ -64,7 +66,7 @@ class ClaimLock:
 
     def __init__(self) -> None:
         self._holder: Claim | None = None
-        self._atomic = new_atomic_section()
+        self._atomic_section = new_atomic_section()
         self._waiters = WaitQueue()
 
     @property
@@ -84,7 +86,7 @@ class ClaimLock:
         holder = self._holder
         if holder is not None and holder.is_active:
             return False
-        with self._atomic:
+        with self._atomic_section:
             self._holder = claim if self._holder is holder or self._holder is None else self._holder
         return self._holder is claim
 

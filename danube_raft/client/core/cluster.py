@@ -46,13 +46,13 @@ def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequen
     """Select the cluster and one of its endpoints. Raises ClusterIdMismatch if two clusters have a leader."""
     clusters_with_leader = sorted({reply.cluster_id for reply in replies if reply.has_leader})
     if len(clusters_with_leader) > 1:
-        parts = [
+        cluster_descriptions = [
             f"cluster {cluster_id} at {_format_endpoints(endpoints, replies, cluster_id)}"
             for cluster_id in clusters_with_leader
         ]
         raise ClusterIdMismatch(
-            f"the endpoints belong to different clusters, and each has a leader: {'; '.join(parts)}. Use the "
-            "endpoints of one cluster only"
+            f"the endpoints belong to different clusters, and each has a leader: {'; '.join(cluster_descriptions)}. "
+            "Use the endpoints of one cluster only"
         )
     if replies:
         session.select_cluster(

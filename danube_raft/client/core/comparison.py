@@ -30,7 +30,7 @@ T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 OPTIMISTIC_ATTEMPTS_MAX = 10
-"""Maximum number of optimistic attempts that `_run_optimistically` makes under contention."""
+"""Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
 
 
 def contention_error(timeout_ms: int) -> Timeout:
@@ -71,22 +71,22 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     op = txn.to_wire(codec)
     request = operation.txn(codec, txn, op)
     if not stores_json(codec):
-        return (yield from _run_once(request))
-    _check_comparable(txn)
+        return (yield from _run_txn_once(request))
+    _check_json_conditions(txn)
     conditions = tuple(
         [
-            condition._replace(expected=parse_condition(encoded).expected)
-            for condition, encoded in zip(txn.conditions, op.compare, strict=True)
+            condition._replace(expected=parse_condition(wire_condition).expected)
+            for condition, wire_condition in zip(txn.conditions, op.compare, strict=True)
         ]
     )
     if all(condition.field != "value" for condition in conditions):
-        return (yield from _run_once(request))
+        return (yield from _run_txn_once(request))
     if any(step.name not in ("get", "range") for step in txn.else_steps):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         check_call(request.op, request.args)
-        return (yield from _run_optimistically(codec, txn, op, conditions))
+        return (yield from _run_txn_optimistically(codec, txn, op, conditions))
     while True:
-        outcome = yield from _run_once(request)
+        outcome = yield from _run_txn_once(request)
         if outcome:
             return outcome
         try:
@@ -102,7 +102,7 @@ def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple
     return tuple([condition.to_wire(codec) for condition in conditions])
 
 
-def _check_comparable(txn: Txn, *, is_nested: bool = False) -> None:
+def _check_json_conditions(txn: Txn, *, is_nested: bool = False) -> None:
     """Raise InvalidArgument for a JSON value condition that the nodes could only compare as bytes."""
     for condition in txn.conditions:
         if condition.field == "value" and (is_nested or not condition.is_simple):
@@ -113,16 +113,16 @@ def _check_comparable(txn: Txn, *, is_nested: bool = False) -> None:
             )
     for step in (*txn.steps, *txn.else_steps):
         if isinstance(step, Nested):
-            _check_comparable(step.txn, is_nested=True)
+            _check_json_conditions(step.txn, is_nested=True)
 
 
-def _run_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
+def _run_txn_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
     outcome: Outcome
     outcome, outcome.revision = yield request
     return outcome
 
 
-def _run_optimistically(
+def _run_txn_optimistically(
     codec: Codec, txn: Txn, op: TxnOp, conditions: tuple[Condition, ...]
 ) -> RequestSequence[Outcome]:
     """Run a transaction optimistically.
@@ -132,16 +132,16 @@ def _run_optimistically(
     """
     succeeded, guards = True, conditions
     for _ in range(OPTIMISTIC_ATTEMPTS_MAX):
-        guarded = TxnOp(compare=_encode_conditions(codec, guards), then=op.then if succeeded else op.else_)
+        guarded_op = TxnOp(compare=_encode_conditions(codec, guards), then=op.then if succeeded else op.else_)
         result: TxnResult
-        result, revision = yield build_request(guarded, lambda result: result)
+        result, revision = yield build_request(guarded_op, lambda result: result)
         if result.succeeded:
             outcome = txn.outcome(result._replace(succeeded=succeeded), codec)
             outcome.revision = revision
             return outcome
         succeeded, guards = yield from _evaluate_conditions(codec, conditions, None)
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
-    return (yield from _run_once(operation.txn(codec, txn, op)))
+    return (yield from _run_txn_once(operation.txn(codec, txn, op)))
 
 
 def _evaluate_conditions(
@@ -171,8 +171,8 @@ def _evaluate_condition(
     if field == EXISTS:
         return (record is not None) == expected, Condition(EXISTS, key, record is not None)
     if field != "value":
-        actual = 0 if record is None else getattr(record, field)
-        return actual == expected, Condition(field, key, actual)
+        actual_value = 0 if record is None else getattr(record, field)
+        return actual_value == expected, Condition(field, key, actual_value)
     if record is not None and are_equal(codec, expected, record.raw):
         return True, Condition(field, key, record.raw)
     # The revision is shorter than the value.
@@ -193,9 +193,9 @@ def _evaluate_relational_condition(
         )
         records = page.items
     for record in records:
-        actual = getattr(record, field)
-        if not RELATIONS[relation](actual, expected):
-            return False, Condition(field, record.key, actual)
+        actual_value = getattr(record, field)
+        if not RELATIONS[relation](actual_value, expected):
+            return False, Condition(field, record.key, actual_value)
     if not records and not RELATIONS[relation](0, expected):
         return False, Condition("create_revision", key, 0, end=end)
     return True, condition

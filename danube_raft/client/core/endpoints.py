@@ -8,13 +8,13 @@ from danube_raft.errors import InvalidArgument
 
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
-RETRY_MIN_MS = 20
-RETRY_MAX_MS = 200
+RETRY_BACKOFF_MIN_MS = 20
+RETRY_BACKOFF_MAX_MS = 200
 """Bounds of the exponential backoff before an unreachable endpoint is retried."""
 
-IDLE_WRITE_LATENCY_MS = 20
+IDLE_WRITE_LATENCY_MAX_MS = 20
 """A slower write indicates a busy cluster. Writes then use the preferred endpoint, like reads, to spread the load."""
-REPLICATION_LAG_MS = 20
+READ_FROM_LEADER_WINDOW_MS = 20
 """For this long after a write at the leader, the other nodes may not have applied it."""
 
 QUOTES_AND_WHITESPACE = " \t\r\n'\""
@@ -36,8 +36,10 @@ class Endpoints:
             raise InvalidArgument("no endpoint given: expected host:port,host:port")
         for address in addresses:
             if not isinstance(address, str) or not _is_address(address):
-                scheme = ", without a URL scheme" if "://" in str(address) else ""
-                raise InvalidArgument(f"endpoint {address!r}: expected host:port with a port from 1 to 65535{scheme}")
+                scheme_hint = ", without a URL scheme" if "://" in str(address) else ""
+                raise InvalidArgument(
+                    f"endpoint {address!r}: expected host:port with a port from 1 to 65535{scheme_hint}"
+                )
         self.addresses = addresses
         """The configured endpoints, followed by those of discovered members."""
         self.configured_count = len(addresses)
@@ -47,7 +49,7 @@ class Endpoints:
         """Index of the leader's endpoint at the last discovery. In an idle cluster, writes are fastest there."""
         self.index_by_node_id: dict[int, int] = {}
         """The index of an endpoint that has responded, by node ID."""
-        self._last_write_ms = 0.0
+        self._last_write_latency_ms = 0.0
         """How long the last write took."""
         self._read_from_leader_until = 0.0
         self.has_responded = False
@@ -56,7 +58,7 @@ class Endpoints:
         """Whether the cluster has been selected (`cluster.py`). With a single endpoint, there is nothing to select."""
         self.connect_timeout_ms: float = CONNECT_TIMEOUT_MS
         """How long a connection may take before the request tries the next endpoint."""
-        self._retry_by_endpoint: dict[int, tuple[float, int]] = {}
+        self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_discovery_at = 0.0
 
@@ -80,7 +82,7 @@ class Endpoints:
                 continue
             if free_indexes:
                 known_addresses[free_indexes[0]] = address
-                self._retry_by_endpoint.pop(free_indexes.pop(0), None)
+                self._retry_state_by_index.pop(free_indexes.pop(0), None)
             else:
                 known_addresses.append(address)
         self.addresses = tuple(known_addresses)
@@ -103,7 +105,7 @@ class Endpoints:
         A watch sees a write sooner if both use the same node.
         """
         if self.leader_index is not None and (
-            (is_idle and self._last_write_ms < IDLE_WRITE_LATENCY_MS)
+            (is_idle and self._last_write_latency_ms < IDLE_WRITE_LATENCY_MAX_MS)
             if is_write
             else now < self._read_from_leader_until
         ):
@@ -118,33 +120,36 @@ class Endpoints:
         `is_leader_shortcut` means that it was chosen only because it is the leader.
         """
         if is_write:
-            self._last_write_ms = latency_ms
+            self._last_write_latency_ms = latency_ms
         if not is_leader_shortcut:
             self.preferred_index = index
         elif is_write:
-            self._read_from_leader_until = now + REPLICATION_LAG_MS
+            self._read_from_leader_until = now + READ_FROM_LEADER_WINDOW_MS
 
     def next_available(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""
-        if not self._retry_by_endpoint:
+        if not self._retry_state_by_index:
             return index
         for offset in range(len(self.addresses)):
-            candidate = (index + offset) % len(self.addresses)
-            retry_at, backoff_ms = self._retry_by_endpoint.get(candidate, (0.0, 0))
+            candidate_index = (index + offset) % len(self.addresses)
+            retry_at, backoff_ms = self._retry_state_by_index.get(candidate_index, (0.0, 0))
             if now >= retry_at:
                 if backoff_ms:
-                    self._retry_by_endpoint[candidate] = (now + backoff_ms, min(2 * backoff_ms, RETRY_MAX_MS))
-                return candidate
+                    self._retry_state_by_index[candidate_index] = (
+                        now + backoff_ms,
+                        min(2 * backoff_ms, RETRY_BACKOFF_MAX_MS),
+                    )
+                return candidate_index
         return None
 
     @property
     def retry_at(self) -> float:
         """When an endpoint that is down may be tried again."""
-        return min((retry_at for retry_at, _ in self._retry_by_endpoint.copy().values()), default=0.0)
+        return min((retry_at for retry_at, _ in self._retry_state_by_index.copy().values()), default=0.0)
 
     def mark_down(self, index: int, now: float) -> None:
         """Mark an endpoint as down. New requests start at the next endpoint."""
-        self._retry_by_endpoint.setdefault(index, (now + RETRY_MIN_MS, 2 * RETRY_MIN_MS))
+        self._retry_state_by_index.setdefault(index, (now + RETRY_BACKOFF_MIN_MS, 2 * RETRY_BACKOFF_MIN_MS))
         self.deprioritize(index)
 
     def deprioritize(self, index: int) -> None:
@@ -157,7 +162,7 @@ class Endpoints:
     def mark_up(self, index: int) -> None:
         """Record that an endpoint has responded."""
         self.has_responded = True
-        self._retry_by_endpoint.pop(index, None)
+        self._retry_state_by_index.pop(index, None)
 
 
 def _is_address(address: str) -> bool:

@@ -42,13 +42,13 @@ DEFAULT_KEY_FILE = os.path.expanduser("~/.config/danube-raft/key")  # noqa: PTH1
 
 GREETING_TIMEOUT_MS = 200
 """How long to wait for a port's greeting. It can be short, because the port has just accepted a connection."""
-_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
-"""The start of a ZMTP 3.0 greeting. The peer's greeting contains its mechanism at the offsets in `_MECHANISM`."""
-_MECHANISM = slice(12, 32)
-HANDSHAKE_FAILED = (
+_ZMTP_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
+"""The start of a ZMTP 3.0 greeting. The peer's greeting has its mechanism at `_GREETING_MECHANISM_SLICE`."""
+_GREETING_MECHANISM_SLICE = slice(12, 32)
+HANDSHAKE_FAILED_EVENTS = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-_ZAP_UNKNOWN_KEY = 400
+_ZAP_STATUS_UNKNOWN_KEY = 400
 """The status with which a node rejects an unknown access key (ZAP, RFC 27)."""
 
 
@@ -69,11 +69,11 @@ class Keyring:
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
         self._key_arguments = key, key_file
-        user_keys, self._source = run_shielded(load_keys, key, key_file)
+        user_keys, self._key_source = run_shielded(load_keys, key, key_file)
         self._user_secret = user_keys[0].secret if user_keys else b""
         """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
         another key could be applied twice."""
-        self._keys = self._to_curve_keys(user_keys) or [None]
+        self._curve_keys = self._to_curve_keys(user_keys) or [None]
         """None stands for an unencrypted connection."""
         self._next_key_by_endpoint: dict[str, CurveKey | None] = {}
 
@@ -82,80 +82,86 @@ class Keyring:
         raise TypeError("a store cannot be pickled: open a new store in the other process")
 
     def _to_curve_keys(self, user_keys: Sequence[UserKey]) -> list[CurveKey | None]:
-        public, secret = (
+        public_key, secret_key = (
             credentials.public_key(self._user_secret).encode() if user_keys else b"",
             z85.encode(self._user_secret),
         )
-        return [CurveKey(z85.encode(key.port), public, secret) for key in user_keys if key.secret == self._user_secret]
+        return [
+            CurveKey(z85.encode(key.port), public_key, secret_key)
+            for key in user_keys
+            if key.secret == self._user_secret
+        ]
 
     def key_for(self, endpoint: str) -> CurveKey | None:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
-        return self._next_key_by_endpoint.get(endpoint, self._keys[0])
+        return self._next_key_by_endpoint.get(endpoint, self._curve_keys[0])
 
-    def diagnose_handshake(self, endpoint: str, address: str, key: CurveKey | None, status: int) -> str:
+    def diagnose_handshake(self, endpoint: str, address: str, key: CurveKey | None, zap_status: int) -> str:
         """Return why the handshake with this key failed, or an empty string if a retry may succeed.
 
-        `status` is the node's ZAP status. If it is 0, this method probes the literal `address` and may block briefly.
+        If the node's `zap_status` is 0, this method probes the literal `address` and may block briefly.
         """
-        if status == _ZAP_UNKNOWN_KEY:
+        if zap_status == _ZAP_STATUS_UNKNOWN_KEY:
             reason = (
-                f"rejected the access key ({self._source}): it was removed, or belongs to another cluster; an admin "
-                "can generate a new key: danube-raft user key add USER HOLDER"
+                f"rejected the access key ({self._key_source}): it was removed, or belongs to another cluster; "
+                "an admin can generate a new key: danube-raft user key add USER HOLDER"
             )
         else:
-            reason = "" if status else self._describe_mismatch(address, key)
+            reason = "" if zap_status else self._describe_auth_mismatch(address, key)
         if not reason:
             return ""
         with contextlib.suppress(ConfigInvalid):
             user_keys, _ = load_keys(*self._key_arguments)
-            self._keys = self._to_curve_keys(user_keys) or self._keys
-        keys = self._keys
+            self._curve_keys = self._to_curve_keys(user_keys) or self._curve_keys
+        keys = self._curve_keys
         self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]
         return f"{endpoint} {reason}"
 
-    def _describe_mismatch(self, address: str, key: CurveKey | None) -> str:
-        mechanism = _probe_mechanism(address)
+    def _describe_auth_mismatch(self, address: str, key: CurveKey | None) -> str:
+        mechanism = _probe_security_mechanism(address)
         if mechanism == b"CURVE" and key is None:
             return f"requires an access key: set {KEY_FILE_ENV_VAR} or --key-file"
         if mechanism == b"CURVE" and key is not None and not _rejects_unknown_key(address, key.server):
             return (
-                f"failed to authenticate as a node of the cluster that {self._source} is for: check that this is a "
+                f"failed to authenticate as a node of the cluster that {self._key_source} is for: check that this is a "
                 "client port (default 7750), not a Raft port (7650). Otherwise the access key belongs to another "
                 "cluster, or the cluster key was rotated; an admin can generate a new one: danube-raft user key add "
                 "USER HOLDER"
             )
         if mechanism == b"NULL" and key is not None:
             return (
-                f"does not use access keys, but this client has one ({self._source}) and will not connect unencrypted; "
-                f"to use none, set {KEY_FILE_ENV_VAR} or --key-file to ''"
+                f"does not use access keys, but this client has one ({self._key_source}) and will not connect "
+                f"unencrypted; to use none, set {KEY_FILE_ENV_VAR} or --key-file to ''"
             )
         return ""
 
 
-def _probe_mechanism(address: str) -> bytes:
+def _probe_security_mechanism(address: str) -> bytes:
     """Return the ZMTP mechanism of a port (`CURVE` or `NULL`), or empty bytes if no node responds."""
     host, _, port = address.rpartition(":")
     greeting = b""
     with contextlib.suppress(OSError):
         socket_address = host.strip("[]"), int(port)
         with socket.create_connection(socket_address, GREETING_TIMEOUT_MS / 1000) as connection:
-            connection.sendall(_GREETING)
-            while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
-                greeting += part
-    return greeting[_MECHANISM].rstrip(b"\0")
+            connection.sendall(_ZMTP_GREETING)
+            while len(greeting) < _GREETING_MECHANISM_SLICE.stop and (
+                chunk := connection.recv(_GREETING_MECHANISM_SLICE.stop)
+            ):
+                greeting += chunk
+    return greeting[_GREETING_MECHANISM_SLICE].rstrip(b"\0")
 
 
 def _rejects_unknown_key(address: str, server_key: bytes) -> bool:
     """Whether the port rejects a random key as unknown, which only a port with the key `server_key` can do."""
-    with zmq.Context() as context, context.socket(zmq.DEALER) as probe:
-        probe.linger = 0
-        probe.ipv6 = address.startswith("[")
-        probe.curve_publickey, probe.curve_secretkey = zmq.curve_keypair()
-        probe.curve_serverkey = server_key
-        with probe.get_monitor_socket(HANDSHAKE_FAILED) as monitor:
-            probe.connect(f"tcp://{address}")
+    with zmq.Context() as context, context.socket(zmq.DEALER) as probe_socket:
+        probe_socket.linger = 0
+        probe_socket.ipv6 = address.startswith("[")
+        probe_socket.curve_publickey, probe_socket.curve_secretkey = zmq.curve_keypair()
+        probe_socket.curve_serverkey = server_key
+        with probe_socket.get_monitor_socket(HANDSHAKE_FAILED_EVENTS) as monitor:
+            probe_socket.connect(f"tcp://{address}")
             event = monitor.poll(GREETING_TIMEOUT_MS) and int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
-            probe.disable_monitor()
+            probe_socket.disable_monitor()
         return event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
 
 
@@ -167,18 +173,18 @@ def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[Us
     """
     if key is not None and key_file is not None:
         raise InvalidArgument("key and key_file are mutually exclusive")
-    source = "the given key"
+    key_source = "the given key"
     if key is None and key_file is None:
-        source, key = KEY_ENV_VAR, os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
+        key_source, key = KEY_ENV_VAR, os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
         key_file = os.environ.get(KEY_FILE_ENV_VAR)
     if key is not None:
-        return credentials.parse_keys(key, UserKey, source), source
+        return credentials.parse_keys(key, UserKey, key_source), key_source
     if key_file is None:
         if not os.access(DEFAULT_KEY_FILE, os.F_OK):
             return (), ""
         key_file = DEFAULT_KEY_FILE
-    source = _normalize_path(str(key_file))
-    return credentials.read_file(source, UserKey) if source else (), source
+    key_source = _normalize_path(str(key_file))
+    return credentials.read_file(key_source, UserKey) if key_source else (), key_source
 
 
 def _normalize_path(path: str) -> str:

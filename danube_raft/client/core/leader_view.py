@@ -2,7 +2,7 @@
 
 A handle long-polls one node with `leadership_poll`. The node responds as soon as its term or leader differs from the
 values in the request, so changes are reported immediately. If the connection is lost, or the last response is older
-than VALIDITY_MS, the leader is unknown. The last known term is kept.
+than STATE_VALIDITY_MS, the leader is unknown. The last known term is kept.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from danube_raft.wire.codec import WireArray
 
 LONG_POLL_MS = 2_000
 """A node replies to a poll after this time, even if nothing has changed."""
-VALIDITY_MS = 3_000
+STATE_VALIDITY_MS = 3_000
 """A reply is valid for this long. The reply to the next poll must come within this time."""
 RETRY_DELAY_MS = 100
 """Pause after a poll that failed."""
@@ -41,7 +41,7 @@ class LeaderView:
 
     def __init__(self, endpoint: str, owner: OwnerProcess) -> None:
         (self._endpoint,) = Endpoints((endpoint,)).addresses
-        self._owner = owner
+        self._owner_process = owner
         self._closed = False
         self._last_state = Leadership(False, None, None, 0)
         self._valid_until = 0.0
@@ -78,14 +78,14 @@ class LeaderView:
     @property
     def _is_stopped(self) -> bool:
         """Whether polling has stopped, because the handle is closed or this process is a forked child."""
-        return self._closed or self._owner.is_forked
+        return self._closed or self._owner_process.is_forked
 
-    def _state_if_changed(self, known: Leadership) -> Leadership | None:
-        """The state, if it differs from `known`."""
+    def _state_if_changed(self, known_state: Leadership) -> Leadership | None:
+        """The state, if it differs from `known_state`."""
         state = self.state
-        return None if self._is_stopped or state == known else state
+        return None if self._is_stopped or state == known_state else state
 
-    def _build_poll(self) -> tuple[Endpoints, str, WireArray]:
+    def _build_poll_request(self) -> tuple[Endpoints, str, WireArray]:
         """The next poll: its endpoint, operation and arguments."""
         op = LeadershipPollOp(
             known_term=self._last_state.term,
@@ -94,13 +94,13 @@ class LeaderView:
         )
         return Endpoints((self._endpoint,)), op.declaration.name, op.to_wire()
 
-    def _apply_poll(self, poll: Call | None) -> None:
+    def _apply_poll_result(self, poll_call: Call | None) -> None:
         """Process the reply to a poll. Without a reply, the leader is unknown."""
-        if poll is None or poll.result is None:
+        if poll_call is None or poll_call.result is None:
             self._valid_until = 0.0
             return
-        result = LeadershipPollOp.read_result(poll.result)
+        result = LeadershipPollOp.read_result(poll_call.result)
         self._last_state = Leadership(
-            result.leader_id == poll.node_id, result.leader_id or None, poll.node_id, result.term
+            result.leader_id == poll_call.node_id, result.leader_id or None, poll_call.node_id, result.term
         )
-        self._valid_until = now_ms() + VALIDITY_MS
+        self._valid_until = now_ms() + STATE_VALIDITY_MS

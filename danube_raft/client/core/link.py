@@ -31,7 +31,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import zmq
 import zmq.backend
 
-from danube_raft.client.core.keyring import HANDSHAKE_FAILED, CurveKey, Keyring
+from danube_raft.client.core.keyring import HANDSHAKE_FAILED_EVENTS, CurveKey, Keyring
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
@@ -43,22 +43,22 @@ SOCKETS_MAX = 16_384
 """Maximum number of sockets per client, including those of its watches."""
 DEAD_PEER_TIMEOUT_MS = 4_000
 """A connection is considered lost when its peer has been unreachable for this long."""
-CONNECT_MAX_MS = 2_000
+TCP_CONNECT_TIMEOUT_MS = 2_000
 """If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
 system would keep trying for minutes, at increasing intervals."""
-NEVER_RECONNECT_MS = 2**31 - 1
+RECONNECT_INTERVAL_MAX_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 
-_LOST_EVENTS = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+_CONNECTION_LOST_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
 _POLLIN = int(zmq.POLLIN)
 """A plain integer, because operations on pyzmq's flags are slow."""
 
-_link_ids = itertools.count()
+_link_id_counter = itertools.count()
 """Each link has an inproc address for its events."""
 
-_EVENT = struct.Struct("=hi")
+_MONITOR_EVENT_STRUCT = struct.Struct("=hi")
 """The first frame of a monitor's message: the event and its value."""
 
 Connect: TypeAlias = Callable[[str], "Link"]
@@ -67,13 +67,13 @@ HandshakeDiagnosis: TypeAlias = Callable[[], str]
 """Diagnoses a failed handshake (`Keyring.diagnose_handshake`). It may block briefly."""
 
 
-_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """Preferably a clock that advances during system suspend, as a lease's TTL does. Windows has neither clock."""
 
 
 def now_ms() -> float:
     """Monotonic milliseconds."""
-    return (time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)) * 1000.0
+    return (time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)) * 1000.0
 
 
 def poll_timeout_ms(remaining_ms: float) -> int:
@@ -123,7 +123,7 @@ def open_context() -> zmq.Context[Any]:
     return context
 
 
-def _read_events(socket: zmq.Socket[bytes]) -> int:
+def _read_poll_flags(socket: zmq.Socket[bytes]) -> int:
     """Return the socket's readiness as POLLIN and POLLOUT flags. Reading it also re-arms the socket's descriptor."""
     return int(socket.getsockopt(zmq.EVENTS))
 
@@ -154,23 +154,23 @@ class _Socket(zmq.Socket[bytes]):
         super().close()
 
 
-def open_dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
+def open_dealer(context: zmq.Context[Any], curve_key: CurveKey | None) -> zmq.Socket[bytes]:
     """Create an unconnected DEALER with the standard client options. Without a key, it is unencrypted.
 
     Raises Overloaded if the process cannot open another socket.
     """
     socket = _Socket()
-    _configure_dealer(socket, context, key)
+    _configure_dealer(socket, context, curve_key)
     return socket
 
 
-def _configure_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | None) -> None:
+def _configure_dealer(socket: _Socket, context: zmq.Context[Any], curve_key: CurveKey | None) -> None:
     socket.open(context, zmq.DEALER)
     socket.linger = 0
     socket.setsockopt(zmq.IMMEDIATE, 1)
     enable_keepalive(socket, DEAD_PEER_TIMEOUT_MS)
-    if key is not None:
-        socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = key
+    if curve_key is not None:
+        socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = curve_key
 
 
 def _socket_limit_error(error: zmq.ZMQError | RuntimeError) -> Overloaded:
@@ -189,14 +189,14 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         self._keyring = keyring
-        self._key = keyring.key_for(endpoint)
+        self._curve_key = keyring.key_for(endpoint)
         self._is_resolving = not is_ip_address(endpoint)
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed."""
         self.socket = _Socket()
         self.monitor = _Socket()
         """Receives the result of name resolution, and then the connection's events."""
-        self._registry = set() if registry is None else registry
+        self._open_link_registry = set() if registry is None else registry
         if registry is not None:
             registry.add(self)
         try:
@@ -206,13 +206,13 @@ class Link:
             raise
 
     def _open(self, context: zmq.Context[Any]) -> None:
-        _configure_dealer(self.socket, context, self._key)
-        self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_RECONNECT_MS)
-        self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
+        _configure_dealer(self.socket, context, self._curve_key)
+        self.socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MAX_MS)
+        self.socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT_MS)
         self.monitor.open(context, zmq.PULL)
-        monitor_address = f"inproc://link-{next(_link_ids)}"
+        monitor_address = f"inproc://link-{next(_link_id_counter)}"
         try:
-            self.socket.monitor(monitor_address, _LOST_EVENTS)
+            self.socket.monitor(monitor_address, _CONNECTION_LOST_EVENTS)
             self.monitor.connect(monitor_address)
         except zmq.ZMQError as error:
             raise _socket_limit_error(error) from None
@@ -240,7 +240,7 @@ class Link:
     @property
     def is_connected(self) -> bool:
         """Whether a message can be sent now."""
-        return bool(_read_events(self.socket) & zmq.POLLOUT)
+        return bool(_read_poll_flags(self.socket) & zmq.POLLOUT)
 
     @property
     def is_lost(self) -> bool:
@@ -248,22 +248,22 @@ class Link:
 
         The first read of this property after name resolution starts connecting.
         """
-        if self._is_resolving and _read_events(self.monitor) & zmq.POLLIN:
+        if self._is_resolving and _read_poll_flags(self.monitor) & zmq.POLLIN:
             self._is_resolving = False
             self._address = self.monitor.recv_multipart()[-1].decode()
             if self._address:
                 self._connect()
-        return not self._address or (not self._is_resolving and bool(_read_events(self.monitor) & zmq.POLLIN))
+        return not self._address or (not self._is_resolving and bool(_read_poll_flags(self.monitor) & zmq.POLLIN))
 
     def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
-        if self._is_resolving or not _read_events(self.monitor) & _POLLIN:
+        if self._is_resolving or not _read_poll_flags(self.monitor) & _POLLIN:
             return None
-        event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
-        if not event & HANDSHAKE_FAILED:
+        event, event_value = _MONITOR_EVENT_STRUCT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+        if not event & HANDSHAKE_FAILED_EVENTS:
             return None
-        status = value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
-        return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._key, status)
+        zap_status = event_value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
+        return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._curve_key, zap_status)
 
     def wait_connected(self, deadline: float) -> bool:
         """Block until the connection is established, refused or lost, or until `deadline`. Returns `is_connected`."""
@@ -274,10 +274,10 @@ class Link:
             poller.poll(poll_timeout_ms(deadline - now_ms()))
         return self.is_connected
 
-    def is_ready(self, flags: int) -> bool:
-        """Whether a wait for `flags` is over. Reads the state of both sockets, which re-arms both descriptors."""
+    def is_ready(self, poll_flags: int) -> bool:
+        """Whether a wait for `poll_flags` is over. Reads the state of both sockets, which re-arms both descriptors."""
         is_lost = self.is_lost
-        return bool(_read_events(self.socket) & flags) or is_lost
+        return bool(_read_poll_flags(self.socket) & poll_flags) or is_lost
 
     def descriptors(self) -> tuple[int, ...]:
         """The descriptors for an event loop.
@@ -303,7 +303,7 @@ class Link:
 
         This avoids `zmq.Again`, because pyzmq for Python 3.12 and later discards an interrupt while it raises an error.
         """
-        if not is_readable and not _read_events(self.socket) & _POLLIN:
+        if not is_readable and not _read_poll_flags(self.socket) & _POLLIN:
             return None
         try:
             return self.socket.recv(zmq.NOBLOCK)
@@ -316,7 +316,7 @@ class Link:
             self.socket.disable_monitor()
         self.socket.close(linger=linger_ms)
         self.monitor.close(linger=0)
-        self._registry.discard(self)
+        self._open_link_registry.discard(self)
 
 
 class Connector:
@@ -350,7 +350,7 @@ YIELD_TO_LOOP = Wait(0.0)
 ITEMS_PER_YIELD = 500
 """Events or records to process before yielding to other tasks. A batch takes a few milliseconds."""
 
-GIL_HANDOFF_S = 0.000_01
+GIL_HANDOFF_SLEEP_S = 0.000_01
 
 
 @types.coroutine
@@ -361,7 +361,7 @@ def yield_control() -> Generator[None, None, None]:
     it before the other thread wakes up, which restarts that thread's wait. A short sleep lets the other thread acquire
     it.
     """
-    sleep(GIL_HANDOFF_S)
+    sleep(GIL_HANDOFF_SLEEP_S)
     yield
 
 

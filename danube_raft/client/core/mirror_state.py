@@ -67,24 +67,24 @@ class MirrorContents:
         """Approximate memory usage of the records."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
-        _LIVE_CONTENTS.add(ref(self, _LIVE_CONTENTS.discard))
+        _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
 
     async def replace(self, records: Sequence[Record], revision: int) -> list[Event]:
         """Replace the contents with a new listing, and return the differences as events."""
         listed_keys: set[str] = set()
         changed_records: list[Record] = []
         tombstones: list[Record] = []
-        for count, record in enumerate(records, 1):
+        for visited_count, record in enumerate(records, 1):
             listed_keys.add(record.key)
             if self.records.get(record.key) != record:
                 changed_records.append(record)
-            if count % ITEMS_PER_YIELD == 0:
+            if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
-        for count, key in enumerate(self.keys, 1):
+        for visited_count, key in enumerate(self.keys, 1):
             old_record = self.records.get(key)
             if old_record is not None and key not in listed_keys:
                 tombstones.append(replace(old_record, raw=None, mod_revision=revision, lease=0))
-            if count % ITEMS_PER_YIELD == 0:
+            if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
         return await self.apply(chain(tombstones, changed_records), revision)
 
@@ -97,41 +97,41 @@ class MirrorContents:
         events: list[Event] = []
         added_keys: list[str] = []
         deleted_keys: list[str] = []
-        size = self.size_bytes
-        for count, record in enumerate(changed_records, 1):
-            key, raw = record.key, record.raw
-            previous = self.records.get(key)
-            if previous is not None:
-                size -= previous.memory_bytes
-            if raw is not None:
+        new_size_bytes = self.size_bytes
+        for visited_count, record in enumerate(changed_records, 1):
+            key, raw_value = record.key, record.raw
+            previous_record = self.records.get(key)
+            if previous_record is not None:
+                new_size_bytes -= previous_record.memory_bytes
+            if raw_value is not None:
                 changes[key] = record
-                size += record.memory_bytes
-                if previous is None:
+                new_size_bytes += record.memory_bytes
+                if previous_record is None:
                     added_keys.append(key)
             else:
                 changes[key] = None
-                if previous is not None:
+                if previous_record is not None:
                     deleted_keys.append(key)
             if self.builds_events:
-                events.append(Event(DELETE if raw is None else PUT, record, previous))
-            if count % ITEMS_PER_YIELD == 0:
+                events.append(Event(DELETE if raw_value is None else PUT, record, previous_record))
+            if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
-        if size > self.max_bytes:
+        if new_size_bytes > self.max_bytes:
             raise memory_limit_error(self.prefix, self.max_bytes)
 
         def commit() -> None:
             if self.error is None:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
-                self.size_bytes, self.revision = size, revision
+                self.size_bytes, self.revision = new_size_bytes, revision
 
-        async for batch in _iter_batches(added_keys):
-            await self._run_locked(partial(self._add_keys, batch))
+        async for key_batch in _iter_batches(added_keys):
+            await self._run_locked(partial(self._add_keys, key_batch))
         await self._run_locked(commit)
         if self.error is not None:
             return []
-        async for batch in _iter_batches(deleted_keys):
-            await self._run_locked(partial(self._remove_keys, batch))
+        async for key_batch in _iter_batches(deleted_keys):
+            await self._run_locked(partial(self._remove_keys, key_batch))
         return events
 
     async def _run_locked(self, update: Callable[[], None]) -> None:
@@ -174,12 +174,12 @@ async def _iter_batches(keys: list[str]) -> AsyncIterator[list[str]]:
         yield keys[offset : offset + ITEMS_PER_YIELD]
 
 
-_LIVE_CONTENTS: set[ref[MirrorContents]] = set()
+_LIVE_CONTENTS_REFS: set[ref[MirrorContents]] = set()
 """Not a WeakSet, whose callback is Python code in which an interrupt would be lost."""
 
 
 def _after_fork() -> None:
-    for reference in list(_LIVE_CONTENTS):
+    for reference in list(_LIVE_CONTENTS_REFS):
         if (contents := reference()) is not None:
             contents.detach_after_fork()
 

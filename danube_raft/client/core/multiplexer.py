@@ -25,7 +25,7 @@ from danube_raft.wire.client import R_REQUEST_ID, unpack_replies
 FRAME_BYTES_MAX = 1 << 20
 FRAME_REQUESTS_MAX = 1_000
 """Limits of one frame. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
-RECEIVES_MAX = 64
+FRAMES_PER_RECEIVE_MAX = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
 
@@ -70,47 +70,47 @@ class PendingCall:
 class Multiplexer:
     """Drives calls to their end.
 
-    `prepare(endpoint)` is called for each attempt: it opens a link if necessary, and may raise Rejected.
+    `ensure_link(endpoint)` is called for each attempt: it opens a link if necessary, and may raise Rejected.
     """
 
-    def __init__(self, prepare: Callable[[str], object]) -> None:
+    def __init__(self, ensure_link: Callable[[str], object]) -> None:
         self.pending_calls: dict[int, PendingCall] = {}
         """By number, in starting order. The simulator needs a deterministic order."""
         self.queues: dict[str, dict[PendingCall, bytes]] = {}
         """By endpoint: the requests that wait to be sent."""
-        self._prepare = prepare
-        self._by_request_id: dict[int, PendingCall] = {}
-        self._timers: list[tuple[float, int]] = []
+        self._ensure_link = ensure_link
+        self._calls_by_request_id: dict[int, PendingCall] = {}
+        self._timer_heap: list[tuple[float, int]] = []
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
-        self._call_ids = itertools.count(1)
+        self._call_id_counter = itertools.count(1)
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
-        pending.call_id = next(self._call_ids)
+        pending.call_id = next(self._call_id_counter)
         self.pending_calls[pending.call_id] = pending
-        self._advance(pending, now)
+        self._advance_call(pending, now)
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
         if self.pending_calls.pop(pending.call_id, None) is not None:
             self._dequeue(pending)
             for request_id in pending.request_ids:
-                del self._by_request_id[request_id]
+                del self._calls_by_request_id[request_id]
 
     def abort(self, message: str) -> None:
         """Fail all calls: as Uncertain if a write may be applied, otherwise as Rejected."""
         for pending in list(self.pending_calls.values()):
-            self._complete(pending, pending.call.classify_local_error(Rejected(message)))
+            self._complete_call(pending, pending.call.classify_local_error(Rejected(message)))
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
         queue = self.queues.get(link.endpoint)
         while queue and link.is_connected:
             frame: dict[PendingCall, bytes] = {}
-            size = 0
+            frame_bytes = 0
             for pending, body in queue.items():
-                size += len(body)
-                if frame and (size > FRAME_BYTES_MAX or len(frame) == FRAME_REQUESTS_MAX):
+                frame_bytes += len(body)
+                if frame and (frame_bytes > FRAME_BYTES_MAX or len(frame) == FRAME_REQUESTS_MAX):
                     break
                 frame[pending] = body
             if not link.send(b"".join(frame.values())):
@@ -120,16 +120,16 @@ class Multiplexer:
                 del queue[pending]
                 pending.queue = None
                 pending.call.on_sent(now)
-                self._schedule(pending, pending.call.wait_until)
+                self._schedule_timer(pending, pending.call.wait_until)
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
-        for _ in range(RECEIVES_MAX):
+        for _ in range(FRAMES_PER_RECEIVE_MAX):
             body = link.receive()
             if body is None:
                 return True
             try:
-                self._deliver(body, now_ms())
+                self._deliver_replies(body, now_ms())
             except codec.Malformed:
                 # No node is at this endpoint. The attempts time out, and the next endpoint gets them.
                 continue
@@ -156,7 +156,7 @@ class Multiplexer:
     @property
     def wake_at(self) -> float:
         """When to call `expire`; infinite if there is no timer."""
-        timers = self._timers
+        timers = self._timer_heap
         while timers:
             timer_at, call_id = timers[0]
             if call_id in self.pending_calls:
@@ -168,7 +168,7 @@ class Multiplexer:
         """Retry or fail the calls that are due."""
         due_calls = []
         while self.wake_at <= now:
-            timer_at, call_id = heappop(self._timers)
+            timer_at, call_id = heappop(self._timer_heap)
             pending = self.pending_calls.get(call_id)
             if pending is not None and pending.timer_at == timer_at:
                 pending.timer_at = math.inf
@@ -176,71 +176,71 @@ class Multiplexer:
                     due_calls.append(pending)
         for pending in due_calls:
             if pending.due_at > now:
-                self._schedule(pending, pending.due_at)
+                self._schedule_timer(pending, pending.due_at)
             elif pending.queue is not None:
                 self._dequeue(pending)
                 self._on_unreachable(pending, now, "")
             else:
-                self._advance(pending, now)
+                self._advance_call(pending, now)
 
-    def _deliver(self, body: bytes, now: float) -> None:
+    def _deliver_replies(self, body: bytes, now: float) -> None:
         for reply in unpack_replies(body):
-            pending = self._by_request_id.get(reply[R_REQUEST_ID])
+            pending = self._calls_by_request_id.get(reply[R_REQUEST_ID])
             if pending is None:
                 continue
             try:
                 pending.call.receive(reply, now)
             except DanubeRaftError as error:
-                self._complete(pending, error)
+                self._complete_call(pending, error)
                 continue
             if pending.call.result is not None:
-                self._complete(pending, None)
+                self._complete_call(pending, None)
             elif pending.queue is None and not pending.is_parked:
-                self._advance(pending, now)
+                self._advance_call(pending, now)
 
-    def _advance(self, pending: PendingCall, now: float) -> None:
+    def _advance_call(self, pending: PendingCall, now: float) -> None:
         call = pending.call
         try:
             attempt = call.next_attempt(now)
         except DanubeRaftError as error:
-            self._complete(pending, error)
+            self._complete_call(pending, error)
             return
         if attempt is None:
-            self._schedule(pending, call.wait_until)
+            self._schedule_timer(pending, call.wait_until)
             return
         endpoint, body, connect_deadline, request_id = attempt
         try:
-            self._prepare(endpoint)
+            self._ensure_link(endpoint)
         except Rejected as error:
-            self._complete(pending, call.classify_local_error(error))
+            self._complete_call(pending, call.classify_local_error(error))
             return
         pending.endpoint = endpoint
-        self._by_request_id[request_id] = pending
+        self._calls_by_request_id[request_id] = pending
         pending.request_ids.append(request_id)
         pending.queue = self.queues.setdefault(endpoint, {})
         pending.queue[pending] = body
-        self._schedule(pending, connect_deadline)
+        self._schedule_timer(pending, connect_deadline)
 
     def _on_unreachable(self, pending: PendingCall, now: float, auth_failure: str) -> None:
         try:
             pending.call.on_unreachable(pending.endpoint, now, auth_failure)
         except DanubeRaftError as error:
-            self._complete(pending, error)
+            self._complete_call(pending, error)
         else:
-            self._advance(pending, now)
+            self._advance_call(pending, now)
 
-    def _schedule(self, pending: PendingCall, due_at: float) -> None:
+    def _schedule_timer(self, pending: PendingCall, due_at: float) -> None:
         pending.due_at = due_at
         if due_at < pending.timer_at:
             pending.timer_at = due_at
-            heappush(self._timers, (due_at, pending.call_id))
+            heappush(self._timer_heap, (due_at, pending.call_id))
 
     def _dequeue(self, pending: PendingCall) -> None:
         if pending.queue is not None:
             pending.queue.pop(pending, None)
             pending.queue = None
 
-    def _complete(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
+    def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
         self.cancel(pending)
         pending.error = error
         pending.on_done(pending)

@@ -99,7 +99,7 @@ Progress = Callable[[MemberChangeProgress], object]
 
 _NO_OPTION = MetaOptions.NONE
 """A constant, because looking up a member of an enum is slow."""
-CHANGE_POLL_INTERVAL_MS = 50
+MEMBER_CHANGE_POLL_INTERVAL_MS = 50
 """Polling interval of a membership change."""
 
 
@@ -128,21 +128,21 @@ def build_request(op: Operation[ResultT], convert: Callable[[ResultT], T], min_a
     return Request(op.declaration.name, op.to_wire(min_args), lambda values: convert(op.read_result(values)))
 
 
-def without_result(op: Operation[Any]) -> Request[None]:
+def build_request_without_result(op: Operation[Any]) -> Request[None]:
     """Build the request for an operation whose result the caller does not need."""
     return Request(op.declaration.name, op.to_wire(), lambda _: None)
 
 
 def estimate_size(fields: Sequence[Any]) -> int:
     """The approximate size of arguments or results in bytes."""
-    size = 8 * len(fields)
+    size_bytes = 8 * len(fields)
     for field in fields:
         field_type = type(field)
         if field_type is bytes or field_type is str:
-            size += len(field)
+            size_bytes += len(field)
         elif field_type is tuple:
-            size += estimate_size(field)
-    return size
+            size_bytes += estimate_size(field)
+    return size_bytes
 
 
 def check_option(option: MetaOptions) -> None:
@@ -199,12 +199,12 @@ def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
     """Renew leases."""
 
     def convert(result: LeaseKeepAliveResult) -> tuple[int, ...]:
-        missing = [lease for lease, ttl_ms in zip(leases, result.ttls_ms, strict=True) if not ttl_ms]
-        if missing:
+        missing_leases = [lease for lease, ttl_ms in zip(leases, result.ttls_ms, strict=True) if not ttl_ms]
+        if missing_leases:
             raise LeaseNotFound(
-                f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing))}"
-                + ("; all others were renewed" if len(missing) < len(leases) else ""),
-                missing,
+                f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing_leases))}"
+                + ("; all others were renewed" if len(missing_leases) < len(leases) else ""),
+                missing_leases,
             )
         return result.ttls_ms
 
@@ -249,7 +249,9 @@ def next_lease_page_start(first_id: int, page: list[LeaseInfo]) -> int | None:
     """
     if page:
         return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
-    return next((start for start in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < start), None)
+    return next(
+        (next_first_id for next_first_id in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < next_first_id), None
+    )
 
 
 def is_end_of_leases(first_id: int, error: Rejected) -> bool:
@@ -263,9 +265,9 @@ def encode_lock_value(codec: Codec, value: Any) -> bytes:
     return b"" if value is None and codec is not JSON else codec.encode(value)
 
 
-def lock(name: str, lease: int, wait_ms: int, data: bytes) -> Request[QueuePosition]:
+def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[QueuePosition]:
     """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
-    op = LockOp(name=name, lease=lease, wait_ms=wait_ms, value=data)
+    op = LockOp(name=name, lease=lease, wait_ms=wait_ms, value=encoded_value)
     return build_request(op, lambda result: QueuePosition(result.fencing_token, result.queue_position), min_args=4)
 
 
@@ -298,7 +300,7 @@ def users_prefix(status: NodeStatus) -> str:
 
 def empty_read() -> Request[None]:
     """Send an empty read, to obtain the store revision that every reply carries."""
-    return without_result(EMPTY_RANGE_READ)
+    return build_request_without_result(EMPTY_RANGE_READ)
 
 
 def list_records(codec: Codec, query: RangeOp, max_items: int | None = None) -> Request[ResultPage[Record]]:
@@ -330,11 +332,11 @@ def _list_page(
 
     def convert(result: PageResultT) -> ResultPage[T]:
         items = convert_items(result)[:max_items]
-        remaining = None if max_items is None else max_items - len(items)
-        if result.token is None or remaining == 0:
+        remaining_items = None if max_items is None else max_items - len(items)
+        if result.token is None or remaining_items == 0:
             return ResultPage(items, result.revision, None)
         next_op = cast("PagedOp", op)._replace(token=result.token, revision=result.revision)
-        next_request = _list_page(cast("Operation[PageResultT]", next_op), convert_items, remaining)
+        next_request = _list_page(cast("Operation[PageResultT]", next_op), convert_items, remaining_items)
         return ResultPage(items, result.revision, next_request)
 
     return build_request(op, convert)
@@ -409,7 +411,7 @@ def _format_node(node: NodeName | None) -> str:
     return text
 
 
-def follow_up_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeMembersOp:
+def next_member_change_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeMembersOp:
     """Return the operation to send after this response.
 
     If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
@@ -418,7 +420,7 @@ def follow_up_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeM
     return op if op.node or not response["node_id"] else op._replace(node=str(response["node_id"]))
 
 
-def change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Uncertain:
+def member_change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Uncertain:
     """Return the error for a membership change that is incomplete at its deadline."""
     return Uncertain(
         f"membership change not done within {timeout_ms} ms: {response['raft_addr']}: {response['waiting']}. The "
@@ -447,7 +449,7 @@ def password_request(
         if not data:
             raise InvalidArgument("the password must not be empty")
         password_hash = hash_password(data)
-    return without_result(
+    return build_request_without_result(
         op_class(name=name, password_hash=password_hash, secret=secrets.token_bytes(arguments.SECRET_BYTES))
     )
 
@@ -485,8 +487,8 @@ def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
             "read": list(user["read"]),
             "write": list(user["write"]),
         }
-        optional = {"roles": list(user["roles"]), "has_password": user["has_password"]}
-        return description | {field: value for field, value in optional.items() if value}
+        optional_fields = {"roles": list(user["roles"]), "has_password": user["has_password"]}
+        return description | {field: value for field, value in optional_fields.items() if value}
 
     return build_request(
         UserListOp(name=name),

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from danube_raft.client.core import comparison, operation
-from danube_raft.client.core.call import RETRYABLE_ERRORS, SERIAL_WINDOW_FULL, Call
+from danube_raft.client.core.call import RETRYABLE_ERRORS, SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
@@ -32,19 +32,19 @@ from danube_raft.client.value import Codec
 from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
 from danube_raft.wire.client import needs_serial
 
-BATCH_ITEMS = 10_000
-BATCH_BYTES = 16 << 20
+BATCH_ITEMS_MAX = 10_000
+BATCH_BYTES_MAX = 16 << 20
 """Limits of the input that is read ahead. The byte limit also applies to the results that wait to be reported."""
-WINDOW_MIN = 64
-WINDOW_REQUESTS = 2_048
-WINDOW_BYTES = 4 << 20
+WINDOW_REQUESTS_MIN = 64
+WINDOW_REQUESTS_MAX = 2_048
+WINDOW_BYTES_MAX = 4 << 20
 """Limits of what is in flight. The window leaves half of the session's serials to other writers."""
 SLOW_RESPONSE_MS = 400
-"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_MIN.
+"""The window grows by one with each faster response, and shrinks by one with each slower response, down to its minimum.
 Otherwise requests would queue in a slow cluster until they are retried, which adds to its load."""
-STARTS_PER_ADVANCE = 256
+JOB_STARTS_PER_ADVANCE_MAX = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
-SIZE_DECAY = 0.99
+RESPONSE_SIZE_DECAY_FACTOR = 0.99
 """With each response, the expected size of responses shrinks by this factor, unless the response is larger."""
 
 
@@ -59,8 +59,8 @@ class Job:
         "item",
         "key",
         "request",
+        "request_sequence",
         "result",
-        "sequence",
         "size",
     )
 
@@ -71,7 +71,7 @@ class Job:
         self.item = item
         self.key: bytes | None = None
         """Jobs with the same key run sequentially."""
-        self.sequence: RequestSequence[Any] | None = None
+        self.request_sequence: RequestSequence[Any] | None = None
         """The source of further requests."""
         self.deadline = 0.0
         self.size = 0
@@ -93,16 +93,16 @@ class Job:
     def handle_outcome(self, call: Call, error: DanubeRaftError | None) -> bool:
         """Process the outcome of the request. Returns whether there is another request. Raises the error of the job."""
         try:
-            if self.sequence is not None and isinstance(error, Compacted):
-                self.request = self.sequence.throw(error)
+            if self.request_sequence is not None and isinstance(error, Compacted):
+                self.request = self.request_sequence.throw(error)
                 return True
             if error is not None:
                 raise error
             assert call.result is not None
             self.result = self.request.decode(call.result)
-            if self.sequence is None:
+            if self.request_sequence is None:
                 return False
-            self.request = self.sequence.send((self.result, call.revision))
+            self.request = self.request_sequence.send((self.result, call.revision))
         except StopIteration as stop:
             self.result = stop.value
             return False
@@ -128,8 +128,8 @@ def prepare_get(codec: Codec, revision: int | None, job: Job) -> None:
 
 def prepare_txn(codec: Codec, job: Job) -> None:
     """Prepare a job whose item is a transaction."""
-    job.sequence = comparison.transact(codec, job.item)
-    job.request = next(job.sequence)
+    job.request_sequence = comparison.transact(codec, job.item)
+    job.request = next(job.request_sequence)
 
 
 class SerialPermits(Protocol):
@@ -142,20 +142,21 @@ class SerialPermits(Protocol):
         """Return permits."""
 
 
-P = TypeVar("P", bound=SerialPermits)
+PermitsT = TypeVar("PermitsT", bound=SerialPermits)
 
 
-class Pipeline(Generic[P]):
+class Pipeline(Generic[PermitsT]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
-    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a call to
-    complete if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
+    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_waiting_for_permit`, and for
+    a call to complete if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim
+    ends.
     """
 
     def __init__(
         self,
         new_call: Callable[[Request[Any], float, int], Call],
-        permits: P,
+        permits: PermitsT,
         timeout_ms: int,
         stops_at_error: bool,
     ) -> None:
@@ -165,7 +166,7 @@ class Pipeline(Generic[P]):
         """Owns the serials while a thread drives the pipeline."""
         self.queued_jobs: deque[Job] = deque()
         """The jobs of the batch that have not started."""
-        self.is_starved = False
+        self.is_waiting_for_permit = False
         """Whether the next write lacks a permit, and no call of this pipeline can free one."""
         self.has_timed_out = False
         """Whether a job has used up its retries. No further job starts until the store resets this."""
@@ -175,25 +176,25 @@ class Pipeline(Generic[P]):
         """Called when a call completes and no other completed call is waiting for `advance`."""
         self._new_call = new_call
         self._stops_at_error = stops_at_error
-        self._can_start = False
+        self._can_start_more_jobs = False
         self._started_jobs: list[Job] = []
         self._continuing_jobs: deque[Job] = deque()
         """Started jobs whose next request waits for the window."""
         self._in_flight: dict[PendingCall, Job] = {}
-        self._completed: list[PendingCall] = []
-        self._window = WINDOW_MIN
-        self._request_bytes = self._result_bytes = 0
-        self._expected_bytes = 0.0
+        self._completed_calls: list[PendingCall] = []
+        self._window_size = WINDOW_REQUESTS_MIN
+        self._in_flight_request_bytes = self._unreported_result_bytes = 0
+        self._expected_response_bytes = 0.0
 
     @property
     def is_running(self) -> bool:
         """Whether there is work to do before the results are reported."""
-        return bool(self._in_flight or self._next_queue())
+        return bool(self._in_flight or self._next_job_queue())
 
     @property
     def must_wait(self) -> bool:
         """Whether `advance` has nothing to do until a call completes."""
-        return bool(self._in_flight) and not self._completed and not self._can_start
+        return bool(self._in_flight) and not self._completed_calls and not self._can_start_more_jobs
 
     @property
     def has_started(self) -> bool:
@@ -203,104 +204,111 @@ class Pipeline(Generic[P]):
     def pop_finished(self) -> list[Job]:
         """Remove and return the finished jobs, in input order."""
         assert not self._in_flight
-        finished, self._started_jobs, self._result_bytes = self._started_jobs, [], 0
-        return finished
+        finished_jobs, self._started_jobs, self._unreported_result_bytes = self._started_jobs, [], 0
+        return finished_jobs
 
     def advance(self, multiplexer: Multiplexer) -> None:
         """Process the completed calls, and refill the window."""
         now = now_ms()
-        self._process_completed(now)
-        self.is_starved = self._can_start = False
-        for _ in range(STARTS_PER_ADVANCE):
-            queue = self._next_queue()
-            if not queue or self._is_full():
+        self._process_completed_calls(now)
+        self.is_waiting_for_permit = self._can_start_more_jobs = False
+        for _ in range(JOB_STARTS_PER_ADVANCE_MAX):
+            queue = self._next_job_queue()
+            if not queue or self._is_window_full():
                 return
             job = queue[0]
             if job.error is None and needs_serial(job.request.op) and not self.permits.try_acquire():
-                self.is_starved = not self._in_flight
+                self.is_waiting_for_permit = not self._in_flight
                 return
-            self._start(multiplexer, self._pop(queue), now)
-        self._can_start = True
+            self._start_job(multiplexer, self._pop_job(queue), now)
+        self._can_start_more_jobs = True
 
-    def resume_after_wait(self, multiplexer: Multiplexer, has_permit: bool) -> None:
-        """Continue after `is_starved`: start the next write with the driver's permit, or fail it."""
-        job = self._pop(self._next_queue())
+    def resume_after_permit_wait(self, multiplexer: Multiplexer, has_permit: bool) -> None:
+        """Continue after `is_waiting_for_permit`: start the next write with the driver's permit, or fail it."""
+        job = self._pop_job(self._next_job_queue())
         if has_permit:
-            self._start(multiplexer, job, now_ms())
+            self._start_job(multiplexer, job, now_ms())
         else:
-            self._fail(job, Overloaded(SERIAL_WINDOW_FULL))
+            self._fail_job(job, Overloaded(SERIAL_WINDOW_FULL_MESSAGE))
 
     def cancel(self, multiplexer: Multiplexer) -> None:
         """Abandon the requests in flight, and release their serials."""
         while self._in_flight:
-            pending, _ = self._in_flight.popitem()
-            self.permits.release(pending.call.close())
-            multiplexer.cancel(pending)
+            pending_call, _ = self._in_flight.popitem()
+            self.permits.release(pending_call.call.close())
+            multiplexer.cancel(pending_call)
 
-    def _next_queue(self) -> deque[Job]:
+    def _next_job_queue(self) -> deque[Job]:
         """The queue from which the next request starts."""
-        if self._continuing_jobs or self.has_stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
+        if (
+            self._continuing_jobs
+            or self.has_stopped
+            or self.has_timed_out
+            or self._unreported_result_bytes >= BATCH_BYTES_MAX
+        ):
             return self._continuing_jobs
         return self.queued_jobs
 
-    def _pop(self, queue: deque[Job]) -> Job:
+    def _pop_job(self, queue: deque[Job]) -> Job:
         job = queue.popleft()
         if queue is self.queued_jobs:
             job.has_started = True
             self._started_jobs.append(job)
         return job
 
-    def _is_full(self) -> bool:
+    def _is_window_full(self) -> bool:
         in_flight_count = len(self._in_flight)
         return (
-            in_flight_count >= self._window
-            or self._request_bytes + in_flight_count * self._expected_bytes >= WINDOW_BYTES
+            in_flight_count >= self._window_size
+            or self._in_flight_request_bytes + in_flight_count * self._expected_response_bytes >= WINDOW_BYTES_MAX
         )
 
-    def _start(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
+    def _start_job(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
         if job.error is not None:
-            self._fail(job, job.error)
+            self._fail_job(job, job.error)
             return
         job.deadline = job.deadline or now + self.timeout_ms
         remaining_ms = round(job.deadline - now)
         try:
             if remaining_ms < 1:
                 raise comparison.contention_error(self.timeout_ms)
-            pending = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
+            pending_call = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
         except DanubeRaftError as error:
             self.permits.release(needs_serial(job.request.op))
-            self._fail(job, error)
+            self._fail_job(job, error)
             return
-        self._in_flight[pending] = job
-        self._request_bytes += job.size
-        multiplexer.start(pending, now)
+        self._in_flight[pending_call] = job
+        self._in_flight_request_bytes += job.size
+        multiplexer.start(pending_call, now)
 
-    def _on_call_done(self, pending: PendingCall) -> None:
-        if not self._completed:
+    def _on_call_done(self, pending_call: PendingCall) -> None:
+        if not self._completed_calls:
             self.wake()
-        self._completed.append(pending)
+        self._completed_calls.append(pending_call)
 
-    def _process_completed(self, now: float) -> None:
-        completed, self._completed = self._completed, []
+    def _process_completed_calls(self, now: float) -> None:
+        completed_calls, self._completed_calls = self._completed_calls, []
         slow_if_started_before = now - min(SLOW_RESPONSE_MS, self.timeout_ms / 4)
-        for pending in completed:
-            job, call = self._in_flight.pop(pending), pending.call
+        for pending_call in completed_calls:
+            job, call = self._in_flight.pop(pending_call), pending_call.call
             self.permits.release(call.close())
-            self._request_bytes -= job.size
-            self._window += -1 if job.deadline - self.timeout_ms < slow_if_started_before else 1
-            size = estimate_size(call.result or ())
-            self._result_bytes += size
-            self._expected_bytes = max(size, self._expected_bytes * SIZE_DECAY)
+            self._in_flight_request_bytes -= job.size
+            self._window_size += -1 if job.deadline - self.timeout_ms < slow_if_started_before else 1
+            response_bytes = estimate_size(call.result or ())
+            self._unreported_result_bytes += response_bytes
+            self._expected_response_bytes = max(
+                response_bytes, self._expected_response_bytes * RESPONSE_SIZE_DECAY_FACTOR
+            )
             try:
-                if job.handle_outcome(call, pending.error):
+                if job.handle_outcome(call, pending_call.error):
                     self._continuing_jobs.append(job)
                 else:
                     job.has_succeeded = True
             except DanubeRaftError as error:
-                self._fail(job, error)
-        self._window = min(max(self._window, WINDOW_MIN), WINDOW_REQUESTS)
+                self._fail_job(job, error)
+        self._window_size = min(max(self._window_size, WINDOW_REQUESTS_MIN), WINDOW_REQUESTS_MAX)
 
-    def _fail(self, job: Job, error: DanubeRaftError) -> None:
+    def _fail_job(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
         self.has_stopped = self._stops_at_error
         self.has_timed_out |= isinstance(error, (*RETRYABLE_ERRORS, NoConnection))

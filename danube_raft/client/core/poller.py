@@ -16,8 +16,8 @@ import zmq
 
 def has_greenlets() -> bool:
     """Whether gevent has patched the standard library."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("select"))
+    gevent_monkey = sys.modules.get("gevent.monkey")
+    return gevent_monkey is not None and bool(gevent_monkey.is_module_patched("select"))
 
 
 def new_poller() -> zmq.Poller:

@@ -26,7 +26,7 @@ class RevisionTracker:
 
     def __init__(self) -> None:
         self.token: SessionToken | None = None
-        self._atomic = new_atomic_section()
+        self._atomic_section = new_atomic_section()
 
     def observe(self, cluster_id: int, revision: int) -> None:
         """Remember the newest revision. Revisions of another cluster have no meaning here."""
@@ -34,7 +34,7 @@ class RevisionTracker:
         if token is not None and (token.cluster_id != cluster_id or token.revision >= revision):
             return
         new_token = new_tuple(SessionToken, (cluster_id, revision))
-        with self._atomic:
+        with self._atomic_section:
             token = self.token
             if token is None or (token.cluster_id == cluster_id and token.revision < revision):
                 self.token = new_token
@@ -42,7 +42,7 @@ class RevisionTracker:
     def select_cluster(self, cluster_id: int) -> None:
         """Select a cluster. Switching to a different cluster resets the revision."""
         initial_token = SessionToken(cluster_id, 0)
-        with self._atomic:
+        with self._atomic_section:
             token = self.token
             if token is None or token.cluster_id != cluster_id:
                 self.token = initial_token
@@ -70,14 +70,14 @@ class ClientSession:
         self.client_id = self.random.randrange(1, limits.MAX_INTEGER) if client_id is None else client_id
         self.low_water = 1
         """The lowest serial in flight; if there is none, the next serial."""
-        self._request_ids = itertools.count(1)
+        self._request_id_counter = itertools.count(1)
         self._next_serial = 1
-        self._in_flight: dict[int, Claim | None] = {}
+        self._in_flight_serials: dict[int, Claim | None] = {}
         """The claim of each serial in flight.
 
         Tasks have no claims, because a cancellation cannot skip their cleanup.
         """
-        self._atomic = new_atomic_section()
+        self._atomic_section = new_atomic_section()
 
     @property
     def token(self) -> SessionToken | None:
@@ -100,7 +100,7 @@ class ClientSession:
 
     def next_request_id(self) -> int:
         """A number that no other attempt of this session has."""
-        return next(self._request_ids)
+        return next(self._request_id_counter)
 
     @property
     def can_write(self) -> bool:
@@ -115,8 +115,8 @@ class ClientSession:
 
     def allocate_serial(self, claim: Claim | None) -> int:
         """Put the next serial in flight. It must not be sent before `is_in_window` returns True."""
-        with self._atomic:
-            self._in_flight[serial := self._next_serial], self._next_serial = claim, self._next_serial + 1
+        with self._atomic_section:
+            self._in_flight_serials[serial := self._next_serial], self._next_serial = claim, self._next_serial + 1
         return serial
 
     def begin_write(self, claim: Claim | None = None) -> int:
@@ -130,18 +130,18 @@ class ClientSession:
 
     def end_write(self, serial: int) -> int:
         """Record that the serial will not be sent again. Idempotent. Returns how many permits are free again."""
-        self._in_flight.pop(serial, None)
+        self._in_flight_serials.pop(serial, None)
         return self.advance_low_water()
 
     def advance_low_water(self) -> int:
         """Move the low-water mark past the serials that are not in flight, and return the distance."""
-        start = self.low_water
-        while (lowest := self.low_water) < self._next_serial:
-            claim = self._in_flight.get(lowest)
-            if lowest in self._in_flight if claim is None else claim.is_active:
+        old_low_water = self.low_water
+        while (lowest_serial := self.low_water) < self._next_serial:
+            claim = self._in_flight_serials.get(lowest_serial)
+            if lowest_serial in self._in_flight_serials if claim is None else claim.is_active:
                 break
-            self._in_flight.pop(lowest, None)
-            with self._atomic:
+            self._in_flight_serials.pop(lowest_serial, None)
+            with self._atomic_section:
                 # Another thread may have advanced the mark since it was read.
-                self.low_water = lowest + 1 if self.low_water == lowest else self.low_water
-        return lowest - start
+                self.low_water = lowest_serial + 1 if self.low_water == lowest_serial else self.low_water
+        return lowest_serial - old_low_water

@@ -30,19 +30,21 @@ T = TypeVar("T")
 JOIN_POLL_MIN_S = 0.000_2
 JOIN_POLL_MAX_S = 0.02
 
-_shielded_threads: set[int] = set()
+_shielded_thread_ids: set[int] = set()
 _finalizers: dict[ThreadFinalizer, weakref.ref[Any]] = {}
 """Keeps the weak references alive. It is cleared at exit, when threads can no longer start."""
 atexit.register(_finalizers.clear)
 
 
-def can_wait() -> bool:
+def can_wait_for_thread() -> bool:
     """Whether the caller may wait for another thread.
 
     Other threads stop during interpreter shutdown. gevent's hub runs signal handlers and finalizers, and cannot block.
     """
-    hub = sys.modules.get("gevent.hub") if has_greenlets() else None
-    return not sys.is_finalizing() and not (hub is not None and isinstance(hub.getcurrent(), hub.Hub))
+    gevent_hub = sys.modules.get("gevent.hub") if has_greenlets() else None
+    return not sys.is_finalizing() and not (
+        gevent_hub is not None and isinstance(gevent_hub.getcurrent(), gevent_hub.Hub)
+    )
 
 
 def run_shielded(function: Callable[..., T], *args: Any) -> T:
@@ -50,19 +52,19 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
 
     The function sees the caller's context variables. If no thread can run it, it runs in the calling thread.
     """
-    if threading.get_ident() in _shielded_threads or not can_wait():
+    if threading.get_ident() in _shielded_thread_ids or not can_wait_for_thread():
         return function(*args)
-    outcomes: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+    outcome_queue: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
     try:
         _thread.start_new_thread(
-            _run_as_shielded, (contextvars.copy_context().run, (_run_and_report, function, args, outcomes))
+            _run_as_shielded, (contextvars.copy_context().run, (_run_and_queue_outcome, function, args, outcome_queue))
         )
     except RuntimeError as failure:
         if _is_interrupt(failure):
             raise
     else:
         result: T
-        result, error = outcomes.get()
+        result, error = outcome_queue.get()
         if error is not None:
             raise error
         return result
@@ -75,20 +77,20 @@ def _is_interrupt(error: RuntimeError) -> bool:
 
 
 def _run_as_shielded(function: Callable[..., object], args: tuple[object, ...]) -> None:
-    _shielded_threads.add(threading.get_ident())
+    _shielded_thread_ids.add(threading.get_ident())
     try:
         function(*args)
     finally:
-        _shielded_threads.discard(threading.get_ident())
+        _shielded_thread_ids.discard(threading.get_ident())
 
 
-def _run_and_report(
-    function: Callable[..., object], args: tuple[object, ...], outcomes: queue.SimpleQueue[Any]
+def _run_and_queue_outcome(
+    function: Callable[..., object], args: tuple[object, ...], outcome_queue: queue.SimpleQueue[Any]
 ) -> None:
     try:
-        outcomes.put((function(*args), None))
+        outcome_queue.put((function(*args), None))
     except Exception as error:  # noqa: BLE001 -- the caller raises it
-        outcomes.put((None, error))
+        outcome_queue.put((None, error))
 
 
 def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object]:
@@ -109,14 +111,14 @@ def clean_up_without_thread(failure: RuntimeError, cleanup: Callable[[], object]
 
 def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
     """Return `function()`. If it raises any exception, start `cleanup` in a thread."""
-    trigger, has_returned = prepare_cleanup(cleanup), False
+    start_cleanup, has_returned = prepare_cleanup(cleanup), False
     try:
         result = function()
         has_returned = True
     finally:
         if not has_returned:
             try:
-                trigger(None)
+                start_cleanup(None)
             except RuntimeError as failure:
                 clean_up_without_thread(failure, cleanup)
     return result
@@ -152,7 +154,7 @@ def release_in_thread(owner: object, resource: object) -> None:
 
 def join_thread(thread: threading.Thread) -> None:
     """Wait until a thread has exited, unless it is the calling thread. An interrupt can corrupt `Thread.join`."""
-    if thread.ident != threading.get_ident() and can_wait():
+    if thread.ident != threading.get_ident() and can_wait_for_thread():
         run_shielded(_wait_for_exit, thread)
 
 

@@ -48,7 +48,7 @@ class WatchConnection:
         """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
         """The events that are decoded but not yet returned."""
-        self._decoded_since_yield = 0
+        self._events_since_yield = 0
         """The number of events decoded since the last yield."""
 
     @property
@@ -90,16 +90,16 @@ class WatchConnection:
 
         This stops before a revision that carries credit, so reading ahead does not let the node send more.
         """
-        protocol, remaining_events = self._protocol, ITEMS_PER_YIELD
+        protocol, event_budget = self._protocol, ITEMS_PER_YIELD
         revisions: list[list[Event]] = []
         while (
             protocol.ready_revisions
             and not protocol.ready_revisions[0].credit
-            and len(protocol.ready_revisions[0].raw_events) <= remaining_events
+            and len(protocol.ready_revisions[0].raw_events) <= event_budget
         ):
             self.revision, raw_events, _ = protocol.pop_revision()
             revisions.append([Event.of(fields, protocol.codec) for fields in raw_events])
-            remaining_events -= len(raw_events)
+            event_budget -= len(raw_events)
         return revisions
 
     def send_due_requests(self) -> bool:
@@ -129,12 +129,12 @@ class WatchConnection:
 
     def _decode_batch(self) -> Steps[None]:
         """Decode the next batch of the current revision. The events survive cancellation."""
-        if self._decoded_since_yield >= ITEMS_PER_YIELD:
-            self._decoded_since_yield = 0
+        if self._events_since_yield >= ITEMS_PER_YIELD:
+            self._events_since_yield = 0
             yield YIELD_TO_LOOP
-        count = 0 if self.closed else min(ITEMS_PER_YIELD, len(self._raw_events))
-        self._decoded_since_yield += count
-        for _ in range(count):
+        event_count = 0 if self.closed else min(ITEMS_PER_YIELD, len(self._raw_events))
+        self._events_since_yield += event_count
+        for _ in range(event_count):
             self._events.append(Event.of(self._raw_events[0], self._protocol.codec))
             self._raw_events.popleft()
 
@@ -198,29 +198,29 @@ class WatchConnection:
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
         if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
-            diagnose = link.prepare_diagnosis()
-            auth_failure = (yield diagnose) if diagnose else ""
+            diagnose_handshake = link.prepare_diagnosis()
+            auth_failure = (yield diagnose_handshake) if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
 
     def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:
-        yield Wait(_cap_at_deadline(self._protocol.next_timer(), deadline), link)
+        yield Wait(_cap_at_deadline(self._protocol.next_timer_at(), deadline), link)
         is_lost = link.is_lost
-        yield from self._drain(link)
+        yield from self._drain_link(link)
         now = now_ms()
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
             self._protocol.on_disconnect(now)
 
-    def _drain(self, link: Link) -> Steps[None]:
+    def _drain_link(self, link: Link) -> Steps[None]:
         """Receive messages until a revision is complete."""
         protocol = self._protocol
         while not protocol.ready_revisions and protocol.connected and protocol.error is None:
             body = link.receive()
             if body is None:
                 return
-            size = len(body)
+            uncredited_bytes = len(body)
             try:
                 for reply in unpack_replies(body):
-                    size = protocol.receive(reply, size, now_ms())
+                    uncredited_bytes = protocol.receive(reply, uncredited_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())
             if not protocol.ready_revisions:

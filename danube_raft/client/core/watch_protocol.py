@@ -31,8 +31,8 @@ FAST_PROBE_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
 PROBE_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
-RESUME_MIN_MS = 20
-RESUME_MAX_MS = 1_000
+RESUME_BACKOFF_MIN_MS = 20
+RESUME_BACKOFF_MAX_MS = 1_000
 """Bounds of the exponential backoff before the watch tries the next endpoint."""
 
 
@@ -136,19 +136,19 @@ class WatchProtocol:
         self._options = options
         self._cluster_id = cluster_id
         self._endpoint_count = endpoint_count
-        self._disconnects = 0
+        self._disconnect_count = 0
         """The number of lost connections since a node of the watch's cluster last replied."""
-        self._auth_failures = 0
+        self._auth_failure_count = 0
         """The number of authentication failures since that reply."""
         self._watch_id = 0
         self._control_request_ids: deque[int] = deque(maxlen=8)
         self._partial_events: dict[str | bytes, WireEvent] = {}
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
-        self._credit = 0
+        self._unsent_credit_bytes = 0
         self._next_probe_at = self._last_probe_at = now
         self._reply_deadline = now
-        self._backoff_ms = RESUME_MIN_MS
+        self._backoff_ms = RESUME_BACKOFF_MIN_MS
 
     # ---------------------------------------------------------------- out
 
@@ -157,20 +157,23 @@ class WatchProtocol:
         self._watch_id = self._session.next_request_id()
         self._control_request_ids.clear()
         self._partial_events = {}
-        self._credit = 0
+        self._unsent_credit_bytes = 0
         self.connected = True
         self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
-        return wire.pack_operation(self._options.to_operation(self.next_revision), self._watch_id) + self._build_probe()
+        return (
+            wire.pack_operation(self._options.to_operation(self.next_revision), self._watch_id)
+            + self._build_progress_probe()
+        )
 
     def due_requests(self, now: float) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
         if now >= self._next_probe_at:
             self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
             self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
-            return self._build_credit_request() + self._build_probe()
-        if self._credit >= self._options.credit_bytes // 2:
+            return self._build_credit_request() + self._build_progress_probe()
+        if self._unsent_credit_bytes >= self._options.credit_bytes // 2:
             return self._build_credit_request()
         return None
 
@@ -189,12 +192,12 @@ class WatchProtocol:
         endpoints.
         """
         self.connected = self.is_served = False
-        self._disconnects += 1
-        self._auth_failures += bool(auth_failure)
-        if auth_failure and self._auth_failures >= AUTH_FAILURES_MAX * self._endpoint_count:
+        self._disconnect_count += 1
+        self._auth_failure_count += bool(auth_failure)
+        if auth_failure and self._auth_failure_count >= AUTH_FAILURES_MAX * self._endpoint_count:
             self.error = errors.Unauthenticated(auth_failure)
         self.retry_at = now + self._backoff_ms
-        self._backoff_ms = min(2 * self._backoff_ms, RESUME_MAX_MS)
+        self._backoff_ms = min(2 * self._backoff_ms, RESUME_BACKOFF_MAX_MS)
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
@@ -202,7 +205,7 @@ class WatchProtocol:
         self.ready_revisions.clear()
         self.next_revision = revision + 1
 
-    def next_timer(self) -> float:
+    def next_timer_at(self) -> float:
         """The time at which `due_requests` or `has_timed_out` may change."""
         return min(self._next_probe_at, self._reply_deadline)
 
@@ -227,10 +230,10 @@ class WatchProtocol:
         if reply[wire.R_STATUS] != wire.STATUS_OK:
             self._on_error_reply(request_id, decode_error(reply), now)
             return size_bytes
-        self._disconnects = self._auth_failures = 0
+        self._disconnect_count = self._auth_failure_count = 0
         self.is_served = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_probe_at, now) + PROBE_TIMEOUT_MS)
-        self._backoff_ms = RESUME_MIN_MS
+        self._backoff_ms = RESUME_BACKOFF_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
         self._cluster_id = cluster_id
@@ -241,40 +244,40 @@ class WatchProtocol:
         if self._partial_revision <= frame.revision:
             # The rest of the buffered revision had no events for this watch.
             self._complete_revision()
-        self._advance_past(frame.revision)
+        self._advance_past_revision(frame.revision)
         return size_bytes
 
     def pop_revision(self) -> WatchedRevision:
         """Remove and return the next complete revision. `ready_revisions` must not be empty."""
-        changes = self.ready_revisions.popleft()
-        self._credit += changes.credit
-        return changes
+        watched_revision = self.ready_revisions.popleft()
+        self._unsent_credit_bytes += watched_revision.credit
+        return watched_revision
 
     # ---------------------------------------------------------------- internals
 
-    def _build_probe(self) -> bytes:
+    def _build_progress_probe(self) -> bytes:
         request_id = self._session.next_request_id()
         self._control_request_ids.append(request_id)
         return wire.pack_operation(WatchProgressOp(watch=self._watch_id), request_id)
 
     def _build_credit_request(self) -> bytes:
-        request_id, credit = self._session.next_request_id(), self._credit
+        request_id, credit_bytes = self._session.next_request_id(), self._unsent_credit_bytes
         self._control_request_ids.append(request_id)
-        self._credit = 0
-        return wire.pack_operation(WatchCreditOp(watch=self._watch_id, credit_bytes=credit), request_id)
+        self._unsent_credit_bytes = 0
+        return wire.pack_operation(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
 
     def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
         if self.connected:
             self.on_disconnect(now)
-        if self._disconnects > self._endpoint_count or self._session.cluster_id not in (0, self._cluster_id):
+        if self._disconnect_count > self._endpoint_count or self._session.cluster_id not in (0, self._cluster_id):
             self.error = errors.ClusterIdMismatch(
                 f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not "
                 "valid: list and watch again"
             )
 
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
-        is_node_specific = isinstance(error, NODE_SPECIFIC_ERRORS) and self._disconnects + 1 < self._endpoint_count
+        is_node_specific = isinstance(error, NODE_SPECIFIC_ERRORS) and self._disconnect_count + 1 < self._endpoint_count
         if request_id != self._watch_id or is_node_specific or isinstance(error, (*RETRYABLE_ERRORS, errors.Fatal)):
             # A node that has dropped the watch rejects the next probe.
             if self.connected:
@@ -283,7 +286,7 @@ class WatchProtocol:
             self.error = error
 
     def _on_events(self, frame: wire.EventsFrame, size_bytes: int) -> None:
-        ready_before = len(self.ready_revisions)
+        old_ready_count = len(self.ready_revisions)
         for event in frame.events:
             record = event[EVENT_RECORD]
             key, revision = record[KEY], record[MOD_REVISION]
@@ -296,13 +299,13 @@ class WatchProtocol:
             self._partial_events[key] = event
         if not frame.has_more:
             self._complete_revision()
-        self._advance_past(frame.revision - 1 if frame.has_more else frame.revision)
-        if len(self.ready_revisions) > ready_before and not frame.has_more:
+        self._advance_past_revision(frame.revision - 1 if frame.has_more else frame.revision)
+        if len(self.ready_revisions) > old_ready_count and not frame.has_more:
             self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
         else:
             # The caller cannot consume a partial revision, so return the credit now, or the node could not send the
             # rest.
-            self._credit += size_bytes
+            self._unsent_credit_bytes += size_bytes
 
     def _complete_revision(self) -> None:
         if self._partial_events:
@@ -310,7 +313,7 @@ class WatchProtocol:
             self.ready_revisions.append(WatchedRevision(self._partial_revision, raw_events, 0))
             self._partial_events = {}
 
-    def _advance_past(self, revision: int) -> None:
+    def _advance_past_revision(self, revision: int) -> None:
         if revision >= self.next_revision:
             self.next_revision = revision + 1
             self._session.observe(self._cluster_id, revision)

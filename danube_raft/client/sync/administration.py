@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from danube_raft.client.core import operation
-from danube_raft.client.core.call import uncertain_change_error
+from danube_raft.client.core.call import uncertain_member_change_error
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -18,7 +18,7 @@ from danube_raft.client.core.operation import (
     Progress,
     SnapshotInfo,
     build_request,
-    without_result,
+    build_request_without_result,
 )
 from danube_raft.client.record import LockInfo
 from danube_raft.client.sync.channel import run_in_thread, sleep_ms
@@ -247,11 +247,11 @@ class Administration(StoreBase):
             may_have_started |= response["node_id"] != 0
             if progress is not None:
                 progress(response)
-            sleep_ms(min(operation.CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
+            sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
-                raise operation.change_timeout_error(response, timeout_ms)
-            op = operation.follow_up_op(op, response)
+                raise operation.member_change_timeout_error(response, timeout_ms)
+            op = operation.next_member_change_op(op, response)
             request = operation.change_members(op)
             try:
                 call = self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
@@ -261,7 +261,7 @@ class Administration(StoreBase):
             except Rejected as error:
                 if not may_have_started:
                     raise
-                raise uncertain_change_error(error) from None
+                raise uncertain_member_change_error(error) from None
             else:
                 assert call.result is not None
                 response = request.decode(call.result)
@@ -323,7 +323,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user or the role does not exist.
         """
-        self._send(without_result(UserGrantRoleOp(name=name, role=role)))
+        self._send(build_request_without_result(UserGrantRoleOp(name=name, role=role)))
 
     def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role from the user `name`.
@@ -331,7 +331,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The user does not have the role.
         """
-        self._send(without_result(UserRevokeRoleOp(name=name, role=role)))
+        self._send(build_request_without_result(UserRevokeRoleOp(name=name, role=role)))
 
     def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
         """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
@@ -387,7 +387,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role already exists.
         """
-        self._send(without_result(RoleAddOp(role=role)))
+        self._send(build_request_without_result(RoleAddOp(role=role)))
 
     def remove_role(self, role: str) -> None:
         """Remove a role, and revoke it from all users.
@@ -395,7 +395,7 @@ class Administration(StoreBase):
         Raises:
             InvalidArgument: The role does not exist.
         """
-        self._send(without_result(RoleRemoveOp(role=role)))
+        self._send(build_request_without_result(RoleRemoveOp(role=role)))
 
     def grant_permission(
         self,
@@ -419,7 +419,7 @@ class Administration(StoreBase):
             InvalidArgument: The role does not exist, or the range is empty.
         """
         key, range_end = operation.permission_range(key, end, prefix)
-        self._send(without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
+        self._send(build_request_without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
 
     def revoke_permission(
         self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
@@ -430,7 +430,7 @@ class Administration(StoreBase):
             InvalidArgument: The role has no permission for exactly these keys.
         """
         key, range_end = operation.permission_range(key, end, prefix)
-        self._send(without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
+        self._send(build_request_without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
 
     # ---------------------------------------------------------------- copies of user records
 
@@ -464,14 +464,14 @@ class Administration(StoreBase):
                 from other hosts.
             Timeout: A member has not confirmed the level. The message names the member.
         """
-        self._send(without_result(AuthEnableOp()))
+        self._send(build_request_without_result(AuthEnableOp()))
 
     def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
         A cluster with a cluster key still requires credentials from clients on other hosts.
         """
-        self._send(without_result(AuthDisableOp()))
+        self._send(build_request_without_result(AuthDisableOp()))
 
     def auth_status(self) -> dict[str, Any]:
         """Return the authentication status of the etcd port. Requires a quorum.

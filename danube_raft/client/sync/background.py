@@ -37,7 +37,7 @@ from danube_raft.client.core.operation import lease_revoke
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import (
     ThreadFinalizer,
-    can_wait,
+    can_wait_for_thread,
     join_thread,
     run_or_clean_up,
     run_shielded,
@@ -50,9 +50,9 @@ T = TypeVar("T")
 CoroutineFactory: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
 """Creates a coroutine. The background thread calls it, so an interrupt cannot leave a coroutine that never runs."""
 
-BUSY_GRACE_MS = 500
+BUSY_THREAD_GRACE_MS = 500
 """Extra time that a caller with a timeout allows for a busy background thread."""
-SHUTDOWN_REVOKE_MS = 500
+SHUTDOWN_REVOKE_TIMEOUT_MS = 500
 """Maximum total time to spend revoking leases during interpreter shutdown."""
 
 
@@ -120,7 +120,7 @@ class BackgroundThread:
             # The process has too many threads, or is shutting down.
             self._loop.close()
             raise Rejected(f"cannot start the thread for mirrors, leases and locks: {error}") from None
-        pool.background_store, self._store = async_store, weakref.ref(async_store)
+        pool.background_store, self._async_store_ref = async_store, weakref.ref(async_store)
         self._finalizer = ThreadFinalizer(async_store, self.close)
 
     @staticmethod
@@ -138,7 +138,7 @@ class BackgroundThread:
     @property
     def store(self) -> AsyncMetadataStore:
         """The asyncio client. Raises Rejected in a finalizer that is collected together with the client."""
-        store = self._store()
+        store = self._async_store_ref()
         if store is None:
             raise Rejected("the store is closed")
         return store
@@ -168,7 +168,7 @@ class BackgroundThread:
             )
         self.check_usable()
         job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs), now_ms()
-        timeout_s = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_GRACE_MS) / 1_000
+        timeout_s = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_THREAD_GRACE_MS) / 1_000
 
         def submit_and_wait() -> tuple[T, BaseException | None]:
             run_shielded(self._submit, job)
@@ -194,14 +194,14 @@ class BackgroundThread:
         job = _BackgroundJob(make_coroutine, self._pending_jobs)
         run_shielded(self._submit, job)
         # The garbage collector may exit a `with` block in the background thread itself.
-        if should_wait and can_wait() and not self._is_current_thread:
+        if should_wait and can_wait_for_thread() and not self._is_current_thread:
             _, failure = job.outcome.get()
             if failure is not None and not isinstance(failure, Rejected):
                 raise failure
 
     def revoke_at_shutdown(self, lease: int) -> None:
         """Try briefly to revoke a lease during interpreter shutdown. If that fails, the lease expires."""
-        self._shutdown_deadline = self._shutdown_deadline or now_ms() + SHUTDOWN_REVOKE_MS
+        self._shutdown_deadline = self._shutdown_deadline or now_ms() + SHUTDOWN_REVOKE_TIMEOUT_MS
         remaining_ms = int(self._shutdown_deadline - now_ms())
         if remaining_ms < 1:
             return

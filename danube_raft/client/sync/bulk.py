@@ -107,7 +107,7 @@ class Bulk(StoreBase):
         """
         backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
-        reader = self._create_reader(keys, backlog)
+        reader = self._create_input_reader(keys, backlog)
         with reader, closing(self._run_pipelined(reader, consistency, stops_at_error=True)) as results:
             for jobs in results:
                 if isinstance(jobs, DanubeRaftError):
@@ -126,15 +126,15 @@ class Bulk(StoreBase):
         on_error: Callable[[Any, DanubeRaftError], object] | None,
         on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
-        with IncompleteReporter(backlog, on_incomplete) as reporter:
-            reader = self._create_reader(items, backlog)
+        with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
+            reader = self._create_input_reader(items, backlog)
             with reader, closing(self._run_pipelined(reader, SESSION, on_error is None)) as results:
-                cause = _report_writes(results, backlog, on_result, on_error)
+                cause = _report_write_results(results, backlog, on_result, on_error)
             if cause is not None:
-                raise reporter.build_error(cause)
+                raise incomplete_reporter.build_error(cause)
             return backlog.success_count
 
-    def _create_reader(self, items: Items[Any], backlog: Backlog) -> InputReader:
+    def _create_input_reader(self, items: Items[Any], backlog: Backlog) -> InputReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
@@ -148,7 +148,7 @@ class Bulk(StoreBase):
         If the cluster is unavailable, yield that error last; errors of the input are raised.
         """
         pool, cluster_id = self._pool, 0
-        session, serials = pool.session, pool.serial_permits
+        session, serial_permits = pool.session, pool.serial_permits
 
         def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
             if pool.owner.closed:
@@ -165,7 +165,7 @@ class Bulk(StoreBase):
                 claim=bulk_pipeline.claim,
             )
 
-        bulk_pipeline = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
+        bulk_pipeline = Pipeline(new_call, serial_permits, self._timeout_ms, stops_at_error)
         while not bulk_pipeline.has_stopped:
             if not bulk_pipeline.queued_jobs:
                 bulk_pipeline.queued_jobs.extend(reader.read_batch())
@@ -175,8 +175,8 @@ class Bulk(StoreBase):
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
                 probe_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
-                probe = self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
-                cluster_id, bulk_pipeline.has_timed_out = probe.cluster_id, False
+                probe_call = self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
+                cluster_id, bulk_pipeline.has_timed_out = probe_call.cluster_id, False
                 pool.run_pipeline(bulk_pipeline)
             except DanubeRaftError as error:
                 if bulk_pipeline.has_started:
@@ -184,14 +184,14 @@ class Bulk(StoreBase):
                     raise
                 yield error
                 return
-            finished = bulk_pipeline.pop_finished()
-            for start in range(0, len(finished), ITEMS_PER_YIELD):
-                if start:
+            finished_jobs = bulk_pipeline.pop_finished()
+            for start_index in range(0, len(finished_jobs), ITEMS_PER_YIELD):
+                if start_index:
                     sleep_ms(0)
-                yield finished[start : start + ITEMS_PER_YIELD]
+                yield finished_jobs[start_index : start_index + ITEMS_PER_YIELD]
 
 
-def _report_writes(
+def _report_write_results(
     results: Iterator[list[Job] | DanubeRaftError],
     backlog: Backlog,
     on_result: Callable[[Any, Any], object] | None,

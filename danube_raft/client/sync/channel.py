@@ -64,7 +64,7 @@ class Channel:
         """Held by the thread that uses the channel."""
         self._connector = connector
         self._wake_fd = wake_fd
-        self._is_dirty = False
+        self._needs_reset = False
         """Set during a call, and still set if an interrupt has ended the call."""
         self._set_links({})
 
@@ -72,7 +72,7 @@ class Channel:
         """Drive the call to completion, or raise its error. Afterwards, at most `max_links` connections stay open."""
         self._begin_use()
         try:
-            self._drive(call)
+            self._drive_call(call)
         except DanubeRaftError:
             self._end_use(max_links)
             raise
@@ -83,19 +83,19 @@ class Channel:
         self._begin_use()
         for link in list(self._links.values()):
             if link.is_lost:
-                self._close(link.endpoint)
+                self._close_link(link.endpoint)
         multiplexer = Multiplexer(self.ensure_link)
         while pipeline.is_running:
             pipeline.advance(multiplexer)
-            if pipeline.is_starved:
-                pipeline.resume_after_wait(multiplexer, pipeline.permits.acquire(pipeline.timeout_ms))
+            if pipeline.is_waiting_for_permit:
+                pipeline.resume_after_permit_wait(multiplexer, pipeline.permits.acquire(pipeline.timeout_ms))
             self.exchange(multiplexer, pipeline.must_wait)
         self._end_use(1)
 
     def _begin_use(self) -> None:
-        if self._is_dirty:
+        if self._needs_reset:
             self.close()
-        self._is_dirty = True
+        self._needs_reset = True
 
     def _end_use(self, max_links: int) -> None:
         """Keep the connections that were opened or returned a result most recently.
@@ -103,13 +103,13 @@ class Channel:
         With a connection to every node, a hundred threads would exhaust the process's file descriptors.
         """
         while len(self._links) > max_links:
-            self._close(next(iter(self._links)))
-        self._is_dirty = False
+            self._close_link(next(iter(self._links)))
+        self._needs_reset = False
 
     def ensure_link(self, endpoint: str) -> None:
         """Open a link to an endpoint, unless there is one."""
         if endpoint not in self._links:
-            self._open(endpoint)
+            self._open_link(endpoint)
 
     def exchange(self, multiplexer: Multiplexer, should_wait: bool) -> bool:
         """Send and receive on all links.
@@ -135,13 +135,15 @@ class Channel:
             is_lost = link.is_lost
             multiplexer.flush(link)
             if multiplexer.receive(link) and is_lost:
-                diagnose = link.prepare_diagnosis()
-                self._close(link.endpoint)
-                multiplexer.resume(multiplexer.park(link.endpoint), run_shielded(diagnose) if diagnose else "")
+                diagnose_handshake = link.prepare_diagnosis()
+                self._close_link(link.endpoint)
+                multiplexer.resume(
+                    multiplexer.park(link.endpoint), run_shielded(diagnose_handshake) if diagnose_handshake else ""
+                )
         multiplexer.expire(now)
         return is_woken
 
-    def _drive(self, call: Call) -> None:
+    def _drive_call(self, call: Call) -> None:
         while call.result is None:
             attempt = call.next_attempt(now_ms())
             if attempt is not None:
@@ -161,19 +163,25 @@ class Channel:
         if link is not None and link.send(attempt.body):
             return True
         if link is None or link.is_lost:
-            link = self._open(attempt.endpoint)
+            link = self._open_link(attempt.endpoint)
         return link.wait_connected(attempt.connect_deadline) and link.send(attempt.body)
 
-    def _open(self, endpoint: str) -> Link:
-        self._close(endpoint)
+    def _open_link(self, endpoint: str) -> Link:
+        self._close_link(endpoint)
         link = self._connector(endpoint)
         self._set_links({**self._links, endpoint: link})
         return link
 
-    def _close(self, endpoint: str) -> None:
+    def _close_link(self, endpoint: str) -> None:
         link = self._links.get(endpoint)
         if link is not None:
-            self._set_links({name: other_link for name, other_link in self._links.items() if other_link is not link})
+            self._set_links(
+                {
+                    other_endpoint: other_link
+                    for other_endpoint, other_link in self._links.items()
+                    if other_link is not link
+                }
+            )
             link.close()
 
     def _set_links(self, links: dict[str, Link]) -> None:
@@ -203,11 +211,11 @@ class Channel:
 
     def _on_unreachable(self, endpoint: str, call: Call) -> None:
         """Report an unreachable endpoint to the call. If the connection was refused or lost, close the link."""
-        link, diagnose = self._links[endpoint], None
+        link, diagnose_handshake = self._links[endpoint], None
         if link.is_lost:
-            diagnose = link.prepare_diagnosis()
-            self._close(endpoint)
-        call.on_unreachable(endpoint, now_ms(), run_shielded(diagnose) if diagnose else "")
+            diagnose_handshake = link.prepare_diagnosis()
+            self._close_link(endpoint)
+        call.on_unreachable(endpoint, now_ms(), run_shielded(diagnose_handshake) if diagnose_handshake else "")
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None and (body := link.receive(is_readable)) is not None:

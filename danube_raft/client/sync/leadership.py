@@ -22,7 +22,7 @@ import zmq
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.leader_view import RETRY_DELAY_MS, VALIDITY_MS, Leadership, LeaderView
+from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
 from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
@@ -62,9 +62,9 @@ class LeadershipHandle(LeaderView):
             pool.owner.check_usable()
         self._waiters: set[queue.SimpleQueue[None]] = set()
         """One queue for each thread that is waiting for a change."""
-        self._poller = _PollingThread(ref(self), self._owner, keyring, pool)
-        self._finalizer = ThreadFinalizer(self, self._poller.close)
-        run_or_clean_up(partial(run_shielded, self._poller.start), self._poller.close)
+        self._polling_thread = _PollingThread(ref(self), self._owner_process, keyring, pool)
+        self._finalizer = ThreadFinalizer(self, self._polling_thread.close)
+        run_or_clean_up(partial(run_shielded, self._polling_thread.start), self._polling_thread.close)
 
     def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
         """Wait for the leadership state to change.
@@ -76,23 +76,23 @@ class LeadershipHandle(LeaderView):
         Returns:
             The new state, or None on timeout or if the handle is closed.
         """
-        self._owner.check_process()
+        self._owner_process.check_process()
         known = known or self.state
         deadline = None if timeout_ms is None else now_ms() + timeout_ms
-        wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._waiters.add(wakeup)
+        wakeup_queue: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._waiters.add(wakeup_queue)
         try:
             while not self._is_stopped and self.state == known:
-                wakeup.get(timeout=None if deadline is None else max(0.0, deadline - now_ms()) / 1000)
+                wakeup_queue.get(timeout=None if deadline is None else max(0.0, deadline - now_ms()) / 1000)
         except queue.Empty:
             pass
         finally:
-            self._waiters.discard(wakeup)
+            self._waiters.discard(wakeup_queue)
         return self._state_if_changed(known)
 
     def changes(self) -> Generator[Leadership, None, None]:
         """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
-        self._owner.check_process()
+        self._owner_process.check_process()
         state: Leadership | None = self.state
         while state is not None and not self._is_stopped:
             yield state
@@ -100,7 +100,7 @@ class LeadershipHandle(LeaderView):
 
     def close(self) -> None:
         """Close the handle, from any thread. Pending calls to `wait` return None."""
-        self._poller.close()
+        self._polling_thread.close()
         self._finalizer.cancel()
 
     def __enter__(self) -> Self:
@@ -112,8 +112,8 @@ class LeadershipHandle(LeaderView):
         self.close()
 
     def _wake_waiters(self) -> None:
-        for wakeup in list(self._waiters):
-            wakeup.put(None)
+        for wakeup_queue in list(self._waiters):
+            wakeup_queue.put(None)
 
 
 class _PollingThread:
@@ -123,10 +123,10 @@ class _PollingThread:
         self, handle_ref: ref[LeadershipHandle], owner: OwnerProcess, keyring: Keyring, pool: Pool | None
     ) -> None:
         self._handle_ref = handle_ref
-        self._owner = owner
+        self._owner_process = owner
         self._keyring = keyring
         self._pool = pool
-        self._pipe = WakePipe()
+        self._wake_pipe = WakePipe()
         self._thread: threading.Thread | None = None
         self._lock = threading.RLock()
         """Orders `start` and `_stop`, which run in separate threads if the constructor of the handle is interrupted."""
@@ -134,9 +134,9 @@ class _PollingThread:
     def start(self) -> None:
         """Start the thread, unless the handle is closed. The caller must be shielded."""
         with self._lock:
-            if self._owner.closed:
+            if self._owner_process.closed:
                 return
-            self._pipe.open()
+            self._wake_pipe.open()
             thread = threading.Thread(target=self._run, name="danube-raft-leadership", daemon=True)
             thread.start()
             self._thread = thread
@@ -145,18 +145,18 @@ class _PollingThread:
 
     def close(self) -> None:
         """Close the handle and stop the thread, unless they belong to the parent process."""
-        if not self._owner.is_forked:
+        if not self._owner_process.is_forked:
             run_shielded(self._stop, threading.get_ident())
 
-    def _stop(self, caller_id: int) -> None:
+    def _stop(self, caller_thread_id: int) -> None:
         with self._lock:
-            self._owner.closed = True
+            self._owner_process.closed = True
             thread = self._thread
         self._close_handle()
-        self._pipe.wake()
+        self._wake_pipe.wake()
         if thread is None:
-            self._pipe.close()
-        elif thread.ident != caller_id:
+            self._wake_pipe.close()
+        elif thread.ident != caller_thread_id:
             join_thread(thread)
             # The destruction of a Thread runs Python code, in which the application's thread would lose an interrupt.
             self._thread = None
@@ -170,7 +170,7 @@ class _PollingThread:
 
     def _run(self) -> None:
         """Poll the node until the pipe is readable. An unexpected exception closes the handle, and Python prints it."""
-        wake_fd, context = self._pipe.read_end, open_context()
+        wake_fd, context = self._wake_pipe.read_end, open_context()
         assert wake_fd is not None
         channel = Channel(Connector(context, self._keyring), wake_fd)
         try:
@@ -179,21 +179,21 @@ class _PollingThread:
             self._close_handle()
             channel.close()
             context.term()
-            self._pipe.close()
+            self._wake_pipe.close()
 
 
 def _poll_forever(handle_ref: ref[LeadershipHandle], channel: Channel, wake_fd: int) -> None:
     session = ClientSession()
     while (handle := handle_ref()) is not None and not handle._closed:
-        poll = Call(session, *handle._build_poll(), now_ms(), VALIDITY_MS, single_attempt=True)
+        poll_call = Call(session, *handle._build_poll_request(), now_ms(), STATE_VALIDITY_MS, single_attempt=True)
         del handle
         with contextlib.suppress(DanubeRaftError):
-            channel.run(poll)
+            channel.run(poll_call)
         if (handle := handle_ref()) is not None:
-            handle._apply_poll(poll)
+            handle._apply_poll_result(poll_call)
             handle._wake_waiters()
             del handle
-        if poll.result is None:
+        if poll_call.result is None:
             poller = new_poller()
             poller.register(wake_fd, zmq.POLLIN)
             poller.poll(RETRY_DELAY_MS)

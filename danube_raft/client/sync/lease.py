@@ -31,7 +31,7 @@ class Lease(ManagedResource):
     the lease is lost, `check` raises `LeaseNotFound`, as does leaving the block.
     """
 
-    _inner: AsyncLease
+    _async_resource: AsyncLease
 
     def __init__(self, store: StoreBase, ttl_ms: int) -> None:
         super().__init__(store, lambda background: background.lease(ttl_ms))
@@ -39,36 +39,40 @@ class Lease(ManagedResource):
     @property
     def id(self) -> int:
         """The lease ID. Methods that take a lease ID also accept the lease object."""
-        return self._inner.id
+        return self._async_resource.id
 
     def __index__(self) -> int:
-        return self._inner.id
+        return self._async_resource.id
 
     @property
     def ttl_ms(self) -> int:
         """The TTL in milliseconds. The lease expires this long after its last renewal."""
-        return self._inner.ttl_ms
+        return self._async_resource.ttl_ms
 
     @property
     def left_ms(self) -> int:
         """A lower bound on the time until the lease expires, in milliseconds, unless it is revoked."""
-        return self._inner.left_ms
+        return self._async_resource.left_ms
 
     def check(self) -> None:
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         try:
-            self._background.check_usable()
+            self._background_thread.check_usable()
         except Rejected as error:
             raise LeaseNotFound(f"lost the lease: {error.message}") from None
-        self._inner.check()
+        self._async_resource.check()
 
     def close(self) -> None:
         """Revoke the lease, which deletes its keys and releases a lock. In a forked process, this does nothing.
 
         If no node responds, the background thread retries until the client is closed.
         """
-        if sys.is_finalizing() and not self._background.owner.is_forked and self._inner.state is not State.LOST:
-            self._background.revoke_at_shutdown(self.id)
+        if (
+            sys.is_finalizing()
+            and not self._background_thread.owner.is_forked
+            and self._async_resource.state is not State.LOST
+        ):
+            self._background_thread.revoke_at_shutdown(self.id)
         super().close()
 
     @guarded_exit
@@ -76,7 +80,7 @@ class Lease(ManagedResource):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if should_report_loss(exc_type) and self._background.is_usable:
+            if should_report_loss(exc_type) and self._background_thread.is_usable:
                 self.check()
         finally:
             self.close()
@@ -95,7 +99,7 @@ class Lock(Lease):
     has no effect after the lock is lost.
     """
 
-    _inner: AsyncLock
+    _async_resource: AsyncLock
 
     def __init__(self, store: StoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
         ManagedResource.__init__(
@@ -105,12 +109,12 @@ class Lock(Lease):
     @property
     def token(self) -> int:
         """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
-        return self._inner.token
+        return self._async_resource.token
 
     @property
     def key(self) -> str:
         """The key that exists while the lock is held. Deleting it releases the lock."""
-        return self._inner.key
+        return self._async_resource.key
 
     @property
     def fence(self) -> Sequence[Condition]:
@@ -119,4 +123,4 @@ class Lock(Lease):
         Raises:
             LeaseNotFound: The lock has not been acquired yet.
         """
-        return self._inner.fence
+        return self._async_resource.fence

@@ -42,15 +42,15 @@ class ManagedResource:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
-        self._background = _get_background(store)
-        self._inner = create_inner(self._background.store)
-        self._close_soon = partial(self._background.run_cleanup, self._inner.aclose, should_wait=False)
+        self._background_thread = _get_background_thread(store)
+        self._async_resource = create_inner(self._background_thread.store)
+        self._close_soon = partial(self._background_thread.run_cleanup, self._async_resource.aclose, should_wait=False)
         self._finalizer = None if keep_open else ThreadFinalizer(self, self._close_soon)
 
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        return self._inner.state if self._background.is_usable else State.LOST
+        return self._async_resource.state if self._background_thread.is_usable else State.LOST
 
     def add_listener(self, listener: Listener) -> None:
         """Register a callback that receives each new `State` shortly after the state changes.
@@ -58,8 +58,8 @@ class ManagedResource:
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It must be a
         regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
-        self._background.owner.check_process()
-        run_shielded(self._inner.add_listener, listener)
+        self._background_thread.owner.check_process()
+        run_shielded(self._async_resource.add_listener, listener)
         self._cancel_finalizer()
 
     def open(self) -> Self:
@@ -73,7 +73,7 @@ class ManagedResource:
         """
         start_cleanup = prepare_cleanup(self._close_soon)
         try:
-            self._background.run(self._inner.open)
+            self._background_thread.run(self._async_resource.open)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
         except DanubeRaftError:
             raise
@@ -87,17 +87,17 @@ class ManagedResource:
 
     def close(self) -> None:
         """Close the object and stop its background work."""
-        run_or_clean_up(partial(self._background.run_cleanup, self._inner.aclose), self._close_soon)
+        run_or_clean_up(partial(self._background_thread.run_cleanup, self._async_resource.aclose), self._close_soon)
         self._cancel_finalizer()
 
     def __enter__(self) -> Self:
-        block = enter_block(self)
+        with_block = enter_block(self)
         try:
             return self.open()
         except DanubeRaftError:
             # If the object was opened before, it belongs to the caller that opened it.
-            if block is not None:
-                block.is_entered = False
+            if with_block is not None:
+                with_block.is_entered = False
             raise
 
     @guarded_exit
@@ -111,13 +111,13 @@ class ManagedResource:
             self._finalizer.cancel()
 
 
-def _get_background(store: StoreBase) -> BackgroundThread:
+def _get_background_thread(store: StoreBase) -> BackgroundThread:
     """Return the background thread of a client, starting it if necessary."""
     background = store._pool.background  # noqa: SLF001 -- internal to the client
-    return run_shielded(_start_background, store) if background is None else cast("BackgroundThread", background)
+    return run_shielded(_start_background_thread, store) if background is None else cast("BackgroundThread", background)
 
 
-def _start_background(store: StoreBase) -> BackgroundThread:
+def _start_background_thread(store: StoreBase) -> BackgroundThread:
     # The import is shielded too, because asyncio cannot be imported again after an interrupt.
     from danube_raft.client.sync.background import BackgroundThread  # noqa: PLC0415 -- most clients need no event loop
 

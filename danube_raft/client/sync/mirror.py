@@ -21,7 +21,7 @@ class Connection(ManagedResource):
 
     def __init__(self, store: StoreBase) -> None:
         super().__init__(store, lambda background: background.connection(), keep_open=False)
-        release_in_thread(self, self._inner)
+        release_in_thread(self, self._async_resource)
 
 
 class Mirror(ManagedResource, MirrorMapping):
@@ -38,7 +38,7 @@ class Mirror(ManagedResource, MirrorMapping):
     A mirror is thread-safe.
     """
 
-    _inner: AsyncMirror
+    _async_resource: AsyncMirror
 
     def __init__(
         self,
@@ -53,8 +53,8 @@ class Mirror(ManagedResource, MirrorMapping):
             lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes),
             keep_open=on_change is not None,
         )
-        release_in_thread(self, self._inner)
-        MirrorMapping.__init__(self, self._inner.contents)
+        release_in_thread(self, self._async_resource)
+        MirrorMapping.__init__(self, self._async_resource.contents)
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -64,4 +64,4 @@ class Mirror(ManagedResource, MirrorMapping):
         """
         self._contents.raise_if_failed()
         if self._contents.revision < revision:
-            self._background.run(partial(self._inner.wait, revision, timeout_ms), timeout_ms)
+            self._background_thread.run(partial(self._async_resource.wait, revision, timeout_ms), timeout_ms)

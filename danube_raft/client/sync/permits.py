@@ -9,11 +9,11 @@ from __future__ import annotations
 import itertools
 from functools import partial
 
-from danube_raft.client.core.claim import Claim, list_first
+from danube_raft.client.core.claim import Claim, list_first_claims
 from danube_raft.client.core.claim_lock import WaitQueue
 from danube_raft.client.core.session import ClientSession
 
-PRUNE_INTERVAL = 64
+ACQUISITIONS_PER_PRUNE = 64
 """A semaphore looks for inactive claims after this many concurrent acquisitions, even if it has free permits."""
 
 
@@ -24,13 +24,13 @@ class ClaimSemaphore:
         self.claims: dict[Claim, None] = {}
         """The holders, followed by the waiters."""
         self._limit = limit
-        self._acquisitions = itertools.count(1)
+        self._acquisition_counter = itertools.count(1)
         self._waiters = WaitQueue()
 
     def acquire(self, claim: Claim, timeout_ms: float) -> bool:
         """Take a permit. Returns False on timeout. Call `release` in both cases."""
         self.claims[claim] = None
-        if len(self.claims) > 1 and not next(self._acquisitions) % PRUNE_INTERVAL:
+        if len(self.claims) > 1 and not next(self._acquisition_counter) % ACQUISITIONS_PER_PRUNE:
             self.prune()
         return len(self.claims) <= self._limit or self._waiters.wait(
             claim, partial(self._has_permit, claim), timeout_ms
@@ -43,14 +43,16 @@ class ClaimSemaphore:
 
     def prune(self) -> None:
         """Remove inactive claims until every holder of a permit is active."""
-        while inactive := [claim for claim in list_first(self.claims, self._limit) if not claim.is_active]:
-            for claim in inactive:
+        while inactive_claims := [
+            claim for claim in list_first_claims(self.claims, self._limit) if not claim.is_active
+        ]:
+            for claim in inactive_claims:
                 self.claims.pop(claim, None)
 
     def _has_permit(self, claim: Claim) -> bool:
-        if claim not in list_first(self.claims, self._limit):
+        if claim not in list_first_claims(self.claims, self._limit):
             self.prune()
-        return claim in list_first(self.claims, self._limit)
+        return claim in list_first_claims(self.claims, self._limit)
 
 
 class WritePermits:

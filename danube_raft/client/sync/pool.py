@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
-from danube_raft.client.core.call import SERIAL_WINDOW_FULL, Call
+from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock, WaitQueue
 from danube_raft.client.core.endpoints import Endpoints
@@ -35,10 +35,10 @@ from danube_raft.wire.codec import WireArray
 
 CHANNELS_MAX = 128
 """Requests of one store at the same time. More threads wait for a channel."""
-LOW_CONCURRENCY_MAX = 8
+TWO_LINK_CONCURRENCY_MAX = 8
 """Up to this many concurrent requests, each channel keeps two connections. Otherwise threads that alternate on a
 channel would reconnect for every other request."""
-SHARING_THRESHOLD = 12
+SHARED_CHANNEL_CONCURRENCY_MIN = 12
 """From this many concurrent requests on, threads share a channel.
 
 Sharing costs CPU time with 8 threads, and saves it with 16.
@@ -73,7 +73,7 @@ class Pool:
         self._channels: list[Channel] = []
         self._idle_channels: dict[Channel, None] = {}
         """The channels that are probably free, with the most recently used one last. Their locks decide."""
-        self._shared: SharedChannel | None = None
+        self._shared_channel: SharedChannel | None = None
         self._request_permits = ClaimSemaphore(CHANNELS_MAX)
         self._serial_waiters = WaitQueue()
 
@@ -123,10 +123,10 @@ class Pool:
         started_at = now_ms()
         permits = WritePermits(self.session, self._serial_waiters, claim) if needs_serial(op) else None
         if permits is not None and not permits.acquire(timeout_ms):
-            raise Overloaded(SERIAL_WINDOW_FULL)
+            raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
         call = None
         try:
-            concurrency = self._admit(claim, started_at + timeout_ms - now_ms())
+            concurrency = self._admit_request(claim, started_at + timeout_ms - now_ms())
             is_idle = concurrency == 1 and not self._open_handles
             call = Call(
                 self.session,
@@ -141,14 +141,18 @@ class Pool:
                 is_idle,
                 claim,
             )
-            if concurrency >= SHARING_THRESHOLD and not single_attempt and (shared := self._shared_channel()):
-                shared.run(claim, call)
+            if (
+                concurrency >= SHARED_CHANNEL_CONCURRENCY_MIN
+                and not single_attempt
+                and (shared_channel := self._get_shared_channel())
+            ):
+                shared_channel.run(claim, call)
                 return call
             channel = self._acquire_channel(claim)
             try:
                 # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
                 # connections.
-                channel.run(call, 1 if endpoints.leader_index is None or concurrency > LOW_CONCURRENCY_MAX else 2)
+                channel.run(call, 1 if endpoints.leader_index is None or concurrency > TWO_LINK_CONCURRENCY_MAX else 2)
             finally:
                 self._release_channel(claim, channel)
             return call
@@ -165,7 +169,7 @@ class Pool:
     def _run_pipeline(self, claim: Claim, pipeline: Pipeline[WritePermits]) -> None:
         pipeline.claim = pipeline.permits.claim = claim
         try:
-            self._admit(claim, pipeline.timeout_ms)
+            self._admit_request(claim, pipeline.timeout_ms)
             channel = self._acquire_channel(claim)
             try:
                 channel.run_pipeline(pipeline)
@@ -174,7 +178,7 @@ class Pool:
         finally:
             self._finish_request(claim)
 
-    def _admit(self, claim: Claim, timeout_ms: float) -> int:
+    def _admit_request(self, claim: Claim, timeout_ms: float) -> int:
         """Admit a request until `_finish_request`, and return the number of concurrent requests."""
         if not self._request_permits.acquire(claim, timeout_ms):
             raise Overloaded(f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight")
@@ -203,19 +207,19 @@ class Pool:
         self._idle_channels[channel] = None
         channel.lock.release(claim)
 
-    def _shared_channel(self) -> SharedChannel | None:
+    def _get_shared_channel(self) -> SharedChannel | None:
         """The shared channel, if the calling thread may use it."""
         if threading.get_ident() == threading.main_thread().ident or has_greenlets():
             return None
-        shared = self._shared or run_shielded(self._open_shared_channel)
-        return None if shared is None or shared.is_driven_by_caller else shared
+        shared_channel = self._shared_channel or run_shielded(self._open_shared_channel)
+        return None if shared_channel is None or shared_channel.is_driven_by_caller else shared_channel
 
     def _open_shared_channel(self) -> SharedChannel | None:
         # The caller may have been interrupted, and the client closed since.
         with self.lifecycle_lock, suppress(OSError):
-            if self._shared is None and not self.owner.closed:
-                self._shared = SharedChannel(self.new_connector())
-        return self._shared
+            if self._shared_channel is None and not self.owner.closed:
+                self._shared_channel = SharedChannel(self.new_connector())
+        return self._shared_channel
 
     def register(self, handle: Closeable, uses_context: bool = False) -> None:
         """Record a watch or handle, so that the store closes it.
@@ -260,8 +264,8 @@ class Pool:
         try:
             while self._channels:
                 self._channels.pop().close()
-            if self._shared is not None:
-                self._shared.close()
+            if self._shared_channel is not None:
+                self._shared_channel.close()
             self.context.destroy()
         finally:
             self.lifecycle_lock.release()

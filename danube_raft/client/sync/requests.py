@@ -63,9 +63,9 @@ class StoreBase:
         self._consistency = consistency
         self._codec: Codec = RAW if raw else codec
         self._pool = Pool(Keyring(key, key_file))
-        self._discovered_at = -math.inf
+        self._cluster_discovered_at = -math.inf
         """When the last cluster discovery finished, with or without a result."""
-        self._cluster_conflict: str | None = None
+        self._cluster_conflict_message: str | None = None
         """The error message of that discovery, if it found two clusters with a leader."""
 
     def close(self) -> None:
@@ -122,11 +122,11 @@ class StoreBase:
         Discovery is necessary because all configured endpoints may eventually be replaced.
         """
         with suppress(DanubeRaftError):
-            poll = self._pool.run(
+            members_call = self._pool.run(
                 self._endpoints, "members", (), max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
             )
-            assert poll.result is not None
-            result = MembersOp.read_result(poll.result)
+            assert members_call.result is not None
+            result = MembersOp.read_result(members_call.result)
             self._endpoints.add_members([member["client_addr"] for member in result.members])
             leader_ids = [member["node_id"] for member in result.members if member["is_leader"]]
             self._endpoints.leader_index = self._endpoints.index_by_node_id.get(leader_ids[0]) if leader_ids else None
@@ -140,15 +140,15 @@ class StoreBase:
 
         def discover() -> None:
             # All waiting requests share one discovery, because consecutive discoveries would take too long.
-            if not self._endpoints.is_cluster_selected and self._discovered_at < requested_at:
-                self._cluster_conflict = None
+            if not self._endpoints.is_cluster_selected and self._cluster_discovered_at < requested_at:
+                self._cluster_conflict_message = None
                 try:
                     self._poll_and_select_cluster(requested_at + remaining_ms)
                 except ClusterIdMismatch as error:
-                    self._cluster_conflict = error.message
-                self._discovered_at = now_ms()
-            if not self._endpoints.is_cluster_selected and self._cluster_conflict is not None:
-                raise ClusterIdMismatch(self._cluster_conflict)
+                    self._cluster_conflict_message = error.message
+                self._cluster_discovered_at = now_ms()
+            if not self._endpoints.is_cluster_selected and self._cluster_conflict_message is not None:
+                raise ClusterIdMismatch(self._cluster_conflict_message)
 
         if not self._pool.run_discovery(discover, remaining_ms):
             raise NoConnection("timed out fetching the cluster ID; the request was not sent")
@@ -157,10 +157,10 @@ class StoreBase:
         poll_deadline = (now_ms() + deadline) / 2
         connect_timeout_ms = self._endpoints.connect_timeout_ms
         replies = self._poll_endpoints(connect_timeout_ms, poll_deadline)
-        longer_timeout_ms = (poll_deadline - now_ms()) / len(self._endpoints.addresses)
-        if not replies and longer_timeout_ms > connect_timeout_ms:
+        retry_connect_timeout_ms = (poll_deadline - now_ms()) / len(self._endpoints.addresses)
+        if not replies and retry_connect_timeout_ms > connect_timeout_ms:
             # The nodes or their DNS servers may have high latency.
-            replies = self._poll_endpoints(longer_timeout_ms, poll_deadline)
+            replies = self._poll_endpoints(retry_connect_timeout_ms, poll_deadline)
         cluster.select_cluster(self._pool.session, self._endpoints, replies)
 
     def _poll_endpoints(self, connect_timeout_ms: float, poll_deadline: float) -> list[cluster.PollReply]:
@@ -177,13 +177,15 @@ class StoreBase:
             budget_ms = round((poll_deadline - now_ms()) / (len(addresses) - endpoint_index))
             with suppress(DanubeRaftError):
                 timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, budget_ms))
-                poll = self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
-                assert poll.result is not None
+                poll_call = self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
+                assert poll_call.result is not None
                 # On this host, a discovered member address may lead to a node of another cluster.
-                if is_configured or poll.cluster_id == self._pool.session.cluster_id:
-                    leader_id = LeadershipPollOp.read_result(poll.result).leader_id
+                if is_configured or poll_call.cluster_id == self._pool.session.cluster_id:
+                    leader_id = LeadershipPollOp.read_result(poll_call.result).leader_id
                     replies.append(
-                        cluster.PollReply(endpoint_index, poll.cluster_id, poll.revision, poll.node_id, leader_id)
+                        cluster.PollReply(
+                            endpoint_index, poll_call.cluster_id, poll_call.revision, poll_call.node_id, leader_id
+                        )
                     )
         return replies
 
@@ -309,13 +311,13 @@ class StoreBase:
     ) -> Listing[Watch]:
         request = operation.list_records(self._codec, RangeOp(prefix=prefix, keys_only=keys_only))
         records: list[Record] = []
-        revision = cluster_id = size = 0
+        revision = cluster_id = memory_bytes = 0
         # A watch consumer must never go back in time, so the listing cannot be a stale read.
         consistency = SESSION if self._consistency == STALE else None
         for page in self._iter_pages(request, consistency):
             records += page.items
-            size += sum([record.memory_bytes for record in page.items])
-            if max_bytes is not None and size > max_bytes:
+            memory_bytes += sum([record.memory_bytes for record in page.items])
+            if max_bytes is not None and memory_bytes > max_bytes:
                 raise memory_limit_error(prefix, max_bytes)
             revision, cluster_id = page.revision, page.cluster_id
         options = WatchOptions.create(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)

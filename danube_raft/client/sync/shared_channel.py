@@ -13,7 +13,7 @@ from weakref import finalize
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.claim import Claim
-from danube_raft.client.core.claim_lock import RECHECK_MS
+from danube_raft.client.core.claim_lock import RECHECK_INTERVAL_MS
 from danube_raft.client.core.link import Connector, now_ms
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
 from danube_raft.client.sync.channel import Channel
@@ -33,17 +33,17 @@ class SharedChannel:
     """
 
     def __init__(self, connector: Connector) -> None:
-        self._pipe = WakePipe()
+        self._wake_pipe = WakePipe()
         """Ends the driver's poll."""
-        self._pipe.open()
-        self._close_pipe = finalize(self, self._pipe.close)
+        self._wake_pipe.open()
+        self._close_pipe = finalize(self, self._wake_pipe.close)
         self._close_pipe.atexit = False
-        self._channel = Channel(connector, self._pipe.read_end)
+        self._channel = Channel(connector, self._wake_pipe.read_end)
         self._multiplexer = Multiplexer(self._channel.ensure_link)
-        self._is_dirty = False
+        self._needs_reset = False
         """Set while a thread drives, and still set if an exception has stopped that thread."""
         self._is_polling = False
-        self._arrivals: deque[PendingCall] = deque()
+        self._unstarted_calls: deque[PendingCall] = deque()
         """The calls that the driver has yet to start."""
         self._waiters: dict[PendingCall, queue.SimpleQueue[None]] = {}
         """How to wake the thread of each call that has not completed."""
@@ -55,80 +55,82 @@ class SharedChannel:
 
     def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
-        pending, driver_lock = PendingCall(call, self._on_call_done), self._channel.lock
-        wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        pending_call, driver_lock = PendingCall(call, self._on_call_done), self._channel.lock
+        wakeup_queue: queue.SimpleQueue[None] = queue.SimpleQueue()
         try:
-            self._waiters[pending] = wakeup
-            self._arrivals.append(pending)
-            while pending in self._waiters:
+            self._waiters[pending_call] = wakeup_queue
+            self._unstarted_calls.append(pending_call)
+            while pending_call in self._waiters:
                 if driver_lock.try_acquire(claim):
-                    self._drive(pending)
+                    self._run_io_loop(pending_call)
                 else:
                     self._wake_driver()
                     try:
-                        wakeup.get(timeout=RECHECK_MS / 1000)
+                        wakeup_queue.get(timeout=RECHECK_INTERVAL_MS / 1000)
                     except queue.Empty:
                         continue
         finally:
-            self._waiters.pop(pending, None)
+            self._waiters.pop(pending_call, None)
             driver_lock.release(claim)
             if not driver_lock.is_held:
-                for successor in self._waiters.copy().values():
-                    successor.put(None)
+                for next_driver_wakeup in self._waiters.copy().values():
+                    next_driver_wakeup.put(None)
                     break
-        if pending.error is not None:
-            raise pending.error
+        if pending_call.error is not None:
+            raise pending_call.error
 
-    def _drive(self, own_call: PendingCall) -> None:
-        if self._is_dirty:
+    def _run_io_loop(self, own_call: PendingCall) -> None:
+        if self._needs_reset:
             self._reset()
-        self._is_dirty = True
+        self._needs_reset = True
         while own_call in self._waiters:
-            self._drive_once(own_call)
-        self._is_dirty = False
+            self._run_io_iteration(own_call)
+        self._needs_reset = False
 
-    def _drive_once(self, own_call: PendingCall) -> None:
+    def _run_io_iteration(self, own_call: PendingCall) -> None:
         now = now_ms()
-        while self._arrivals:
+        while self._unstarted_calls:
             # The call leaves the queue only after it has an ID, so `_reset` cannot overlook it.
-            pending = self._arrivals[0]
-            if pending in self._waiters:
-                self._multiplexer.start(pending, now)
-            self._arrivals.popleft()
+            pending_call = self._unstarted_calls[0]
+            if pending_call in self._waiters:
+                self._multiplexer.start(pending_call, now)
+            self._unstarted_calls.popleft()
         # A thread first adds its call and then reads the flag, so either it wakes the driver or the driver sees its
         # call.
         self._is_polling = True
-        if self._channel.exchange(self._multiplexer, should_wait=not self._arrivals and own_call in self._waiters):
-            assert self._pipe.read_end is not None
-            os.read(self._pipe.read_end, 4_096)
+        if self._channel.exchange(
+            self._multiplexer, should_wait=not self._unstarted_calls and own_call in self._waiters
+        ):
+            assert self._wake_pipe.read_end is not None
+            os.read(self._wake_pipe.read_end, 4_096)
         self._is_polling = False
 
     def _reset(self) -> None:
         """Fail the started requests after an exception in the driver, which may have left anything half done."""
         self._multiplexer = Multiplexer(self._channel.ensure_link)
-        for pending in self._waiters.copy():
-            if pending.call_id:
-                pending.error = Uncertain(
+        for pending_call in self._waiters.copy():
+            if pending_call.call_id:
+                pending_call.error = Uncertain(
                     "the thread that was sending the request was interrupted; a write may have been applied"
                 )
-                self._on_call_done(pending)
+                self._on_call_done(pending_call)
         self._channel.close()
 
     def _wake_driver(self) -> None:
         if self._is_polling:
             self._is_polling = has_woken = False
             try:
-                self._pipe.wake_unlocked()
+                self._wake_pipe.wake_unlocked()
                 has_woken = True
             finally:
                 if not has_woken:
                     # An interrupt has kept this thread from waking the driver, so the next thread must do it.
                     self._is_polling = True
 
-    def _on_call_done(self, pending: PendingCall) -> None:
-        wakeup = self._waiters.pop(pending, None)
-        if wakeup is not None:
-            wakeup.put(None)
+    def _on_call_done(self, pending_call: PendingCall) -> None:
+        wakeup_queue = self._waiters.pop(pending_call, None)
+        if wakeup_queue is not None:
+            wakeup_queue.put(None)
 
     def close(self) -> None:
         """Close all connections. No thread may be in `run`."""

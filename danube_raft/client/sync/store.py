@@ -316,7 +316,7 @@ class MetadataStore(Bulk, Administration):
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
         """
-        return self._run_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
+        return self._run_request_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
@@ -334,7 +334,7 @@ class MetadataStore(Bulk, Administration):
         Returns:
             An outcome that is true if all conditions held, with the result of each step of the branch that ran.
         """
-        return self._run_sequence(comparison.transact(self._codec, what))
+        return self._run_request_sequence(comparison.transact(self._codec, what))
 
     def compact(self, revision: int) -> int:
         """Discard the history before `revision`, and return the resulting compaction revision.
@@ -343,10 +343,10 @@ class MetadataStore(Bulk, Administration):
         """
         return self._send(build_request(CompactOp(revision=revision), lambda result: result.revision))
 
-    def _run_sequence(self, sequence: RequestSequence[T]) -> T:
+    def _run_request_sequence(self, request_sequence: RequestSequence[T]) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
-        next_request: Callable[[], Request[Any]] = partial(next, sequence)
+        next_request: Callable[[], Request[Any]] = partial(next, request_sequence)
         cluster_id = 0
         while True:
             try:
@@ -360,11 +360,11 @@ class MetadataStore(Bulk, Administration):
             try:
                 call = self._call(request, SESSION, None, remaining_ms, cluster_id)
             except Compacted as error:
-                next_request = partial(sequence.throw, error)
+                next_request = partial(request_sequence.throw, error)
                 continue
             assert call.result is not None
             cluster_id = call.cluster_id
-            next_request = partial(sequence.send, (request.decode(call.result), call.revision))
+            next_request = partial(request_sequence.send, (request.decode(call.result), call.revision))
 
     # ---------------------------------------------------------------- leases and locks
 
@@ -436,8 +436,8 @@ class MetadataStore(Bulk, Administration):
         Returns:
             The queue position, which is true if the lease holds the lock.
         """
-        data = operation.encode_lock_value(self._codec, value)
-        return self._send(operation.lock(name, lease_id(lease), wait_ms, data))
+        encoded_value = operation.encode_lock_value(self._codec, value)
+        return self._send(operation.lock(name, lease_id(lease), wait_ms, encoded_value))
 
     # ---------------------------------------------------------------- objects maintained in the background
 

@@ -23,7 +23,7 @@ from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, Connector, Link, Steps, Wait, now_ms, poll_timeout_ms
 from danube_raft.client.core.poller import new_poller
-from danube_raft.client.core.shield import ThreadFinalizer, can_wait, run_shielded
+from danube_raft.client.core.shield import ThreadFinalizer, can_wait_for_thread, run_shielded
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 from danube_raft.client.sync.pool import Pool
@@ -31,7 +31,7 @@ from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import Rejected
 
-KEEP_ALIVE_CHECK_MS = 100
+KEEP_ALIVE_CHECK_INTERVAL_MS = 100
 """While a slow consumer reads buffered events, the watch checks this often whether a keep-alive request is due."""
 
 
@@ -67,9 +67,9 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        while (unread := self._receiver.next_unread(None, None)) is not None:
+        while (unread_events := self._receiver.next_unread(None, None)) is not None:
             # Unlike a call of `next`, a `for` statement is not followed by a check for signals.
-            for event in unread:
+            for event in unread_events:
                 return event
         raise StopIteration
 
@@ -83,9 +83,9 @@ class Watch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        while (unread := self._receiver.next_unread(timeout_ms, up_to)) is not None:
+        while (unread_events := self._receiver.next_unread(timeout_ms, up_to)) is not None:
             # Another reader may have taken the events.
-            if events := [*unread]:
+            if events := [*unread_events]:
                 return events
         return []
 
@@ -124,28 +124,28 @@ class Watch:
 class _EventBuffer:
     """The events of consecutive revisions, which readers take without a lock.
 
-    `position` is the revision before them.
+    `base_revision` is the revision before them.
     """
 
-    def __init__(self, revisions: list[list[Event]], position: int) -> None:
-        self._unread = [iter(deque(events)) for events in revisions]
-        self._positions = [position, *[events[0].revision for events in revisions]]
-        self._index = 0
+    def __init__(self, revisions: list[list[Event]], base_revision: int) -> None:
+        self._unread_events_by_revision = [iter(deque(events)) for events in revisions]
+        self._revision_boundaries = [base_revision, *[events[0].revision for events in revisions]]
+        self._first_unread_index = 0
         """All revisions before this index have been read."""
 
     def first_unread(self) -> Iterator[Event] | None:
         """Return the unread events of the first revision that has any."""
-        index = self._index
-        while index < len(self._unread):
-            if length_hint(self._unread[index]):
-                return self._unread[index]
-            index = self._index = index + 1
+        index = self._first_unread_index
+        while index < len(self._unread_events_by_revision):
+            if length_hint(self._unread_events_by_revision[index]):
+                return self._unread_events_by_revision[index]
+            index = self._first_unread_index = index + 1
         return None
 
     @property
-    def position(self) -> int | None:
+    def last_read_revision(self) -> int | None:
         """The last revision that has been read completely, or None if the buffer is empty."""
-        return None if self.first_unread() is None else self._positions[self._index]
+        return None if self.first_unread() is None else self._revision_boundaries[self._first_unread_index]
 
 
 class _CachedPoller(NamedTuple):
@@ -161,26 +161,26 @@ class _Receiver:
 
     def __init__(self, pool: Pool, connection: WatchConnection, connector: Connector) -> None:
         self._buffer = _EventBuffer([], connection.revision)
-        self._position = connection.revision
+        self._buffered_revision = connection.revision
         """All events up to this revision have entered the buffer."""
-        self._keep_alive_at = 0.0
+        self._next_keep_alive_check_at = 0.0
         self._pool = pool
         self._connection = connection
         self._connector = connector
-        self._is_dirty = False
+        self._needs_rewind = False
         """Set while the connection's steps run, and still set if an exception has stopped them."""
         self._lock = ClaimLock()
         """Held by the thread that uses the connection."""
-        self._pipe = WakePipe()
+        self._wake_pipe = WakePipe()
         """Becomes readable when the watch is closed. The first read opens it."""
         self._poller: _CachedPoller | None = None
 
     @property
     def delivered_revision(self) -> int:
         """See `Watch.revision`."""
-        buffer, position = self._buffer, self._position
-        buffer_position = buffer.position
-        return position if buffer_position is None else buffer_position
+        buffer, buffered_revision = self._buffer, self._buffered_revision
+        last_read_revision = buffer.last_read_revision
+        return buffered_revision if last_read_revision is None else last_read_revision
 
     def next_unread(self, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
         """Return the unread events of the next revision, or None if the wait ends without events."""
@@ -190,59 +190,59 @@ class _Receiver:
             raise Rejected("a signal handler cannot read the watch that it has interrupted")
         if self._connection.closed:
             return None
-        unread = self._buffer.first_unread() if now_ms() < self._keep_alive_at else None
-        return unread or run_claimed(self._receive, timeout_ms, up_to)
+        unread_events = self._buffer.first_unread() if now_ms() < self._next_keep_alive_check_at else None
+        return unread_events or run_claimed(self._receive, timeout_ms, up_to)
 
     def close(self) -> None:
         """See `Watch.close`."""
         if not self._pool.owner.is_forked:
-            run_shielded(run_claimed, self._close, not self._lock.is_held_by_caller and can_wait())
+            run_shielded(run_claimed, self._close, not self._lock.is_held_by_caller and can_wait_for_thread())
 
     def _close(self, claim: Claim, should_wait: bool) -> None:
         self._connection.closed = True
-        self._pipe.wake()
+        self._wake_pipe.wake()
         # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
         if not self._lock.acquire(claim, math.inf if should_wait else 0):
             return
-        if not self._is_dirty:
-            self._is_dirty = True
+        if not self._needs_rewind:
+            self._needs_rewind = True
             self._connection.release()
         self._connector.close_links()
-        self._pipe.close()
+        self._wake_pipe.close()
         self._lock.release(claim)
         self._pool.unregister(self)
 
     def _receive(self, claim: Claim, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
         try:
             self._lock.acquire(claim, math.inf)
-            if self._pipe.read_end is None:
-                run_shielded(self._pipe.open)
+            if self._wake_pipe.read_end is None:
+                run_shielded(self._wake_pipe.open)
             if self._connection.closed:
                 return None
             if self._buffer.first_unread() is None:
-                self._refill(timeout_ms, up_to)
-            elif not self._is_dirty:
-                self._is_dirty = True
+                self._refill_buffer(timeout_ms, up_to)
+            elif not self._needs_rewind:
+                self._needs_rewind = True
                 self._connection.send_due_requests()
-                self._is_dirty = False
-            self._keep_alive_at = now_ms() + KEEP_ALIVE_CHECK_MS
+                self._needs_rewind = False
+            self._next_keep_alive_check_at = now_ms() + KEEP_ALIVE_CHECK_INTERVAL_MS
             return self._buffer.first_unread()
         finally:
             self._lock.release(claim)
             if self._connection.closed:
                 self.close()
 
-    def _refill(self, timeout_ms: int | None, up_to: int | None) -> None:
+    def _refill_buffer(self, timeout_ms: int | None, up_to: int | None) -> None:
         connection = self._connection
-        if self._is_dirty:
+        if self._needs_rewind:
             self._connector.close_links()
-            connection.rewind(self._position)
-        self._is_dirty = True
-        events = self._run_steps(connection.changes(timeout_ms, up_to))
-        buffer = _EventBuffer([events, *connection.pop_ready_revisions()] if events else [], self._position)
-        self._buffer, self._position, self._is_dirty = buffer, connection.revision, False
+            connection.rewind(self._buffered_revision)
+        self._needs_rewind = True
+        events = self._run_connection_steps(connection.changes(timeout_ms, up_to))
+        buffer = _EventBuffer([events, *connection.pop_ready_revisions()] if events else [], self._buffered_revision)
+        self._buffer, self._buffered_revision, self._needs_rewind = buffer, connection.revision, False
 
-    def _run_steps(self, steps: Steps[list[Event]]) -> list[Event]:
+    def _run_connection_steps(self, steps: Steps[list[Event]]) -> list[Event]:
         try:
             step = next(steps)
             while True:
@@ -252,9 +252,9 @@ class _Receiver:
                 # Threads are scheduled preemptively, so there is no need to pause.
                 if step is not YIELD_TO_LOOP:
                     # The steps may be abandoned at a yield, so an interrupt during the wait keeps the connection.
-                    self._position, self._is_dirty = self._connection.revision, False
+                    self._buffered_revision, self._needs_rewind = self._connection.revision, False
                     self._wait(step)
-                    self._is_dirty = True
+                    self._needs_rewind = True
                 step = next(steps)
         except StopIteration as stop:
             events: list[Event] = stop.value
@@ -262,13 +262,13 @@ class _Receiver:
         finally:
             steps.close()
 
-    def _wait(self, wait: Wait) -> None:
-        cached = self._poller
-        if cached is None or cached.link is not wait.link or cached.flags != wait.flags:
+    def _wait(self, wait_step: Wait) -> None:
+        cached_poller = self._poller
+        if cached_poller is None or cached_poller.link is not wait_step.link or cached_poller.flags != wait_step.flags:
             poller = new_poller()
-            poller.register(self._pipe.read_end, zmq.POLLIN)
-            if wait.link is not None:
-                poller.register(wait.link.monitor, zmq.POLLIN)
-                poller.register(wait.link.socket, wait.flags)
-            cached = self._poller = _CachedPoller(wait.link, wait.flags, poller)
-        cached.poller.poll(poll_timeout_ms(wait.deadline - now_ms()))
+            poller.register(self._wake_pipe.read_end, zmq.POLLIN)
+            if wait_step.link is not None:
+                poller.register(wait_step.link.monitor, zmq.POLLIN)
+                poller.register(wait_step.link.socket, wait_step.flags)
+            cached_poller = self._poller = _CachedPoller(wait_step.link, wait_step.flags, poller)
+        cached_poller.poller.poll(poll_timeout_ms(wait_step.deadline - now_ms()))

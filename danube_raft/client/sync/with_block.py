@@ -22,7 +22,7 @@ from typing import Any, TypeVar, cast
 
 from danube_raft.client.core.shield import ThreadFinalizer
 
-F = TypeVar("F", bound=Callable[..., None])
+MethodT = TypeVar("MethodT", bound=Callable[..., None])
 
 _WITH_OPCODE = opcode.opmap.get("LOAD_SPECIAL", opcode.opmap.get("BEFORE_WITH"))
 """The instruction with which a `with` statement looks up `__exit__`. Python 3.14 has replaced BEFORE_WITH."""
@@ -43,9 +43,9 @@ class WithBlock:
             self._close()
 
 
-def enter_block(manager: object) -> WithBlock | None:
+def enter_block(context_manager: object) -> WithBlock | None:
     """Call this first in `__enter__`. Returns the block, or None if no `with` statement has called `__enter__`."""
-    block: WithBlock | None = vars(manager).pop("_with_block", lambda: None)()
+    block: WithBlock | None = vars(context_manager).pop("_with_block", lambda: None)()
     # Another thread may be starting a `with` statement on the same object.
     if block is None or block.thread_id != threading.get_ident():
         return None
@@ -55,9 +55,9 @@ def enter_block(manager: object) -> WithBlock | None:
     return block
 
 
-def guarded_exit(method: F) -> F:
+def guarded_exit(method: MethodT) -> MethodT:
     """Decorate `__exit__`, so that `close` runs in a thread if an entered block ends before `__exit__` has returned."""
-    return cast("F", _GuardedExit(method))
+    return cast("MethodT", _GuardedExit(method))
 
 
 def _is_at_with_statement(frame: FrameType | None) -> bool:
@@ -68,20 +68,20 @@ class _GuardedExit:
     def __init__(self, method: Callable[..., None]) -> None:
         self._method = method
 
-    def __get__(self, manager: Any, _: type | None = None) -> Callable[..., None]:
-        if manager is None:
+    def __get__(self, context_manager: Any, _: type | None = None) -> Callable[..., None]:
+        if context_manager is None:
             return self._method
         if not _is_at_with_statement(sys._getframe().f_back):  # noqa: SLF001 -- a documented function
-            return MethodType(self._method, manager)
-        block = WithBlock(manager.close)
+            return MethodType(self._method, context_manager)
+        block = WithBlock(context_manager.close)
         # Python would release a bound method before calling it, but keeps a partial until the call returns.
-        bound_exit = partial(self._exit, manager, block)
+        bound_exit = partial(self._exit, context_manager, block)
         block.finalizer = ThreadFinalizer(bound_exit, block.close_if_entered)
-        vars(manager)["_with_block"] = weakref.ref(block)
+        vars(context_manager)["_with_block"] = weakref.ref(block)
         return bound_exit
 
-    def _exit(self, manager: object, block: WithBlock, *exception: object) -> None:
-        self._method(manager, *exception)
+    def _exit(self, context_manager: object, block: WithBlock, *exception: object) -> None:
+        self._method(context_manager, *exception)
         assert block.finalizer is not None
         block.finalizer.cancel()
         block.finalizer = None

@@ -13,7 +13,7 @@ from danube_raft.wire.client import ARGS
 @pytest.fixture(autouse=True)
 def fast_change_polling(monkeypatch):
     """Poll a membership change without a delay."""
-    monkeypatch.setattr(operation, "CHANGE_POLL_INTERVAL_MS", 1)
+    monkeypatch.setattr(operation, "MEMBER_CHANGE_POLL_INTERVAL_MS", 1)
 
 
 def test_members_table_starts_with_raft_address(run_fake):

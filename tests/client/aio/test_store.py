@@ -42,16 +42,16 @@ def short_attempt_timeout():
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
     """The fake node is too slow to serve a full window before the first retry."""
-    monkeypatch.setattr(async_pool, "WRITES_MAX", WRITES_MAX)
+    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", WRITES_MAX)
 
 
 def has_no_request_state(store):
     """Whether the pool has released the state of all requests."""
     pool = store._pool
     return not (
-        pool.channel.multiplexer._by_request_id
+        pool.channel.multiplexer._calls_by_request_id
         or pool.channel.multiplexer.pending_calls
-        or pool._active_count
+        or pool._in_flight_count
         or pool.session.low_water != pool.session._next_serial
         or any(pool.channel.multiplexer.queues.values())
     )
@@ -60,7 +60,7 @@ def has_no_request_state(store):
 async def wait_for_disconnect(store):
     """Wait until the store has detected the loss of its connection."""
     deadline = time.monotonic() + LIMIT_S
-    while store._pool.channel._drivers:
+    while store._pool.channel._link_drivers:
         assert time.monotonic() < deadline
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(time.monotonic))])
 
@@ -82,7 +82,7 @@ async def test_concurrent_puts_share_connection_and_frames(node):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-async def test_frames_stay_within_size_limit(node):
+async def test_batched_request_frames_stay_within_size_limit(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
     assert max(node.bodies) <= multiplexer.FRAME_BYTES_MAX
@@ -102,8 +102,8 @@ async def test_writes_in_flight_are_limited(node):
     assert len(node.requests_for("put")) == WRITES_MAX + 50
 
 
-async def test_permit_wait_counts_toward_deadline(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
+async def test_wait_for_write_permit_counts_toward_request_deadline(node, monkeypatch):
+    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
     node.script += [DROP] * 99
     async with AsyncMetadataStore(node.endpoint, timeout_ms=800) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -120,7 +120,7 @@ async def test_permit_wait_counts_toward_deadline(node, monkeypatch):
 
 
 async def test_queued_request_sends_remaining_timeout(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
+    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
     node.script.append(HOLD)
     async with AsyncMetadataStore(node.endpoint, timeout_ms=20_000) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -182,7 +182,7 @@ async def test_request_cancelled_before_send_is_never_sent(node):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 async def test_cancelled_permit_waiter_does_not_block_others(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
+    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
         first = asyncio.create_task(store.put("/a", 1))
@@ -386,7 +386,7 @@ def disabled_timeouts(monkeypatch):
 
 
 @pytest.mark.usefixtures("disabled_timeouts")
-async def test_waiting_watch_detects_event_and_disconnect(node):
+async def test_blocked_watch_read_wakes_on_event_and_disconnect(node):
     async def expect_event(watch, revision):
         task = asyncio.create_task(anext(watch))
         await until(node, lambda: node.streams)
@@ -438,7 +438,7 @@ async def test_cancelled_aclose_with_waiting_watch_leaks_no_socket(node):
     assert store._pool.channel.context.closed
 
 
-async def test_closed_handles_are_unregistered_from_pool(node):
+async def test_closed_watches_and_handles_are_unregistered_from_pool(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         async with store.watch("/a/"), store.leadership():
             assert len(store._pool._open_handles) == 2
@@ -478,7 +478,7 @@ async def test_sent_write_is_uncertain_at_socket_limit(node, monkeypatch):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 async def test_large_writes_take_more_permits_and_keep_order(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITES_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
+    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
         node.script += [HOLD] * 2
         values = [*[bytes(100_000)] * 3, b"small"]
@@ -490,10 +490,10 @@ async def test_large_writes_take_more_permits_and_keep_order(node, monkeypatch):
         assert (await puts[3]).version == 3
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts[:2])
-        assert store._pool._write_permits._available == async_pool.WRITES_MAX
+        assert store._pool._write_permits._available_count == async_pool.WRITE_PERMITS_MAX
 
 
-async def test_task_cancelled_after_grant_returns_permit():
+async def test_task_cancelled_after_permit_grant_releases_permit():
     permits = AsyncPermits(0)
     waiter = asyncio.create_task(permits.acquire(60_000))
     await async_channel.sleep_ms(0)

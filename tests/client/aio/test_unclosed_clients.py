@@ -53,7 +53,7 @@ async def use_randomly(store, rng):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_dropped_clients_are_released_after_random_use(danube_node, resource_warnings, seed):
+async def test_unclosed_clients_are_garbage_collected_after_random_use(danube_node, resource_warnings, seed):
     rng = random.Random(seed)
     references, contexts, unclosed_count = [], [], 0
     for _ in range(15):
@@ -76,7 +76,7 @@ async def test_dropped_clients_are_released_after_random_use(danube_node, resour
     assert len(resource_warnings()) == unclosed_count
 
 
-async def test_dropped_clients_hold_no_descriptors(node, resource_warnings):
+async def test_unreferenced_clients_leak_no_file_descriptors(node, resource_warnings):
     process = psutil.Process()
     descriptors = process.num_fds()
     for _ in range(30):
@@ -85,7 +85,7 @@ async def test_dropped_clients_hold_no_descriptors(node, resource_warnings):
     assert len(resource_warnings()) == 30
 
 
-async def test_dropped_client_needs_no_cycle_collection(node, resource_warnings):
+async def test_unreferenced_client_is_freed_without_cyclic_gc(node, resource_warnings):
     store = AsyncMetadataStore(node.endpoint)
     await store.put("/a", 1)
     gc.disable()
@@ -96,7 +96,7 @@ async def test_dropped_client_needs_no_cycle_collection(node, resource_warnings)
         gc.enable()
 
 
-async def test_watch_and_handle_outlive_dropped_client(danube_node, resource_warnings):
+async def test_watch_and_leadership_handle_outlive_unreferenced_client(danube_node, resource_warnings):
     watch = await AsyncMetadataStore(danube_node.endpoint).watch("/a")
     leadership = AsyncMetadataStore(danube_node.endpoint).leadership()
     gc.collect()
@@ -112,7 +112,7 @@ async def test_watch_and_handle_outlive_dropped_client(danube_node, resource_war
     await collect_until(lambda: len(resource_warnings()) == 2)
 
 
-async def test_dropped_client_without_connection_is_released(resource_warnings):
+async def test_unreferenced_client_without_connection_is_freed(resource_warnings):
     with socket.socket() as closed_port:
         closed_port.bind(("127.0.0.1", 0))
         store = AsyncMetadataStore(f"127.0.0.1:{closed_port.getsockname()[1]}", timeout_ms=100)
@@ -124,7 +124,7 @@ async def test_dropped_client_without_connection_is_released(resource_warnings):
     assert len(resource_warnings()) == 1
 
 
-def test_client_dropped_after_its_loop_closed_is_released(danube_node, resource_warnings):
+def test_client_unreferenced_after_event_loop_closed_is_freed(danube_node, resource_warnings):
     store = AsyncMetadataStore(danube_node.endpoint)
     asyncio.run(store.put("/a", 1))
     context = store._pool.channel.context

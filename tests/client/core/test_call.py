@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, BACKOFF_MIN_MS, TIMEOUT_MS, Attempt, Call
-from danube_raft.client.core.endpoints import RETRY_MAX_MS, RETRY_MIN_MS, Endpoints
+from danube_raft.client.core.endpoints import RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, level_1
@@ -110,7 +110,7 @@ def test_reply_to_other_request_is_ignored():
     assert driver.call.result is None
 
 
-def test_low_water_is_the_oldest_write_in_flight():
+def test_low_water_mark_is_serial_of_oldest_write_in_flight():
     session = ClientSession(client_id=5)
     first, second = CallDriver(session=session), CallDriver(session=session)
     assert first.send()[wire.LOW_WATER] == 1
@@ -137,13 +137,13 @@ def test_writes_start_only_within_serial_window():
     assert session.begin_write() == session.low_water == SESSION_SERIALS + 1
 
 
-def test_ending_oldest_write_frees_contiguous_serials():
+def test_completing_oldest_write_frees_serials_of_completed_writes():
     session = ClientSession()
     assert [session.begin_write() for _ in range(6)] == [1, 2, 3, 4, 5, 6]
     assert [session.end_write(serial) for serial in (2, 3, 5, 1, 6, 4)] == [0, 0, 0, 3, 0, 3]
 
 
-def test_reads_carry_no_serial_and_move_no_low_water():
+def test_reads_carry_no_serial_and_keep_low_water_mark():
     session = ClientSession(client_id=5)
     read = CallDriver("get", "/k", session=session).send()
     assert read[wire.CLIENT_ID : wire.LOW_WATER + 1] == (None, None, None)
@@ -189,7 +189,7 @@ def test_write_with_unanswered_attempt_is_uncertain():
     assert error.details == {"client_id": 5, "serial": 1}
 
 
-def test_late_rejection_settles_only_its_attempt():
+def test_late_rejection_applies_only_to_its_own_attempt():
     driver = CallDriver(timeout_ms=ATTEMPT_TIMEOUT_MS + 100)
     first = driver.send()
     driver.wait()
@@ -204,7 +204,7 @@ def test_late_rejection_settles_only_its_attempt():
 
 
 @pytest.mark.parametrize("error", [errors.InvalidArgument("bad"), errors.Compacted("gone", 7), errors.LeaseNotFound()])
-def test_deterministic_rejection_is_final(error):
+def test_deterministic_rejection_is_raised_without_retry(error):
     driver = CallDriver()
     driver.send()
     driver.wait()
@@ -246,7 +246,7 @@ def test_feature_level_rejection_leaves_write_uncertain(op, arguments):
     "error",
     [errors.NoSpace("the disk is full"), errors.PermissionDenied(), errors.ProtocolVersion()],
 )
-def test_node_specific_rejection_is_final_after_all_nodes(error):
+def test_node_specific_rejection_is_raised_after_trying_all_nodes(error):
     driver = CallDriver()
     for _ in range(2):
         driver.reject(driver.send(), error)
@@ -259,7 +259,7 @@ def test_node_specific_rejection_is_final_after_all_nodes(error):
 
 
 @pytest.mark.parametrize("lagging_error", [errors.ProtocolVersion(), errors.NoLeader(), None])
-def test_auth_enable_reports_awaited_member_at_deadline(lagging_error):
+def test_auth_enable_timeout_names_member_with_unconfirmed_feature_level(lagging_error):
     """The awaited member is one of the endpoints. It rejects the request for its own reason, or does not respond."""
     driver = CallDriver("user_remove", "any write", addresses="a:1,b:2")
     while driver.now < TIMEOUT_MS:
@@ -281,7 +281,7 @@ def test_future_revision_read_fails_over():
     assert driver.call.result == (None,)
 
 
-def test_rejecting_node_loses_preference():
+def test_next_request_avoids_node_that_rejected_previous_request():
     """If the rejection leaves no time for a retry, every request that starts at this node would fail."""
     driver = CallDriver("get", "/k", timeout_ms=500)
     request = driver.send()
@@ -344,7 +344,7 @@ def test_disconnect_fails_over_immediately_with_same_serial():
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
-def test_disconnect_does_not_shorten_backoff():
+def test_disconnect_does_not_shorten_retry_backoff():
     driver = CallDriver(addresses="a:1")
     driver.reject(driver.send(), errors.Overloaded("full"))
     driver.call.on_unreachable("a:1", driver.now)
@@ -370,7 +370,7 @@ def test_down_endpoint_is_probed_by_one_request_with_backoff():
         backoffs.append(endpoints.retry_at - now)
         now = endpoints.retry_at
         assert endpoints.next_available(0, now) == 0
-    assert backoffs == [RETRY_MIN_MS, 40, 80, 160, RETRY_MAX_MS, RETRY_MAX_MS]
+    assert backoffs == [RETRY_BACKOFF_MIN_MS, 40, 80, 160, RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MAX_MS]
     endpoints.mark_up(0)
     assert [endpoints.next_available(0, now) for _ in range(3)] == [0, 0, 0]
 
@@ -437,7 +437,7 @@ def test_cluster_id_mismatch_resets_cluster_selection():
     assert session.token == (9, 10)
 
 
-def test_success_from_other_cluster_is_an_error():
+def test_success_reply_from_other_cluster_raises_error():
     """The request was sent before the client had selected its cluster."""
     session = ClientSession()
     read, write = CallDriver("get", "/k", session=session), CallDriver(session=session)
@@ -509,7 +509,7 @@ def test_unresponsive_endpoint_is_not_tried_first_again():
     assert attempt.endpoint == "b:2"
 
 
-def test_short_requests_advance_past_unreachable_hosts():
+def test_requests_with_short_timeout_rotate_past_unreachable_hosts():
     """Each connect timeout uses up a whole request, so each request must start at the next host."""
     endpoints = Endpoints.parse("a:1,b:2,c:3")
     for now, address in ((0.0, "a:1"), (1_000.0, "b:2"), (2_000.0, "c:3")):
@@ -581,7 +581,7 @@ def run_with_rejected_key(driver):
 
 
 @pytest.mark.parametrize("has_responded", [False, True])
-def test_rejected_key_fails_fast_unless_it_worked_before(has_responded):
+def test_rejected_access_key_fails_fast_unless_it_worked_before(has_responded):
     """If an endpoint has responded before, the request waits for the endpoint that is down."""
     driver = CallDriver(addresses="a:1,b:2")
     driver.endpoints.has_responded = has_responded

@@ -82,7 +82,7 @@ def test_json_equality_ignores_encoding(left, right, is_equal):
     assert not are_equal(RAW, left.encode(), b" " + left.encode())
 
 
-def test_swap_matches_value_in_any_json_encoding(store, node):
+def test_compare_and_swap_matches_value_in_any_json_encoding(store, node):
     store.put("/p", dict.fromkeys(range(11), "b"))  # written as 0, 1, 2, …, and read as "0", "1", "10", …
     (record,) = store.get_prefix("/p")
     assert store.compare_and_swap("/p", record.value, "new")
@@ -94,7 +94,7 @@ def test_swap_matches_value_in_any_json_encoding(store, node):
     assert node.records["/p"][1] == b'"new"'
 
 
-def test_swap_retry_fails_if_value_changed(driver):
+def test_compare_and_swap_retry_fails_if_value_changed(driver):
     """Between two attempts, another client writes a different value."""
     driver.execute("put", "/k", NONCANONICAL_JSON)
     attempts = []
@@ -108,7 +108,7 @@ def test_swap_retry_fails_if_value_changed(driver):
     assert len(attempts) == 2
 
 
-def test_swap_with_real_mismatch_takes_one_request(driver):
+def test_compare_and_swap_with_unequal_value_fails_in_one_request(driver):
     driver.execute("put", "/k", b"1")
     for expected in (2, None, Revision(1)):
         attempts = []
@@ -116,7 +116,7 @@ def test_swap_with_real_mismatch_takes_one_request(driver):
         assert len(attempts) == 1
 
 
-def test_swap_reads_record_missing_from_reply():
+def test_compare_and_swap_fetches_record_omitted_from_reply():
     sequence = comparison.compare_and_swap(JSON, "/k", VALUE, "new", None)
     first = next(sequence)
     read = sequence.send((first.decode((False, 5, 1, None)), 7))
@@ -125,7 +125,7 @@ def test_swap_reads_record_missing_from_reply():
     assert retry.args == ("/k", NONCANONICAL_JSON, b'"new"', None)
 
 
-def test_swap_times_out_under_constant_contention(node, open_store):
+def test_compare_and_swap_times_out_under_constant_contention(node, open_store):
     """Before each attempt, another client rewrites the same value with one more space."""
 
     def fail_comparison(request):

@@ -8,7 +8,7 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.watch_protocol import (
     PROBE_INTERVAL_MS,
     PROBE_TIMEOUT_MS,
-    RESUME_MIN_MS,
+    RESUME_BACKOFF_MIN_MS,
     WatchOptions,
     WatchProtocol,
 )
@@ -126,7 +126,7 @@ def test_progress_mark_advances_resume_revision():
     assert driver.session.token == (9, 40)
 
 
-def test_credit_returns_only_when_revision_is_consumed():
+def test_flow_control_credit_returns_only_after_revision_is_consumed():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), last=5, size=WATCH_CREDIT_BYTES)
     assert driver.protocol.due_requests(driver.now) is None
@@ -137,13 +137,13 @@ def test_credit_returns_only_when_revision_is_consumed():
     assert driver.protocol.due_requests(driver.now) is None
 
 
-def test_partial_revision_returns_credit_immediately():
+def test_partial_revision_returns_flow_control_credit_immediately():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), last=5, more=True, size=WATCH_CREDIT_BYTES)
     assert driver.record_requests(driver.protocol.due_requests(driver.now))[0][wire.ARGS + 1] == WATCH_CREDIT_BYTES
 
 
-def test_reply_before_events_in_one_frame_keeps_their_credit():
+def test_events_after_reply_in_same_frame_return_flow_control_credit():
     """The first events of a watch follow its progress mark. If their credit were lost, the watch would stall."""
     driver = WatchDriver()
     size = driver.frame(wire.FRAME_PROGRESS, 4, size=WATCH_CREDIT_BYTES)
@@ -159,7 +159,7 @@ def test_reply_before_events_in_one_frame_keeps_their_credit():
 def test_watch_probes_periodically_and_detects_timeout():
     driver = WatchDriver()
     driver.frame(wire.FRAME_PROGRESS, 4)
-    driver.now = driver.protocol.next_timer()
+    driver.now = driver.protocol.next_timer_at()
     assert driver.now == PROBE_INTERVAL_MS
     assert [request[wire.OP] for request in driver.record_requests(driver.protocol.due_requests(driver.now))] == [
         "watch_credit",
@@ -179,7 +179,7 @@ def test_unanswered_subscription_times_out():
     assert driver.protocol.has_timed_out(PROBE_TIMEOUT_MS)
 
 
-def test_rejected_probe_triggers_resubscription():
+def test_rejected_progress_request_resubscribes_watch():
     driver = WatchDriver()
     probe = driver.requests[-1]
     assert probe[wire.OP] == "watch_progress"
@@ -193,11 +193,11 @@ def test_transient_error_triggers_resubscription(error_class):
     driver = WatchDriver()
     driver.frame("text", None, status=error_class.code)
     assert not driver.protocol.connected
-    assert driver.protocol.retry_at == RESUME_MIN_MS
+    assert driver.protocol.retry_at == RESUME_BACKOFF_MIN_MS
     assert driver.protocol.error is None
 
 
-def test_compacted_error_follows_earlier_events():
+def test_watch_delivers_buffered_events_before_compacted_error():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), last=5)
     driver.frame("compacted", 30, status=errors.Compacted.code)
@@ -231,6 +231,6 @@ def test_reconnect_backoff_doubles_and_resets_on_reply():
     assert [*backoffs, driver.protocol.retry_at - driver.now] == [20, 40, 80, 20]
 
 
-def test_too_many_prefixes_are_rejected_before_sending():
+def test_too_many_watch_prefixes_are_rejected_before_sending():
     with pytest.raises(errors.InvalidArgument):
         WatchOptions.create(("/",) * 65, 1, prev=False, keys_only=False, puts=True, deletes=True)

@@ -58,6 +58,6 @@ with MetadataStore(sys.argv[1]) as observer:
 
 
 @pytest.mark.process
-def test_close_works_in_the_hub_that_runs_signal_handlers(danube_node):
+def test_close_works_from_signal_handler_in_gevent_hub(danube_node):
     process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + CLOSE_IN_HUB_SCRIPT, danube_node.endpoint)
     assert (process.returncode, process.stderr) == (0, "")

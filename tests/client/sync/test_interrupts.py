@@ -36,7 +36,7 @@ def scarce_permits(short_attempt_timeout, monkeypatch):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
-    monkeypatch.setattr(endpoints, "RETRY_MIN_MS", 0)
+    monkeypatch.setattr(endpoints, "RETRY_BACKOFF_MIN_MS", 0)
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ def test_interrupted_rejected_write_leaks_nothing(node, client, interrupts):
         check_usable(client, interrupt)
 
 
-def test_interrupted_discovery_leaks_nothing(node, interrupts, threads):
+def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts, threads):
     # The first endpoint is a host name, which a thread resolves.
     hostname_endpoint = node.endpoint.replace("127.0.0.1", "localhost")
     threads.submit(int).result()
@@ -147,7 +147,7 @@ def test_interrupted_failover_leaks_nothing(node, other_node, interrupts):
     check_serials(other_node)
 
 
-def test_interrupted_close_completes_once_started(node, interrupts):
+def test_interrupted_store_close_completes_in_background(node, interrupts):
     with assert_no_leaks():
         for interrupt in interrupts:
             store = MetadataStore(node.endpoint, TIMEOUT_MS)
@@ -271,7 +271,7 @@ def inline_finalizers(monkeypatch):
     monkeypatch.setattr(shield, "prepare_cleanup", lambda function: lambda _: function())
 
 
-def test_lock_stays_held_when_its_exit_method_is_dropped(real_client, inline_finalizers):
+def test_lock_stays_held_when_bound_exit_method_is_garbage_collected(real_client, inline_finalizers):
     lock = real_client.lock("/held")
     references = [lock.__exit__]
     lock.__enter__()
@@ -304,7 +304,7 @@ def test_lock_stays_held_when_another_thread_fails_to_enter_it(real_client, thre
         assert real_client.keys("/held/") == [lock.key]
 
 
-def test_interrupt_at_the_thread_limit_is_raised_unchanged(real_client):
+def test_interrupt_propagates_unchanged_when_no_thread_can_start(real_client):
     def interrupt_wait(_frame, event, function):
         if event == "c_call" and function.__qualname__ == "SimpleQueue.get":
             raise Alarm
@@ -320,10 +320,10 @@ def test_interrupt_at_the_thread_limit_is_raised_unchanged(real_client):
         finally:
             sys.setprofile(None)
             threading.stack_size(stack_size)
-        until(lambda: waiter._inner._closed, "the close of the interrupted lock")
+        until(lambda: waiter._async_resource._closed, "the close of the interrupted lock")
 
 
-def test_permit_check_does_not_visit_the_waiters():
+def test_semaphore_acquire_inspects_only_holders_not_waiters():
     visits = []
 
     class ActiveClaim:
@@ -347,7 +347,7 @@ def test_lock_stays_held_after_lookup_of_its_exit_method(real_client, inline_fin
 
 @pytest.fixture
 def shared_client(node, monkeypatch):
-    monkeypatch.setattr(pool, "SHARING_THRESHOLD", 1)
+    monkeypatch.setattr(pool, "SHARED_CHANNEL_CONCURRENCY_MIN", 1)
     monkeypatch.setattr(pool, "CHANNELS_MAX", 4)
     monkeypatch.setattr(limits, "SESSION_SERIALS", 4)
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store:

@@ -16,7 +16,7 @@ from danube_raft.wire import client as wire
 
 @pytest.fixture(autouse=True)
 def always_shared(monkeypatch):
-    monkeypatch.setattr(pool, "SHARING_THRESHOLD", 1)
+    monkeypatch.setattr(pool, "SHARED_CHANNEL_CONCURRENCY_MIN", 1)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_threads_share_connection_and_get_own_results(node):
     assert store._pool.context.closed
 
 
-def test_new_request_wakes_driver_and_errors_stay_per_thread(node, threads, disabled_timeouts):
+def test_new_request_wakes_io_thread_and_error_reaches_only_its_caller(node, threads, disabled_timeouts):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
         driver = start_held_put(node, store, threads, "/a")
         node.script.append(reject_with(errors.LeaseNotFound("gone")))
@@ -59,7 +59,7 @@ def test_new_request_wakes_driver_and_errors_stay_per_thread(node, threads, disa
         assert driver.result(TIMEOUT_S).version == 1
 
 
-def test_waiting_thread_becomes_driver_after_driver_returns(node, threads, disabled_timeouts):
+def test_waiting_thread_takes_over_io_after_io_thread_returns(node, threads, disabled_timeouts):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
         puts = [start_held_put(node, store, threads, f"/{number}") for number in range(3)]
         held_replies = node.run_on_thread(lambda: [node._held_replies.pop(0) for _ in puts])
@@ -73,10 +73,10 @@ def test_main_thread_never_uses_shared_channel(node):
     with MetadataStore(node.endpoint) as store:
         assert threading.current_thread() is threading.main_thread()
         store.put("/a", 1)
-        assert not store._pool._shared
+        assert not store._pool._shared_channel
 
 
-def test_finalizer_in_driver_thread_can_use_store(node, threads, monkeypatch):
+def test_finalizer_in_io_thread_of_shared_channel_can_use_store(node, threads, monkeypatch):
     flush, versions = Multiplexer.flush, []
 
     def flush_with_put(multiplexer, link):
@@ -89,14 +89,14 @@ def test_finalizer_in_driver_thread_can_use_store(node, threads, monkeypatch):
     assert versions[0] == 1
 
 
-def test_driver_exception_makes_other_requests_uncertain(node, threads, disabled_timeouts, monkeypatch):
+def test_exception_in_io_thread_makes_other_requests_uncertain(node, threads, disabled_timeouts, monkeypatch):
     def raise_system_exit(*_):
         raise SystemExit
 
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
         driver, follower = (start_held_put(node, store, threads, key) for key in ("/a", "/b"))
         with monkeypatch.context() as patch:
-            patch.setattr(Multiplexer, "_deliver", raise_system_exit)
+            patch.setattr(Multiplexer, "_deliver_replies", raise_system_exit)
             node.release()
             assert type(driver.exception(TIMEOUT_S)) is SystemExit
         assert type(follower.exception(TIMEOUT_S)) is errors.Uncertain
@@ -116,10 +116,10 @@ def test_requests_of_all_threads_fail_over_with_their_serials(node, other_node, 
 def test_last_request_of_closed_store_releases_channel(node, threads, disabled_timeouts):
     store = MetadataStore(node.endpoint, timeout_ms=60_000)
     puts = [start_held_put(node, store, threads, key) for key in ("/a", "/b")]
-    shared = store._pool._shared
-    pipe = os.fstat(shared._pipe.read_end)
+    shared = store._pool._shared_channel
+    pipe = os.fstat(shared._wake_pipe.read_end)
     store.close()
-    assert os.fstat(shared._pipe.read_end).st_ino == pipe.st_ino
+    assert os.fstat(shared._wake_pipe.read_end).st_ino == pipe.st_ino
     node.release()
     assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1]
     assert store._pool.context.closed

@@ -346,12 +346,12 @@ def test_thread_without_free_channel_raises_overloaded(node, monkeypatch, thread
         assert type(first.exception(10)) is errors.Timeout
 
 
-def test_default_timeouts_match_protocol(monkeypatch):
+def test_default_timeouts_match_protocol_specification(monkeypatch):
     monkeypatch.undo()
     assert (call.ATTEMPT_TIMEOUT_MS, call.TIMEOUT_MS) == (1_000, 5_000)
 
 
-def test_callback_sees_the_context_variables_of_the_opener(danube_store):
+def test_callback_sees_context_variables_of_opening_thread(danube_store):
     tenant, seen_tenants = contextvars.ContextVar("tenant", default=None), []
     tenant.set("a")
     with danube_store.mirror("/a", on_change=lambda _: seen_tenants.append(tenant.get())):

@@ -96,7 +96,7 @@ def test_watch_fails_over_to_other_endpoint(node, other_node, open_store, thread
         node.open_port()
 
 
-def test_watch_leaves_unresponsive_node(node, other_node, monkeypatch, open_store, threads):
+def test_watch_fails_over_from_unresponsive_node(node, other_node, monkeypatch, open_store, threads):
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
     node.sends_initial_progress = False
     endpoints = f"{node.endpoint},{other_node.endpoint}"
@@ -121,7 +121,7 @@ def test_watch_waits_for_node_that_starts_later(node, open_store, threads):
         assert reader.result(LIMIT_S) == [2]
 
 
-def test_compacted_is_raised_with_its_revision(node, store):
+def test_watch_raises_compacted_with_compaction_revision(node, store):
     with store.watch("/a/", from_revision=2) as watch:
         wait_for_subscription(node, watch)
         push_event(node, 2)
@@ -173,7 +173,7 @@ def test_watch_delivers_only_complete_revisions(node, store):
         assert watch.revision == 2
 
 
-def test_watch_sends_credit_as_events_are_consumed(node, store, monkeypatch):
+def test_watch_returns_flow_control_credit_as_events_are_consumed(node, store, monkeypatch):
     monkeypatch.setattr(watch_protocol, "WATCH_CREDIT_BYTES", 200)
     with store.watch("/a/", from_revision=2) as watch:
         wait_for_subscription(node, watch)
